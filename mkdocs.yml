@@ -56,6 +56,7 @@ nav:
           - guides/scripts.md
           - guides/artifacts.md
           - guides/caching.md
+          - guides/result-reuse.md
           - guides/test-reports.md
           - guides/secrets.md
           - guides/identity-tokens.md

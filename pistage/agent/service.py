@@ -25,6 +25,7 @@ from pistage.agent.output.outbox import Outbox
 from pistage.agent.runs import RunsHere
 from pistage.agent.runtimes.common import devices
 from pistage.agent.runtimes.common.contract import Runtime
+from pistage.agent.runtimes.common.image_ids import ImageAnswers
 from pistage.agent.session.access import MasterAccess
 from pistage.agent.session.connection import MasterSession, Send
 from pistage.agent.session.lease import Expiry, Lease
@@ -39,6 +40,7 @@ from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, OnPartition
 from pistage.errors import Code, PistageError
 from pistage.wire import (
+    AskImages,
     Assign,
     Cancel,
     EndHold,
@@ -91,7 +93,7 @@ class AgentService:
         self._runners: dict[str, Runner] = {}
         self._entries: dict[str, JournalEntry] = {}
         self._pending = PendingAssignments()
-        self._admission = Admission()
+        self._admission, self._images = Admission(), ImageAnswers(self._runtime)
         self._runs = RunsHere(self._runtime, self._held, self._run_in_background, self._session.calls)
         self._background: asyncio.TaskGroup | None = None
         self._gpus = GpuPool()
@@ -314,14 +316,21 @@ class AgentService:
                 self._outbox.on_ack(message)
             case OutputRefused():
                 self._outbox.on_refused(message)
+            case AskImages():
+                self._images.take(message)
             case Release(run_id=run_id):
                 self._runs.end(run_id)
             case _:
                 pass  # the session handles Welcome, HeartbeatAck and Goodbye itself
 
     def pumps(self, send: Send) -> Sequence[Awaitable[None]]:
-        """Tasks that send reports, output and the end of admission."""
-        return [self._reports.pump(send), self._outbox.pump(send), self._admission.announce(send)]
+        """Tasks that send reports, output, the ids of images and the end of admission."""
+        return [
+            self._reports.pump(send),
+            self._outbox.pump(send),
+            self._images.pump(send),
+            self._admission.announce(send),
+        ]
 
     # --- attempts -------------------------------------------------------------------------------------------
 

@@ -40,6 +40,8 @@ class StoredCache(TypedDict, total=False):
 
     pipeline: str
     key: str
+    is_result: bool  # of the task `key`, for `reuse`; its files are that task's artifacts
+    expires_at: str | None  # of a result
     files_hash: str
     is_untrusted: bool
     stranger: str | None

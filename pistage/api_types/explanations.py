@@ -87,6 +87,14 @@ class ExplainedAttempt(AttemptHead, total=False):
     memory_bytes_then: int | None  # what the next one was given, where that was more
 
 
+class TaskReuse(TypedDict, total=False):
+    """What became of the `reuse` of a task. A hit shows the attempts of the run `kept_from`."""
+
+    is_hit: bool
+    reason: str  # of a miss, such as the inputs that have changed
+    saved_s: float | None  # by a hit: for how long the task ran there
+
+
 class ExplainedTask(TypedDict, total=False):
     """A task, and why it is where it is."""
 
@@ -94,6 +102,7 @@ class ExplainedTask(TypedDict, total=False):
     state: str
     reason: str
     kept_from: str | None
+    reuse: TaskReuse | None
     retry_limits: dict[str, int]
     needs: list[NeededTask]
     waiting: Waiting | None

@@ -6,7 +6,7 @@ from typing import Any, NotRequired, TypedDict
 
 from pistage.api_types.approvals import Approval
 from pistage.api_types.common import Finding, RunCaption
-from pistage.api_types.explanations import AttemptHead, ExplainedTask
+from pistage.api_types.explanations import AttemptHead, ExplainedTask, TaskReuse
 from pistage.api_types.holds import Hold
 from pistage.api_types.shells import Debugged
 
@@ -151,6 +151,7 @@ class Task(TypedDict, total=False):
     state: str
     reason: str
     kept_from: str | None  # the earlier run whose attempts are shown
+    reuse: TaskReuse | None  # once the leader has looked for an earlier result
     cancel_reason: str | None
     cleanup_until: str | None  # when its cleanup after a cancel is ended
     queue_timeout_s: float | None

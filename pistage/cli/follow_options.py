@@ -83,6 +83,12 @@ def hold_option(function: Callable[..., Any]) -> Callable[..., Any]:
     return click.option("--hold", "hold_s", metavar="DURATION", type=Parsed(_hold_s_of), help=text)(function)
 
 
+def fresh_option(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the option `--fresh`, which arrives as `is_fresh`."""
+    text = "Run tasks with `reuse` even if they have an earlier result, and replace that result."
+    return click.option("--fresh", "is_fresh", is_flag=True, help=text)(function)
+
+
 def _hold_s_of(text: str) -> int:
     from pistage.core.values.durations import seconds_of
 

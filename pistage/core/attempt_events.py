@@ -13,6 +13,7 @@ from msgspec import Meta
 
 from pistage.core.limits import HOLDS_MAX
 from pistage.core.model import Count, HoldOutcome, Instant, Result, State, StreamEnd
+from pistage.core.plans.reuse import ObservedInputs
 from pistage.core.since import Since
 from pistage.core.usage import StepUsage
 from pistage.value import Tagged
@@ -129,6 +130,7 @@ class Finished(Tagged, tag="finished"):
     outputs: OutputsText = ""  # JSON: what its steps left, by name
     reports: OutputsText = ""  # JSON: what the reports of its tests say
     notes: tuple[str, ...] = ()  # for people, such as "the cache was not stored: …"
+    observed: Annotated[ObservedInputs | None, Since(5)] = None  # without it, a task with `reuse` leaves no result
 
     def __post_init__(self) -> None:
         _check_ended(self.result)

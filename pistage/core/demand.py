@@ -39,6 +39,7 @@ _FEATURES: Final = {
     Feature.HOLD: "holds of failed steps",
     Feature.CHECKOUT: "checkouts",
     Feature.LFS: "Git LFS",
+    Feature.REUSE: "the key reuse",
     Feature.SERVICES: "shm_size, and ports, user, volumes, secrets and resources of services",
 }
 #: Why an agent that refuses a trait does not take a task.
@@ -216,6 +217,8 @@ def _features_of(task: Task) -> Iterator[Feature]:  # noqa: PLR0912 - one branch
         yield Feature.INNER_SECRETS
     if task.hold_s:
         yield Feature.HOLD
+    if task.reuse is not None:
+        yield Feature.REUSE
     if task.checkout is not None:
         yield Feature.CHECKOUT
         if task.checkout.has_lfs:

@@ -246,6 +246,7 @@ CHECKPOINT_S_MIN: Final = 10.0  # between two of an artifact: each reads all of 
 KEEP_FOREVER_S: Final = 10_000 * 366 * 86_400.0  # beyond the last date that Python knows
 CACHES_MAX: Final = 50_000  # of all pipelines; beyond that the least recently used ones are removed
 CACHE_UNUSED_MS: Final = 90 * 86_400_000  # after which a cache is removed
+REUSE_DEFAULT_S: Final = 7 * 86_400.0  # for how long the result of a task can be reused
 STORED_REMOVALS_MAX: Final = 1_000  # artifacts or caches in one command
 
 # --- the session between agent and master ------------------------------------------------------------------

@@ -82,6 +82,7 @@ class Feature(StrEnum):
     HOST_SHELLS = "host_shells"  # only with `allow_host_shells`
     MANUAL = "manual"  # the facts of a manual run
     SERVICES = "services"  # their ports, users, volumes, secrets, resources and logs; `shm_size`
+    REUSE = "reuse"  # it gives a task only what its key covers, and tells the ids of images
     PULLS = "pulls"  # it reports their progress
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Container, Coroutine
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -68,6 +68,9 @@ from pistage.master.repositories.looks import LookParts
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.repositories.status_poster import StatusPoster
 from pistage.master.repositories.watcher import Watcher
+from pistage.master.reuse.contents import ContentDigests
+from pistage.master.reuse.images import ImageCheck
+from pistage.master.reuse.reuser import Reuser
 from pistage.master.secrets.cluster_key import ClusterKey, read_cluster_keys
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.secrets.given import GivenValues
@@ -137,7 +140,15 @@ class Master:
     error.
     """
 
-    def __init__(self, settings: MasterConfig, *, token: str | None, takes_working_trees: bool = False) -> None:
+    def __init__(
+        self,
+        settings: MasterConfig,
+        *,
+        token: str | None,
+        takes_working_trees: bool = False,
+        opened_trees: Callable[[], Container[str]] = tuple,
+    ) -> None:
+        self._opened_trees = opened_trees  # whose files it may read for `reuse`
         self._settings = settings
         self._takes_working_trees = takes_working_trees  # no setting: only `pistage run` and `dev` may
         self._token = token
@@ -236,7 +247,7 @@ class Master:
             self.url = self.url.removesuffix(":0") + f":{bound_port}"
         await context.members.refuse_duplicate()
         await stack.enter_async_context(running(context.members.watch_for_duplicate()))
-        await stack.enter_async_context(_leading_when_elected(context, is_trial=is_trial))
+        await stack.enter_async_context(_leading_when_elected(context, self._reuser(context), is_trial=is_trial))
         stack.push_async_callback(_hand_over, context)
         log.info("master=%s serves at %s", replica.node_id, self.url)
 
@@ -250,6 +261,11 @@ class Master:
         checks = self._checks(context, permissions, is_trial=is_trial)
         middlewares = [answer_mistyped, http.explain_errors, *checks, http.read_names]
         return listening([*served(self.routes), *console], middlewares, host, port, port_tls)
+
+    def _reuser(self, context: ApiContext) -> Reuser:
+        contents = ContentDigests(context.files.reader, context.watcher.history_of, self._opened_trees)
+        image_check = partial(ImageCheck, context.sessions, is_personal=self._takes_working_trees)
+        return Reuser(context.replica, contents, image_check)
 
     def _key_proofs(self) -> tuple[str, ...]:
         """One for each cluster key. They change with the token, since both may have crossed a network in clear."""
@@ -494,18 +510,18 @@ async def _start_background_work(stack: AsyncExitStack, context: ApiContext) -> 
 
 
 @asynccontextmanager
-async def _leading_when_elected(context: ApiContext, *, is_trial: bool) -> AsyncIterator[None]:
+async def _leading_when_elected(context: ApiContext, reuser: Reuser, *, is_trial: bool) -> AsyncIterator[None]:
     """Run the leader's services whenever this master is elected. A single master leads before the block begins."""
     replica = context.replica
     if replica.is_alone:
         await replica.until_leading()
         await context.members.found_cluster()
-    services = (context.members.lead(), context.replication.lead()) if is_trial else (_lead(context),)
+    services = (context.members.lead(), context.replication.lead()) if is_trial else (_lead(context, reuser),)
     async with running(*services):  # a trial only answers readers
         yield
 
 
-async def _lead(context: ApiContext) -> None:
+async def _lead(context: ApiContext, reuser: Reuser) -> None:
     replica = context.replica
     deployer = Deployer(replica, context.watcher.history_of)
     while True:
@@ -536,6 +552,7 @@ async def _lead(context: ApiContext) -> None:
             context.after_runs_trigger.serve(),
             context.watcher.lead(),
             context.resolver.serve(),
+            reuser.serve(),
             deployer.serve(),
             context.approval_timeouts.serve(),
             context.notifier.serve(),

@@ -11,6 +11,7 @@ from pistage.wire.packing import continue_ids_after, new_id, pack_value, unpack_
 from pistage.wire.session import (
     PROTOCOL,
     AgentHeartbeat,
+    AskImages,
     Assign,
     Cancel,
     EndHold,
@@ -22,6 +23,7 @@ from pistage.wire.session import (
     HeldAttempt,
     HeldVerdict,
     Hello,
+    ImageIds,
     Leaving,
     OpenShell,
     OutputAck,

@@ -279,6 +279,21 @@ class Release(Tagged, tag="release"):
     run_id: str
 
 
+class AskImages(Tagged, tag="ask_images"):
+    """Which images do these names stand for? Only for an agent with `Feature.REUSE`, which answers with `ImageIds`."""
+
+    question: str
+    names: tuple[str, ...]
+
+
+class ImageIds(Tagged, tag="image_ids"):
+    """The ids of those images that the agent has, by name; None if its runtime cannot be asked now."""
+
+    question: str
+    runtime: str
+    ids: Mapping[str, str] | None
+
+
 class Goodbye(Tagged, tag="goodbye"):
     """The sender ends the session and says why. The agent connects to `leader` next, if one is named."""
 
@@ -287,7 +302,7 @@ class Goodbye(Tagged, tag="goodbye"):
     is_taken: bool = False  # another process has the agent's id: this one needs another id
 
 
-ToMaster = Hello | AgentHeartbeat | Leaving | EventReport | OutputFrame | OutputGap | Goodbye
+ToMaster = Hello | AgentHeartbeat | Leaving | EventReport | OutputFrame | OutputGap | ImageIds | Goodbye
 ToAgent = (
     Welcome
     | HeartbeatAck
@@ -301,6 +316,7 @@ ToAgent = (
     | OutputAck
     | OutputRefused
     | Release
+    | AskImages
     | Goodbye
 )
 
@@ -320,6 +336,8 @@ _MESSAGES: Mapping[str, type[Any]] = {
     "log_ack": OutputAck,
     "log_refused": OutputRefused,
     "release": Release,
+    "ask_images": AskImages,
+    "image_ids": ImageIds,
     "goodbye": Goodbye,
 }
 

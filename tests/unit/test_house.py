@@ -74,7 +74,7 @@ _MASTER_STATE = {"web", "state"}
 _MASTER_GROUP = _MASTER_STATE | {"group"}
 _MASTER_SECRETS = _MASTER_GROUP | {"secrets"}
 _MASTER_ALL = _MASTER_SECRETS | {"tls", "access", "logins", "planning", "output", "files", "triggers", "agents", "api"}
-_MASTER_ALL |= {"audit", "repositories"}
+_MASTER_ALL |= {"audit", "repositories", "reuse"}
 _CLI_SHARED = {
     "arguments",
     "screen",
@@ -108,6 +108,7 @@ INSIDE: dict[str, dict[str, set[str]]] = {
         "triggers": _MASTER_GROUP | {"planning"},
         "repositories": _MASTER_SECRETS | {"planning"},
         "agents": _MASTER_GROUP | {"audit", "files", "output"},
+        "reuse": _MASTER_SECRETS | {"agents", "files", "repositories"},
         "api": _MASTER_ALL | {"sso"},
         "recovery": _MASTER_GROUP | {"output"},
         "backup": {"state", "output", "files"},

@@ -26,6 +26,7 @@ _DONE: Final = "checkout"  # journal key: the note for people
 _USERS: Final = "checkout-users"  # journal key
 _DIGESTS: Final = "checkout-digests"  # journal key: JSON of what the workspace last got from a working tree
 _EDITS: Final = "checkout-edits:"  # journal key, before the number of a hold: a script that removed files, and a line
+_INPUTS: Final = "checkout-inputs"  # journal key: the digest of a working tree's files, for `reuse`
 _SHORT_CHARS: Final = 7
 _REMOVED_AT_ONCE: Final = 100
 _NO_UTF8: Final = re.compile("[\udc80-\udcff]")
@@ -39,6 +40,11 @@ def note_of(entry: JournalEntry) -> str:
 def users_in(entry: JournalEntry) -> StepUsers:
     """For whom the checkout was made, beside its owner."""
     return StepUsers(entry.read(_USERS) or StepUsers.NOBODY)
+
+
+def inputs_digest_in(entry: JournalEntry) -> str:
+    """The digest of the files that a task with `reuse` has got from a working tree; "" for other tasks."""
+    return str(entry.read(_INPUTS) or "")
 
 
 def has_edits(entry: JournalEntry) -> bool:
@@ -81,6 +87,8 @@ class AttemptCheckout:
             self._remarks.add(remark)
         if takes_edits(assign):
             self._entry.write(_DIGESTS, json.dumps(made.digests))
+        if made.inputs_digest:
+            self._entry.write(_INPUTS, made.inputs_digest)
         self._entry.write(_USERS, users.value)
         amount = f"{made.files:,} file{'s' * (made.files != 1)}, {size_text(made.size)}"
         self._entry.write(_DONE, "; ".join([f"{what}: {amount}, {time.monotonic() - began:.1f} s", *made.remarks]))

@@ -7,12 +7,12 @@ from datetime import UTC, datetime
 
 from pistage.agent.checkout.step_settings import git_environment
 from pistage.core.ids import is_id, time_of
-from pistage.core.plans.compat import compat_variables
+from pistage.core.plans.compat import compat_variables, is_fact_of_run
 from pistage.core.plans.environment import environment_of, matrix_variable_of, omitted_parameters, variable_of
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.git_variables import git_variables
 from pistage.core.plans.plan import Step, Task, When
-from pistage.core.plans.plugin_variables import OF_COMMITS, PluginFacts, plugin_variables
+from pistage.core.plans.plugin_variables import OF_COMMITS, OF_STEPS, PluginFacts, plugin_variables
 from pistage.value import replace
 from pistage.wire import Assign
 
@@ -46,19 +46,30 @@ def step_environment(
     own = {name: value for name, value in step.env.items() if not name.startswith(_RESERVED)}
     facts = _of_plugin(assign, step, now_ms, has_failed=has_failed) if step.is_plugin else {}
     own |= {name: value for name, value in (handed or {}).items() if name not in facts}
-    fixed = OF_COMMITS if step.is_plugin and assign.git is not None else frozenset()
+    is_reusable = assign.task.reuse is not None  # then it gets nothing that its key does not cover
+    fixed = OF_COMMITS if step.is_plugin and assign.git is not None and not is_reusable else frozenset()
     own = facts | {name: value for name, value in own.items() if name not in fixed}
+    known = {"PISTAGE_TASK": assign.task.name, "PISTAGE_STEP": step.name}
+    known |= {matrix_variable_of(name): value for name, value in assign.matrix.items()}
+    known |= {} if assign.git is None else {"CI": "true"}
+    known |= {} if is_reusable else _of_run(assign, agent, own, has_several_users=has_several_users)
+    if step.compat is not None:
+        theirs = compat_variables(step.compat, assign.git, known).items()
+        own = {name: text for name, text in theirs if not (is_reusable and is_fact_of_run(step.compat, name))} | own
+        known.pop("CI", None)  # both systems let a file override it
+    return environment_of(replace(step, env=own)) | known
+
+
+def _of_run(assign: Assign, agent: str, own: Mapping[str, str], *, has_several_users: bool) -> dict[str, str]:
+    """The variables of the run, its commit and its date, and of the attempt."""
     known = {
         "PISTAGE_RUN_ID": assign.run_id,
         "PISTAGE_RUN_NUMBER": str(assign.run_number),
         "PISTAGE_RUN_NAME": assign.run_name.partition("/")[2] if assign.git and assign.git.tree else assign.run_name,
-        "PISTAGE_TASK": assign.task.name,
-        "PISTAGE_STEP": step.name,
         "PISTAGE_ATTEMPT": str(assign.number),
         "PISTAGE_FENCE": str(assign.fence),
         "PISTAGE_AGENT": agent,
     }
-    known |= {matrix_variable_of(name): value for name, value in assign.matrix.items()}
     if assign.run_url:
         known["PISTAGE_RUN_URL"] = assign.run_url
     if assign.git is not None:
@@ -72,10 +83,7 @@ def step_environment(
     if assign.scheduled_at is not None:
         moment = datetime.fromtimestamp(assign.scheduled_at / 1000, UTC)
         known["PISTAGE_SCHEDULED_AT"] = moment.isoformat(timespec="seconds").replace("+00:00", "Z")
-    if step.compat is not None:
-        own = compat_variables(step.compat, assign.git, known) | own
-        known.pop("CI", None)  # both systems let a file override it
-    return environment_of(replace(step, env=own)) | known
+    return known
 
 
 def _of_plugin(assign: Assign, step: Step, now_ms: int, *, has_failed: bool) -> dict[str, str]:
@@ -94,4 +102,5 @@ def _of_plugin(assign: Assign, step: Step, now_ms: int, *, has_failed: bool) -> 
         run_url=assign.run_url,
         git=assign.git,
     )
-    return plugin_variables(facts, {parameter.name: parameter.value for parameter in step.parameters})
+    variables = plugin_variables(facts, {parameter.name: parameter.value for parameter in step.parameters})
+    return {name: text for name, text in variables.items() if assign.task.reuse is None or name in OF_STEPS}

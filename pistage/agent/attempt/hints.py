@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import posixpath
 import re
 from pathlib import PurePosixPath
 
+from pistage.core.paths.filters import expression_of_list
 from pistage.core.plans.plan import Context, Step, Task
+from pistage.core.reuse.obstacles import RUN_VARIABLE
+from pistage.core.values.nodes import shortened
 
 _MISSING = re.compile(
     r"""exec\ (?P<started>\S+)\ failed:\ No\ such\ file\ or\ directory
@@ -16,6 +20,7 @@ _MISSING = re.compile(
     re.VERBOSE,
 )
 
+_NEEDS_GIT = re.compile(r"not a git repository|\.git\b|VCS status|setuptools.scm", re.IGNORECASE)
 _WORKSPACE = "/workspace"
 #: Where people keep their own files, and images hardly any.
 _PLACES_OF_PEOPLE = ("/data", "/home", "/media", "/mnt", "/opt", "/srv", "/Users", "/var/lib", "/var/www")
@@ -44,6 +49,24 @@ def of_missing_file(task: Task, step: Step, last_words: str) -> str:
             remedy = "write `workspace: shared`" if is_in_workspace else "share a volume"
             return f"{place}: each `image` starts a container with its own files; leave `image` out, or {remedy}"
     return ""
+
+
+def of_reuse(task: Task, step: Step, last_words: str) -> str:
+    """For a task with `reuse`, a hint at what it lacks because no key covers that; else ""."""
+    if task.reuse is None:
+        return ""
+    if (found := RUN_VARIABLE.search(last_words)) is not None:
+        return f"a task with 'reuse' has no {found[0]}: pass the value in with 'env'"
+    if task.checkout is None:
+        return ""
+    if _NEEDS_GIT.search(last_words):
+        return "a task with 'reuse' has no .git: pass what Git would tell in with 'env'"
+    path = PurePosixPath(posixpath.normpath(_missing_file(step, last_words) or "/"))
+    name = str(path.relative_to(_WORKSPACE)) if path.parent.is_relative_to(_WORKSPACE) else ""
+    if name and not expression_of_list(task.reuse.paths).fullmatch(name):
+        return f"if {shortened(name, 200)} is in the repository, add it to reuse.paths: the task has only those files"
+    listed = shortened(", ".join(task.reuse.paths), 100)
+    return "" if task.reuse.paths == ("**",) else f"the task has only the files of reuse.paths ({listed})"
 
 
 def _missing_file(step: Step, last_words: str) -> PurePosixPath | None:

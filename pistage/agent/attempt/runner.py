@@ -13,6 +13,7 @@ from pistage.agent.attempt.caches import StepCaches
 from pistage.agent.attempt.checkout import AttemptCheckout
 from pistage.agent.attempt.holds import AttemptHolds
 from pistage.agent.attempt.masked_events import masked
+from pistage.agent.attempt.observed_inputs import InputObserver
 from pistage.agent.attempt.outputs import AttemptOutputs
 from pistage.agent.attempt.remarks import Remarks
 from pistage.agent.attempt.report_files import ReportFiles
@@ -81,6 +82,7 @@ class Runner:
         self._remarks = Remarks(entry)
         self._reports = ReportFiles(entry, self._executor, self._remarks)
         self._checkout = AttemptCheckout(entry, self._executor, checkouts, self._remarks)
+        self._inputs = InputObserver(entry, runtime)
         self._files = WorkspaceFiles(
             entry, self._executor, transfers, self._brake, self._remarks, report=self._report, grace_s=grace_s
         )
@@ -228,6 +230,7 @@ class Runner:
                     outputs=outputs,
                     reports=reports,
                     notes=self._remarks.of_run(),
+                    observed=await self._inputs.end() if result.state is State.SUCCEEDED else None,
                 )
             )
             reason = results.masked(result, self._masks).reason  # it may be cut, which the log cannot know
@@ -394,6 +397,7 @@ class Runner:
             async with self._brake.scope(cases=cases):
                 await self._executor.prepare()
                 if is_new := not self._steps.has_begun(self._assign.task.body):
+                    await self._inputs.begin()
                     await self._checkout.put()
                     await self._files.put_at_start()
                 await self._services.start(is_new=is_new)

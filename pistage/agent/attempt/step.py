@@ -189,7 +189,8 @@ class StepRunner:
     def _with_hint(self, step: Step, result: Result, output: StepOutput) -> Result:
         if result.failure is not FailureClass.FAILURE or not result.exit_code:
             return result
-        hint = hints.of_missing_file(self._assign.task, step, output.last_words())
+        about = (self._assign.task, step, output.last_words())
+        hint = hints.of_missing_file(*about) or hints.of_reuse(*about)
         return result if hint in result.reason else replace(result, reason=f"{result.reason}; {hint}")
 
     async def _with_outputs(self, step: Step, result: Result) -> Result:

@@ -27,6 +27,7 @@ from pistage.config.opened import opened_trees
 from pistage.config.services import AgentConfig
 from pistage.core.plans.git import Checkout, GitEvent, GitFacts
 from pistage.core.plans.plan import FailureClass, Task
+from pistage.core.reuse.files import digest_of_files
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, field
 from pistage.wire import Assign, new_id
@@ -50,6 +51,7 @@ class WrittenCheckout(Frozen):
     size: int
     remarks: tuple[str, ...] = ()
     digests: Mapping[str, str] = field(default_factory=dict)  # of those files, if edits may follow
+    inputs_digest: str = ""  # of all of them, if they are of a working tree and the task has `reuse`
 
 
 #: Takes the digests of a newer checkout, and returns the paths of it that are to be written.
@@ -98,7 +100,11 @@ class Checkouts:
             files.scratch.mkdir(mode=0o700, parents=True)
             # Meanwhile the runtime starts what it needs to write files.
             await together(source.collect(assign, git, checkout, files), tree.home())
-            if users is not StepUsers.NOBODY:
+            inputs_digest = ""
+            if (reuse := assign.task.reuse) is not None:
+                await run_in_thread(files.keep_only, reuse.paths)
+                inputs_digest = await run_in_thread(_digest_of, files) if git.event is GitEvent.LOCAL else ""
+            elif users is not StepUsers.NOBODY:
                 files.add_text(ANY_OWNER_FILE, ANY_OWNER)
                 files.share_repositories()
             # The time is the present one, as after a clone: build tools compare it with that of files from a cache.
@@ -123,7 +129,13 @@ class Checkouts:
         finally:
             await run_in_thread(remove_tree, files.scratch)
         sizes = [one.size for one in own if one.kind is not FileKind.DIRECTORY]
-        return WrittenCheckout(files=len(sizes), size=sum(sizes), remarks=tuple(files.remarks), digests=digests)
+        return WrittenCheckout(
+            files=len(sizes),
+            size=sum(sizes),
+            remarks=tuple(files.remarks),
+            digests=digests,
+            inputs_digest=inputs_digest,
+        )
 
     def _source_of(self, git: GitFacts) -> CheckoutSource:
         if git.event is not GitEvent.LOCAL:
@@ -142,6 +154,12 @@ def mounted_directories(task: Task) -> list[str]:
     """The directories of the workspace at which a container of the task has a mount; "" is the workspace itself."""
     targets = {posixpath.normpath(f"/{mount.target.lstrip('/')}") for one in task.contexts for mount in one.mounts}
     return sorted(one[len(_WORKSPACE) + 1 :] for one in targets if f"{one}/".startswith(f"{_WORKSPACE}/"))
+
+
+def _digest_of(files: CheckoutFiles) -> str:
+    entries = [one for one in files.entries(at_s=0, is_open=False) if one.kind is not FileKind.DIRECTORY]
+    digests = files.digests(entries)
+    return digest_of_files(sorted(digests), digests)
 
 
 async def _fetch_access(calls: MasterCalls, incarnation: str, assign: Assign, submodule: str) -> CheckoutAccess:

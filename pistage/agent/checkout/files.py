@@ -15,7 +15,9 @@ from pistage.agent.runtimes.common.file_trees import in_order, shown
 from pistage.background import run_in_thread
 from pistage.core import limits
 from pistage.core.paths.containment import is_clean
+from pistage.core.paths.filters import NOT, expression_of_list
 from pistage.core.plans.plan import FailureClass
+from pistage.core.reuse.files import digest_of_file
 from pistage.core.values.sizes import size_text
 from pistage.value import replace
 from pistage.wire.bundles import BundleEntry, FileKind
@@ -137,6 +139,19 @@ class CheckoutFiles:
         self._entries[entry.path] = entry
         self.size += entry.size
 
+    def keep_only(self, patterns: Sequence[str]) -> None:
+        """Remove each `.git`, the files that do not pass the patterns, and the directories that are empty then."""
+        passes = expression_of_list(patterns).fullmatch
+        own = (one for one in self._entries.values() if "/.git/" not in f"/{one.path}/")
+        kept = {one.path for one in own if one.kind is not FileKind.DIRECTORY and passes(one.path)}
+        for pattern in (one for one in patterns if not one.startswith(NOT)):
+            if not any(map(expression_of_list([pattern]).fullmatch, kept)):
+                self.remarks.append(f"{shown(pattern)} in reuse.paths selects no file")
+        parents = set(kept)
+        while parents := {path.rpartition("/")[0] for path in parents} - kept - {""}:
+            kept |= parents
+        self._entries, self.repositories = {path: self._entries[path] for path in kept}, {}
+
     def entries(self, *, at_s: int, is_open: bool, mounted: Collection[str] = ()) -> list[BundleEntry]:
         """What is to be written, with this time, and for all users to change if it `is_open`.
 
@@ -153,10 +168,10 @@ class CheckoutFiles:
         """By path, a text that changes with the kind, mode or content of an entry. It blocks."""
         found = {}
         for entry in entries:
-            digest = hashlib.blake2b(os.fsencode(f"{entry.mode} {entry.target}\0"), digest_size=12)
-            for part in _parts_of(self._contents[entry.path]) if entry.size else ():
-                digest.update(part)
-            found[entry.path] = DIRECTORY_DIGEST if entry.kind is FileKind.DIRECTORY else digest.hexdigest()
+            digest = digest_of_file(
+                entry.mode, entry.target, _parts_of(self._contents[entry.path]) if entry.size else ()
+            )
+            found[entry.path] = DIRECTORY_DIGEST if entry.kind is FileKind.DIRECTORY else digest
         return found
 
     async def contents(self, entries: Sequence[BundleEntry]) -> AsyncGenerator[bytes | bytearray, None]:

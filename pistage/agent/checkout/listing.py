@@ -9,12 +9,13 @@ from typing import Final, NamedTuple
 from pistage.agent.checkout.files import refusal
 from pistage.agent.runtimes.common.file_trees import shown
 from pistage.core.paths.containment import is_clean
+from pistage.git import working_files
 from pistage.value import Frozen
 
 DIRECTORY: Final = "040000"
-EXECUTABLE: Final = "100755"
-LINK: Final = "120000"
-SUBMODULE: Final = "160000"
+EXECUTABLE: Final = working_files.EXECUTABLE
+LINK: Final = working_files.LINK
+SUBMODULE: Final = working_files.SUBMODULE
 _TRUE: Final = frozenset({"true", "yes", "on", "1", ""})  # a key without a value is true
 
 

@@ -19,6 +19,7 @@ from pistage.agent.output.masking import Masks
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.file_trees import shown
 from pistage.background import run_in_thread
+from pistage.core.paths.filters import reached_submodules
 from pistage.core.plans.git import BRANCHES, TAGS, Checkout, GitFacts
 from pistage.core.plans.plan import FailureClass
 from pistage.core.repositories.submodule_urls import is_same_server, redirected_url, submodule_url
@@ -58,6 +59,7 @@ class _Collection(Mutable, kw_only=False):
     files: CheckoutFiles
     parts: list[_Part]
     allowed: list[str] = field(default_factory=list)
+    patterns: tuple[str, ...] = ("**",)  # of `reuse`: a submodule without such a file is not fetched
 
 
 class ServerSource:
@@ -81,6 +83,7 @@ class ServerSource:
             default_branch=git.default_branch,
         )
         work = _Collection(checkout, files, [top])
+        work.patterns = assign.task.reuse.paths if assign.task.reuse is not None else work.patterns
         for part in work.parts:  # which grow by their submodules
             await self._collect_part(assign, work, part)
 
@@ -178,6 +181,7 @@ async def _follow_submodules(
 ) -> dict[str, str]:
     """Add the submodules of a part to the parts, and return their URLs by name."""
     commits = {entry.path: entry.name for entry in entries if entry.mode == listing.SUBMODULE}
+    commits = {path: name for path, name in commits.items() if reached_submodules(work.patterns, [part.prefix + path])}
     if not commits:
         return {}
     parent, forge = part.url or access.remote.url, access.forge_url

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import stat
 import tempfile
 from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
@@ -28,7 +27,8 @@ from pistage.background import run_in_thread
 from pistage.core.plans.git import BRANCHES, TAGS, Checkout, GitFacts
 from pistage.core.repositories.submodule_urls import public_url, submodule_url
 from pistage.git.personal import run_git_in_tree
-from pistage.value import Frozen, replace
+from pistage.git.working_files import TreeListing, list_tree, working_files
+from pistage.value import replace
 from pistage.wire import Assign
 
 _NAMED_MAX: Final = 5
@@ -58,7 +58,7 @@ async def _add_repository(
     files: CheckoutFiles, tree: _Tree, place: CheckoutPlace, commit: str, checkout: Checkout
 ) -> dict[str, bool]:
     """Add the files and the `.git` of one repository, and return by path whether its submodules are shallow."""
-    listed = await tree.listing()
+    listed = await list_tree(tree.git)
     copied = await run_in_thread(_add_files, files, tree.top, place.prefix, listed)
     scratch = Path(tempfile.mkdtemp(dir=files.scratch))
     history = await tree.write_history(commit, checkout.depth, scratch, listed, copied)
@@ -83,22 +83,6 @@ async def _add_repository(
     return {path: any(one.is_shallow for one in named if one.path == path) for path in sorted(there)}
 
 
-class _Listing(Frozen):
-    """The `modes` in the index by path, and the `others` and the `nested` repositories that are not ignored.
-
-    Git does not look at the files that are `sparse`, or `assumed` to be unchanged. Where the file system has no modes
-    or no links, as on a drive of Windows, Git takes them from the index.
-    """
-
-    modes: Mapping[str, str]
-    others: frozenset[str]
-    nested: frozenset[str]
-    sparse: frozenset[str]
-    assumed: frozenset[str]
-    has_modes: bool
-    has_links: bool
-
-
 class _Tree:
     """One repository with its files."""
 
@@ -114,21 +98,8 @@ class _Tree:
             self.top, *words, variables=every, settings=self._settings, stdin=stdin, timeout_s=self._timeout_s
         )
 
-    async def listing(self) -> _Listing:
-        rows = [row.split("\t", 1) for row in await self._rows("ls-files", "-z", "-v", "--stage")]
-        others = await self._rows("ls-files", "-z", "--others", "--exclude-standard")
-        return _Listing(
-            modes={path: about.split()[1] for about, path in rows},
-            others=frozenset(path for path in others if not path.endswith("/")),
-            nested=frozenset(path for path in others if path.endswith("/")),
-            sparse=frozenset(path for about, path in rows if about[0] in "Ss"),
-            assumed=frozenset(path for about, path in rows if about[0] in "hs"),
-            has_modes=await self.setting("--bool", "core.fileMode", default="true") == "true",
-            has_links=await self.setting("--bool", "core.symlinks", default="true") == "true",
-        )
-
-    async def setting(self, *words: str, default: str = "") -> str:
-        return os.fsdecode(await self.git("config", f"--default={default}", "--get", *words)).strip()
+    async def setting(self, name: str) -> str:
+        return os.fsdecode(await self.git("config", "--default=", "--get", name)).strip()
 
     async def submodules(self) -> list[Submodule]:
         """What `.gitmodules` names."""
@@ -143,7 +114,7 @@ class _Tree:
         return os.fsdecode(listed).split("\0")[:-1]
 
     async def write_history(
-        self, commit: str, depth: int, scratch: Path, listed: _Listing, copied: AbstractSet[str]
+        self, commit: str, depth: int, scratch: Path, listed: TreeListing, copied: AbstractSet[str]
     ) -> History:
         """Write as much of the history as the repository has into `scratch`, with an index of what was `copied`."""
         objects, shallow, index = [await self._path_of(name) for name in ("objects", "shallow", "index")]
@@ -175,9 +146,6 @@ class _Tree:
         refs = NamedRefs.of(await self.git("show-ref", "--head", "--tags", "--dereference"))
         return replace(history, refs=refs.within(history.commits))
 
-    async def _rows(self, *words: str) -> list[str]:
-        return os.fsdecode(await self.git(*words)).split("\0")[:-1]
-
     async def _path_of(self, name: str) -> Path:
         said = await self.git("rev-parse", "--path-format=absolute", "--git-path", name)
         return Path(os.fsdecode(said.removesuffix(b"\n")))
@@ -188,33 +156,16 @@ def _some(prefix: str, paths: Sequence[str]) -> str:
     return ", ".join(shown(prefix + path) for path in paths[:_NAMED_MAX]) + (f" and {more:,} more" if more > 0 else "")
 
 
-def _add_files(files: CheckoutFiles, top: Path, prefix: str, listed: _Listing) -> set[str]:
+def _add_files(files: CheckoutFiles, top: Path, prefix: str, listed: TreeListing) -> set[str]:
     """Add what is there of these paths, and return those that were added."""
     added = set()
-    for path in sorted(listed.modes.keys() | listed.others):
-        if not os.path.lexists(top / path) or not _has_added_parents(files, top, prefix, path):
-            continue
-        mode, staged = (top / path).lstat().st_mode, listed.modes.get(path)
-        if stat.S_ISLNK(mode):
-            files.add_link(prefix + path, os.readlink(os.fsencode(top / path)))  # noqa: PTH115 - as it is written
-        elif stat.S_ISREG(mode) and staged == LINK and not listed.has_links:
-            files.add_link(prefix + path, (top / path).read_bytes())
-        elif stat.S_ISREG(mode):
-            is_executable = bool(mode & stat.S_IXUSR) if listed.has_modes else staged == EXECUTABLE
-            files.add_file(prefix + path, top / path, is_executable=is_executable, may_change=True)
-        elif stat.S_ISDIR(mode) and staged == SUBMODULE:
+    for path, mode, target in working_files(top, listed):
+        files.add_parents(prefix + path)
+        if mode == LINK:
+            files.add_link(prefix + path, target)
+        elif mode == SUBMODULE:
             files.add_directory(prefix + path)
         else:
-            continue
+            files.add_file(prefix + path, top / path, is_executable=mode == EXECUTABLE, may_change=True)
         added.add(path)
     return added
-
-
-def _has_added_parents(files: CheckoutFiles, top: Path, prefix: str, path: str) -> bool:
-    """Add the directories above a path; false if one of them is none any more."""
-    if not (parent := path.rpartition("/")[0]) or files.has_directory(prefix + parent):
-        return True
-    if not _has_added_parents(files, top, prefix, parent) or (top / parent).is_symlink() or not (top / parent).is_dir():
-        return False
-    files.add_directory(prefix + parent)
-    return True

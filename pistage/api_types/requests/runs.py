@@ -72,6 +72,7 @@ class SubmissionBody(RunSource):
     only: Annotated[tuple[Annotated[str, Meta(max_length=1000)], ...], Meta(max_length=100)] = ()
     mounts: Annotated[tuple[MountBody, ...], Meta(max_length=20)] = ()
     untrusted: bool = False
+    fresh: bool = False
     hold_s: _HoldSeconds = 0
     working_tree: WorkingTreeBody | None = None
 
@@ -91,6 +92,7 @@ class ManualRunBody(RefBody):
     pipeline: Annotated[str, Meta(min_length=1, max_length=4096)]
     parameters: Parameters = field(default_factory=dict, name="with")
     hold_s: _HoldSeconds = 0
+    fresh: bool = False
 
 
 class BatchRunBody(Body):

@@ -6,6 +6,7 @@ import asyncio
 import os
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from pistage.cli.local import oci_probes, probes
@@ -13,6 +14,7 @@ from pistage.cli.local.home import Endpoint
 from pistage.cli.local.system import refuse_unless_linux
 from pistage.cli.process import signals
 from pistage.config.layers import load
+from pistage.config.opened import opened_trees
 from pistage.config.services import AgentConfig, MasterConfig
 from pistage.core.plans.languages import DEFAULTS, SHELL
 from pistage.core.runtimes import RUNTIMES, WITH_IMAGES
@@ -84,7 +86,8 @@ async def cluster(
         cluster_key_file=_cluster_key_file(home),
         lost_cluster_keys=told.lost_cluster_keys,
     )
-    async with Master(settings, token=known, takes_working_trees=True) as master:
+    trees = partial(opened_trees, home.agent_dir)
+    async with Master(settings, token=known, takes_working_trees=True, opened_trees=trees) as master:
         endpoint = Endpoint(
             url=master.url,
             pid=os.getpid(),

@@ -121,6 +121,7 @@ from pistage.core.commands.retention import (
     RemoveRuns,
     RetentionCommand,
 )
+from pistage.core.commands.reuse import DecideReuse, ReuseDecision
 from pistage.core.commands.runs import (
     CancelRun,
     CancelTask,

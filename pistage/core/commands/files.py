@@ -36,6 +36,7 @@ class CacheKey(Frozen):
     action: Annotated[str, Since(4)] = ""
     repository_id: Annotated[str, Since(4)] = ""
     git_ref: str = ""
+    is_result: Annotated[bool, Since(5)] = False  # of the task `key`; `files_hash` is the key of that result
 
 
 class UseCaches(Tagged, tag="use_caches", since=2):

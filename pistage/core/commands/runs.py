@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 from pistage.core.commands.holds import ResumeTask
+from pistage.core.commands.reuse import DecideReuse
 from pistage.core.plans.plan import Constraint, Plan
 from pistage.core.since import Since
 from pistage.value import Frozen, Tagged
@@ -178,4 +179,5 @@ RunCommand = (
     | SetRunPriority
     | ExpireTask
     | ResolveTasks
+    | DecideReuse
 )

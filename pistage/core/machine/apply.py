@@ -13,6 +13,7 @@ from pistage.core.machine.cluster import admissions, agents, clock_correction, l
 from pistage.core.machine.outcome import Outcome, Transaction
 from pistage.core.machine.repositories import commands as repositories
 from pistage.core.machine.repositories import environments
+from pistage.core.machine.reuse import decisions
 from pistage.core.machine.runs import (
     approvals,
     assignments,
@@ -167,6 +168,7 @@ def _carry_out_other(  # noqa: PLR0911, PLR0912 - one arm a family
     | c.ProjectCommand
     | c.RepositoryCommand
     | c.FileCommand
+    | c.DecideReuse
     | c.SecretCommand
     | c.AdmissionCommand,
 ) -> dict[str, object]:
@@ -185,6 +187,8 @@ def _carry_out_other(  # noqa: PLR0911, PLR0912 - one arm a family
             return logins.carry_out(tx, command)
         case c.RemoveArtifacts() | c.UseCaches() | c.RemoveCaches():
             return kept_files.carry_out(tx, command)
+        case c.DecideReuse():
+            return decisions.decide(tx, command)
         case c.InviteAgents() | c.AdmitAgent() | c.RevokeAgent() | c.RefreshCredentials():
             return admissions.carry_out(tx, command)
         case c.RevokeInvitation() | c.NameAgent() | c.AdoptAdmissions():

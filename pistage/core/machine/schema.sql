@@ -282,6 +282,8 @@ CREATE TABLE task (
   cancel_reason TEXT, -- not NULL once the end of this task was asked for
   cleanup_until INTEGER, -- once it or its run was cancelled: until when what cleans up may go on
   kept_from TEXT, -- the run whose task of this name it stands for
+  kept_position INTEGER, -- of that task, if its result is reused; else it has the same position there
+  reuse_state TEXT, -- NULL without `reuse`; else waiting, due (the leader is asked for its key), hit or miss
   leg_of INTEGER, -- the position of its matrix
   legs_max INTEGER, -- of a matrix: how many of its legs may run at one time
   fails_fast INTEGER, -- of a matrix, 1: the first leg that fails ends the others
@@ -308,6 +310,7 @@ CREATE INDEX task_cleaning ON task (cleanup_until)
 CREATE INDEX task_leg ON task (run_id, leg_of, state) WHERE leg_of IS NOT NULL;
 CREATE INDEX task_matrix ON task (run_id, state) WHERE legs_max IS NOT NULL;
 CREATE INDEX task_due ON task (run_id, position) WHERE late_state = 'due' AND state = 'pending';
+CREATE INDEX task_key_due ON task (run_id, position) WHERE reuse_state = 'due' AND state = 'pending';
 
 -- How many runs and tasks there are of each state, so that nobody has to count them. Triggers keep these tables.
 CREATE TABLE run_count (
@@ -360,6 +363,20 @@ CREATE TABLE task_values (
   outputs TEXT NOT NULL, -- JSON: what its steps left, by name; '' before its end
   PRIMARY KEY (run_id, position)
 );
+
+-- What the leader found for tasks with `reuse`.
+CREATE TABLE task_key (
+  run_id TEXT NOT NULL,
+  position INTEGER NOT NULL,
+  key TEXT NOT NULL, -- '' if its inputs could not be known, or its run may not have them
+  files TEXT NOT NULL, -- the digest of its files in a working tree, which its agent must confirm
+  decided INTEGER NOT NULL, -- the log index of the hit or miss
+  reason TEXT NOT NULL, -- of a miss
+  images TEXT NOT NULL, -- JSON: the ids of the images with which it passed, by name
+  inputs TEXT NOT NULL, -- JSON: of a miss, a digest of each input by its name
+  PRIMARY KEY (run_id, position)
+);
+CREATE INDEX task_key_missed ON task_key (key, decided) WHERE reason != '';
 
 -- What people were asked before tasks could be queued, and what they said.
 CREATE TABLE approval (
@@ -507,6 +524,7 @@ CREATE TABLE artifact (
   size INTEGER NOT NULL, -- bytes
   at INTEGER NOT NULL,
   kept_until INTEGER, -- whatever becomes of the run's output; NULL: no longer than that
+  keep_ms INTEGER, -- its `keep`, if a task with `reuse` stored it
   PRIMARY KEY (run_id, position, name)
 ) WITHOUT ROWID;
 CREATE INDEX artifact_by_bundle ON artifact (bundle);
@@ -788,19 +806,24 @@ CREATE INDEX commit_status_by_run ON commit_status (run_id);
 CREATE INDEX commit_status_failing ON commit_status (repository_id, run_id) WHERE problem != '';
 CREATE INDEX commit_status_open ON commit_status (repository_id, run_id) WHERE is_final = 0;
 
--- The last run of each task with a fingerprint, on each ref. How it ended stands in `task` and `run`.
+-- Runs of tasks that others may rely on, by ref. How they ended stands in `task` and `run`.
+-- For `paths`: the last run of each task with a fingerprint. For `reuse`: the last success with each key.
 CREATE TABLE task_result (
-  repository_id TEXT NOT NULL,
+  key TEXT NOT NULL DEFAULT '', -- '' for `paths`
+  repository_id TEXT NOT NULL, -- this and the next are '' without a repository
   ref TEXT NOT NULL,
-  file TEXT NOT NULL,
+  file TEXT NOT NULL, -- for `reuse`, the name of the pipeline
   task TEXT NOT NULL, -- '' for the whole file
+  until INTEGER, -- when a result with a key expires
   run_id TEXT NOT NULL, -- which may be of the default branch, if the task has not run on this ref
   position INTEGER, -- of the task in that run; NULL for the whole file
   commit_id TEXT NOT NULL, -- the newest one that is known to have the same files as that run, for this task
   definitions TEXT NOT NULL, -- JSON list, of its Fingerprint
-  PRIMARY KEY (repository_id, ref, file, task)
+  PRIMARY KEY (repository_id, ref, file, task, key)
 );
 CREATE INDEX task_result_by_run ON task_result (run_id, task);
+CREATE INDEX task_result_by_key ON task_result (key) WHERE key != '';
+CREATE INDEX task_result_by_age ON task_result (repository_id, ref, file, task, until) WHERE key != '';
 
 -- Definitions that are run when runs of others have ended.
 CREATE TABLE after_rule (

@@ -1,6 +1,7 @@
-"""Records the last run of each task by repository, ref and file, in the transaction that makes the run.
+"""Records the runs of tasks that later runs may rely on: for `paths` the last one, for `reuse` a success by its key.
 
-A row only names the run, so it has a result as soon as the task has one, and none once the run is removed.
+A row only names the run, so it sees a later debug shell, and is gone once the run is removed. A row for `paths` is
+written when its run is made, and has a result as soon as the task has one, also by a hit.
 """
 
 from __future__ import annotations
@@ -9,10 +10,12 @@ from collections.abc import Iterable
 from typing import Final
 
 from pistage.core import codec
-from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.model import INSTANT_MAX, State
 from pistage.core.plans.fingerprints import Fingerprint
-from pistage.core.plans.git import GitEvent
+from pistage.core.plans.git import BRANCHES, GitEvent
 from pistage.core.plans.plan import Plan
+from pistage.core.plans.reuse import ObservedInputs
 from pistage.value import replace
 
 _INSERT: Final = """
@@ -21,17 +24,54 @@ INSERT OR REPLACE INTO task_result (repository_id, ref, file, task, run_id, posi
 _RUNS: Final = f"{_INSERT} VALUES (:repository_id, :ref, :file, :task, :run_id, :position, :commit, :definitions)"
 _RELIES: Final = f"""{_INSERT}
 SELECT repository_id, :ref, file, task, run_id, position, :commit, :definitions FROM task_result
-WHERE run_id = :relies_on AND task = :task ORDER BY ref LIMIT 1
+WHERE run_id = :relies_on AND task = :task AND key = '' ORDER BY ref LIMIT 1
 """
 _WITH_HEAD: Final = """
 SELECT repository_id FROM run JOIN head USING (repository_id) WHERE run.id = ? AND head.ref = run.git_ref
 """
 _OF_OTHER_RUNS: Final = """
 SELECT task FROM task_result JOIN run ON run.id = run_id
-WHERE (task_result.repository_id, ref, file) = (:repository_id, :ref, :file)
+WHERE (task_result.repository_id, ref, file) = (:repository_id, :ref, :file) AND key = ''
 AND :retry_of NOT IN (run.id, COALESCE(retry_of, ''))
 """
 _POSITIONS: Final = "SELECT name, position FROM task WHERE run_id = ? AND leg_of IS NULL"
+#: Whether the run `reader` may read `result`, which the run `source` has left: on its own ref or the default branch.
+IS_READABLE: Final = f"""
+result.key != '' AND source.debugged IS NULL AND source.project = reader.project
+AND result.repository_id = COALESCE(reader.repository_id, '')
+AND result.ref IN (IIF(reader.repository_id IS NULL, '', reader.git_ref),
+                   (SELECT '{BRANCHES}' || default_branch FROM repository WHERE id = reader.repository_id))
+"""
+#: Run, position and title of the results that a run (?1) may reuse for a key (?2) at a time (?3), the newest first.
+REUSABLE: Final = f"""
+SELECT result.run_id, result.position, source.name || '#' || source.number
+FROM run AS reader CROSS JOIN task_result AS result INDEXED BY task_result_by_key
+CROSS JOIN run AS source ON source.id = result.run_id
+WHERE reader.id = ?1 AND result.key = ?2 AND result.until > ?3 AND {IS_READABLE}
+ORDER BY result.until DESC, result.ref
+"""
+# A hold may have brought edits, and a shell comes with a mark, which is checked again at each hit.
+_KEYED: Final = """
+SELECT task_key.key, task_key.files, COALESCE(run.repository_id, ''), IIF(run.repository_id IS NULL, '', run.git_ref),
+  run.name, run.debugged IS NULL AND NOT EXISTS (SELECT 1 FROM hold WHERE run_id = ?1 AND hold.task = task.name)
+  AND (run.repository_id IS NULL
+       OR EXISTS (SELECT 1 FROM head WHERE head.repository_id = run.repository_id AND head.ref = run.git_ref)),
+  (SELECT json_extract(spec, '$.reuse.for_s') FROM task AS planned
+   WHERE planned.run_id = ?1 AND planned.position = COALESCE(task.leg_of, ?2))
+FROM task_key JOIN task USING (run_id, position) JOIN run ON run.id = ?1
+WHERE task_key.run_id = ?1 AND task_key.position = ?2 AND task_key.key != '' AND run.is_untrusted IS NULL
+"""
+_PASSED: Final = """
+INSERT OR REPLACE INTO task_result
+  (repository_id, ref, file, task, key, until, run_id, position, commit_id, definitions)
+VALUES (?, ?, ?, ?, ?, ?, ?, ?, '', '[]')
+"""
+_EXPIRED: Final = """
+DELETE FROM task_result WHERE (repository_id, ref, file, task) = (?, ?, ?, ?) AND key != '' AND until <= ?
+"""
+_IMAGES: Final = "UPDATE task_key SET images = ? WHERE run_id = ? AND position = ?"
+_WITH_KEY: Final = "DELETE FROM task_result WHERE key != '' AND key = ?"
+_LEFT_BY: Final = "DELETE FROM task_result WHERE run_id = ? AND position = COALESCE(?, position) AND key != ''"
 
 
 def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None = None) -> None:
@@ -58,6 +98,33 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
 def note_skips(tx: Transaction, ref: str, commit: str, skipped: Iterable[Fingerprint]) -> None:
     """Give a ref the results that it relies on. So they outlast those of the default branch, and diffs stay small."""
     tx.db.executemany(_RELIES, [{"ref": ref, "commit": commit} | _values_of(one) for one in skipped])
+
+
+def note_end(tx: Transaction, task: TaskKey, state: State, observed: ObservedInputs | None) -> None:
+    """A task with `reuse` has run. A success leaves a result on its ref, and a failure removes those of all refs.
+
+    An untrusted run does neither.
+    """
+    if (row := tx.db.execute(_KEYED, task.id).fetchone()) is None:
+        return
+    key, files, repository_id, ref, pipeline, may_leave, for_s = row
+    if state is State.FAILED:
+        tx.db.execute(_WITH_KEY, (key,))
+    elif state is State.SUCCEEDED and may_leave and observed is not None and observed.files == files:
+        place = (repository_id, ref, pipeline, task.name)
+        tx.db.execute(_EXPIRED, (*place, tx.at))
+        tx.db.execute(_PASSED, (*place, key, min(tx.at + round(for_s * 1000), INSTANT_MAX), *task.id))
+        tx.db.execute(_IMAGES, (codec.canonical_json(observed.images), *task.id))
+
+
+def forget_key(tx: Transaction, key: str, ref: str) -> int:
+    """Remove the result with this key from one ref. Returns how many there were."""
+    return tx.db.execute(f"{_WITH_KEY} AND ref = ?", (key, ref)).rowcount
+
+
+def forget_incomplete(tx: Transaction, run_id: str, position: int | None = None) -> None:
+    """A run, or one of its tasks, has lost logs or artifacts, so `reuse` cannot have its results any more."""
+    tx.db.execute(_LEFT_BY, (run_id, position))
 
 
 def forget_ref(tx: Transaction, repository_id: str, ref: str) -> None:

@@ -48,6 +48,17 @@ def with_hold(plan: Plan, hold_s: int) -> Plan:
     return replace(plan, tasks=tuple(replace(task, hold_s=hold_s) for task in plan.tasks)) if hold_s else plan
 
 
+def with_fresh_results(plan: Plan) -> Plan:
+    """The plan, whose tasks run even if they have a result to reuse."""
+    tasks = (replace(one, reuse=one.reuse and replace(one.reuse, is_fresh=True)) for one in plan.tasks)
+    return replace(plan, tasks=tuple(tasks))
+
+
+def without_reuse(plan: Plan) -> Plan:
+    """The plan for masters that keep no results: its tasks run as if they had no `reuse`."""
+    return replace(plan, tasks=tuple(replace(one, reuse=None) for one in plan.tasks))
+
+
 def with_shared_mounts_read_only(task: Task, volumes: Sequence[Volume]) -> Task:
     """The task of an untrusted run, which only reads what outlasts it: external `volumes`, directories of the host."""
     external = {volume.name for volume in volumes if volume.is_external}

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from typing import Final
 
 from pistage.core.plans.git import GitEvent, GitFacts
@@ -86,6 +86,8 @@ fi
 cat "$GITHUB_STEP_SUMMARY"
 """
 _BEFORE: Final = {Compat.GITHUB: _BEFORE_GITHUB, Compat.GITLAB: 'export CI_PROJECT_DIR="$pistage_workspace"\n'}
+#: The variables that are the same in each run of a task.
+_CONSTANT: Final = frozenset({"CI", "GITHUB_ACTIONS", "GITHUB_JOB", "RUNNER_OS", "CI_JOB_NAME", "GITLAB_CI"})
 #: Both use bash if the image has it.
 _OPTIONS_OF_BASH: Final = {Compat.GITHUB: "-e", Compat.GITLAB: "-eo pipefail"}
 
@@ -118,9 +120,18 @@ def compat_variables(compat: Compat, git: GitFacts | None, own: Mapping[str, str
 
 def is_set_by(compat: Compat, name: str) -> bool:
     """Whether steps with this `compat` have the variable wherever the other system sets it."""
+    return name in compat_names(compat) or (name.isupper() and f" {name}=" in _BEFORE[compat])
+
+
+def is_fact_of_run(compat: Compat, name: str) -> bool:
+    """Whether this variable of the other system describes the run or its commit."""
+    return name not in _CONSTANT and name in compat_names(compat)
+
+
+def compat_names(compat: Compat) -> Set[str]:
+    """The variables that `compat_variables` may set."""
     facts = GitFacts(repository="", event=GitEvent.LOCAL, commit="")
-    names = (_of_github if compat is Compat.GITHUB else _of_gitlab)(facts, {})
-    return name == "CI" or name in names or (name.isupper() and f" {name}=" in _BEFORE[compat])
+    return {"CI", *(_of_github if compat is Compat.GITHUB else _of_gitlab)(facts, {})}
 
 
 def output_variable_of(step_id: str, name: str) -> str:

@@ -30,12 +30,12 @@ def text_of(content: bytes, label: str) -> str:
 
 def names_env(steps: Iterable[Step]) -> bool:
     """Whether a command of the steps, or one of their variables, has the word PISTAGE_ENV. So has `compat: github`."""
-    return any(step.compat is Compat.GITHUB or any(map(_NAMES_ENV.search, _texts_of(step))) for step in steps)
+    return any(step.compat is Compat.GITHUB or any(map(_NAMES_ENV.search, texts_in(step))) for step in steps)
 
 
 def names_schedule(plan: Plan) -> bool:
     """Whether any step of the plan names a variable of the logical date."""
-    return any(SCHEDULE_PREFIX in text for task in plan.tasks for step in task.steps() for text in _texts_of(step))
+    return any(SCHEDULE_PREFIX in text for task in plan.tasks for step in task.steps() for text in texts_in(step))
 
 
 def variables_in(files: Mapping[str, bytes]) -> dict[str, str]:
@@ -43,7 +43,8 @@ def variables_in(files: Mapping[str, bytes]) -> dict[str, str]:
     return {name: _variable(name, files[name]) for name in sorted(files)}
 
 
-def _texts_of(step: Step) -> Iterable[str]:
+def texts_in(step: Step) -> Iterable[str]:
+    """The texts of a step that may name a variable."""
     program = () if step.program is None else (step.program.text, *step.program.args)
     words = (*(step.entrypoint or ()), *(step.command or ()))
     return (step.script or "", *program, *words, *step.reentry, *step.failed, *step.env.values())

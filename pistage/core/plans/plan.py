@@ -20,6 +20,7 @@ from pistage.core.plans.git import Checkout, GitFacts
 from pistage.core.plans.kept_files import Artifact, Cache, FilesFrom, ReportPaths
 from pistage.core.plans.languages import Installer
 from pistage.core.plans.late_values import LateKind, LateValue, Matrix, Output
+from pistage.core.plans.reuse import Reuse
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.since import Since
 from pistage.core.values.structures import INSIDE
@@ -365,6 +366,7 @@ class Task(Frozen):
     reports: Annotated[ReportPaths | None, Since(2)] = None
     approval: Annotated[Approval | None, Since(4)] = None  # it waits for a person before it is queued
     deploys: Annotated[str | None, Since(5)] = None  # an environment, whose lock it takes before it is queued
+    reuse: Annotated[Reuse | None, Since(5)] = None  # the leader looks for an earlier result before it is queued
     checkout: Checkout | None = None  # only in a plan that has `git`
     names_env: Annotated[bool, Since(4)] = False  # one of its steps names $PISTAGE_ENV
     hold_s: Annotated[int, Since(4)] = (
@@ -380,6 +382,11 @@ class Task(Frozen):
     def containers(self) -> tuple[Context | Service, ...]:
         """Those of its steps, and its services."""
         return (*self.contexts, *self.services)
+
+    @property
+    def images(self) -> tuple[str, ...]:
+        """The names of the images of its steps and services, each once."""
+        return tuple(dict.fromkeys(one.image for one in self.containers if one.image))
 
     def steps(self) -> Iterator[Step]:
         """Every step, in the order of the document."""

@@ -45,6 +45,10 @@ OF_COMMITS: Final = frozenset(
         *("DRONE_REPO_SCM", "DRONE_REMOTE_URL", "DRONE_GIT_HTTP_URL", "CI_REPO_CLONE_SSH_URL", "DRONE_GIT_SSH_URL"),
     )
 )
+#: The variables that say nothing about the run or its commit: all that a task with `reuse` has.
+OF_STEPS: Final = frozenset(
+    ("CI", "CI_SYSTEM_NAME", "DRONE", "CI_STEP_NAME", "DRONE_STEP_NAME", "CI_WORKSPACE", "DRONE_WORKSPACE")
+)
 #: These count only with a hash, and not with a branch: plugins take the first eight characters, and fail without.
 _HASHES: Final = ("commit", "sha", "commit_sha", "before")
 _HASH: Final = re.compile(r"[0-9a-fA-F]{8,64}")

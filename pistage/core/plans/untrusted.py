@@ -35,6 +35,7 @@ GUARDED: Final = {
     Task: {
         "constraints": "`allow_untrusted` of agents",
         "checkout": "strangers have mirrors of their own",
+        "reuse": "an untrusted run leaves no result, and removes none",
         "deploys": "the leader refuses every deployment of an untrusted run",
     },
     Context: {

@@ -59,7 +59,7 @@ class Sessions:
         self._replication = replication
         self._heartbeat_s = heartbeat_s
         self._lease_s = lease_s
-        self._listening_since = time.monotonic()
+        self._listening_since = self.opened_at = time.monotonic()
         self._sessions: dict[str, AgentSession] = {}
         self._last_heard: dict[str, float] = {}
         self._heartbeats = Heartbeats(replica)
@@ -76,7 +76,7 @@ class Sessions:
 
     def open(self) -> None:
         """Begin to lead: every agent gets a full lease to connect before it counts as silent."""
-        self._listening_since = time.monotonic()
+        self._listening_since = self.opened_at = time.monotonic()
         self._last_heard.clear()
 
     async def close(self, *, leader: str = "") -> None:
@@ -155,6 +155,18 @@ class Sessions:
             except asyncio.QueueFull:
                 log.warning("agent=%s reads too slowly: dropping its session", session.name)
                 session.is_closing.set()
+
+    async def ask(self, agent_id: str, asked: wire.AskImages) -> wire.ImageIds | None:
+        """The answer of an agent; None if it takes no work. The caller must set a deadline."""
+        if not self.takes_work(agent_id):
+            return None
+        answers = self._sessions[agent_id].answers
+        answers[asked.question] = asyncio.get_running_loop().create_future()
+        try:
+            self.send(agent_id, asked)
+            return await answers[asked.question]
+        finally:
+            del answers[asked.question]
 
     async def serve(self, request: web.Request) -> web.WebSocketResponse:
         """The WebSocket of an agent: msgpack messages of the session protocol."""

@@ -49,8 +49,14 @@ class AgentSession(Mutable, kw_only=False):
     lease_s: float = 0.0
     clock_offset_ms: int | None = None  # of its machine, as reported by the agent
     invited: InvitedAgent | None = None  # None if it has the cluster's token
+    answers: dict[str, asyncio.Future[wire.ImageIds]] = field(default_factory=dict)  # awaited, by question
     pongs: int = 0
     pong_or_end: asyncio.Event = field(default_factory=asyncio.Event)  # a ping was answered, or the session is over
+
+    def take_answer(self, ids: wire.ImageIds) -> None:
+        """Pass an answer to who still awaits it."""
+        if (awaited := self.answers.get(ids.question)) is not None and not awaited.done():
+            awaited.set_result(ids)
 
 
 class SessionTraffic:
@@ -120,6 +126,8 @@ class SessionTraffic:
                         self._session.is_closing.set()  # it connects again, and is registered with all that it can do
                     answer = partial(self._answer, wire.now_ms())
                     self._heartbeats.heard(self._session.agent_id, number, answer)
+                case wire.ImageIds() as ids:
+                    self._session.take_answer(ids)
                 case wire.Leaving(reason=reason):
                     self._on_leaving(self._session, reason)
                 case wire.Goodbye(reason=reason):

@@ -55,6 +55,7 @@ _TASK: Final = _only(
     f"""name state kept_from cleanup_until queue_timeout_s on_partition retry_limits hold_s is_placeable needs {_TIMES}
     outputs has_more_outputs leg_of matrix may_fail tests""",
     _REASON | {"cancel_reason": None, "waiting": "", "background_steps": []},
+    reuse=_only("is_hit saved_s", _REASON),
     steps=_steps,
     holds=_HOLD,
     attempts=_only(
@@ -82,7 +83,7 @@ RUN: Final = _only(
 )
 RUN_EVENT: Final = _only(
     """id kind at task attempt step name number state failure exit_code owner by agent runtime retry_of old priority
-    is_final ready_at memory_bytes count files size hold_s outcome command""",
+    is_final ready_at memory_bytes count files size hold_s outcome command run""",
     _REASON | {"notes": [], "message": "", "comment": ""},
 )
 _FIGURES: Final = "name success_rate usual_s change"

@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable
-from typing import Final
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, Generic, TypeVar
 
 from pistage.core.machine import Outcome
 from pistage.errors import Code, PistageError
 from pistage.master.group.replica import Replica
 
 log = logging.getLogger(__name__)
+K = TypeVar("K")
 
 _CHECK_EVERY_S: Final = 5.0  # a safety net: every change also wakes the loop
 _RETRY_S: Final = 0.5
@@ -50,6 +51,51 @@ class DueWork:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(_CHECK_EVERY_S):
                         await self._has_new.wait()
+
+
+class DueWorkers(Generic[K]):
+    """Run `serve` while this master leads. Each subject with due tasks has a worker, so a slow one stalls no other.
+
+    `due` lists the subjects. `do` does what is due for one, and returns whether to look again at once.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        due: Callable[[], Awaitable[Sequence[K]]],
+        do: Callable[[K], Awaitable[bool]],
+        *,
+        waiting: str,
+    ) -> None:
+        self._due, self._do, self._waiting = due, do, waiting
+        self._busy: dict[K, bool] = {}  # with whether more may have become due since its last round began
+        self._start: Callable[[K], object] = lambda _: None
+        self._work = DueWork(replica, self._start_due, is_new=lambda outcome: outcome.has_due_tasks, waiting=waiting)
+
+    async def serve(self) -> None:
+        """Until cancelled."""
+        self._busy.clear()
+        async with asyncio.TaskGroup() as group:
+            self._start = lambda subject: group.create_task(self._follow(subject))
+            await self._work.serve()
+
+    async def _start_due(self) -> bool:
+        for subject in await self._due():
+            if subject not in self._busy:
+                self._start(subject)
+            self._busy[subject] = True
+        return False
+
+    async def _follow(self, subject: K) -> None:
+        while self._busy[subject]:
+            self._busy[subject] = False
+            try:
+                is_more = await self._do(subject)
+            except PistageError as refusal:
+                await wait_after(refusal, self._waiting)
+                is_more = True
+            self._busy[subject] |= is_more
+        del self._busy[subject]
 
 
 async def wait_after(refusal: PistageError, waiting: str) -> None:

@@ -35,7 +35,14 @@ from pistage.core.definition import (
 from pistage.core.definition.document.names import with_plain_spaces
 from pistage.core.definition.planner.local_runs import with_only
 from pistage.core.notices import without_events
-from pistage.core.plans.changes import with_hold, with_mounts, without_caches, without_date
+from pistage.core.plans.changes import (
+    with_fresh_results,
+    with_hold,
+    with_mounts,
+    without_caches,
+    without_date,
+    without_reuse,
+)
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.languages import DEFAULTS, Language
 from pistage.core.plans.plan import Mount, Plan
@@ -103,6 +110,7 @@ class Submission(Frozen, kw_only=False):
     from_payload: tuple[str, ...] = ()  # the parameters that the sender of a webhook chooses, or who starts a file
     scheduled: ScheduledTime | None = None  # its logical date, if not the present; see `make_plan`
     only: tuple[str, ...] = ()  # see `with_only`
+    is_fresh: bool = False  # its tasks reuse no result
 
     def of_runner(self) -> Submission:
         """The same, sent by a runner. PistageError `forbidden`, here or when it is planned, if it needs an editor."""
@@ -117,7 +125,7 @@ class Submission(Frozen, kw_only=False):
     @property
     def is_for_one_run(self) -> bool:
         """Whether it asks for something that the runs of a trigger would not have."""
-        return self.is_untrusted or bool(self.hold_s or self.only)
+        return self.is_untrusted or bool(self.hold_s or self.only or self.is_fresh)
 
     @property
     def has_text_of_stranger(self) -> bool:
@@ -184,6 +192,7 @@ def _submission_from(loaded: dict[str, Any]) -> Submission:
         is_untrusted=sent.untrusted,
         hold_s=sent.hold_s,
         only=sent.only,
+        is_fresh=sent.fresh,
         commit=None if sent.working_tree is None else _commit_of(sent.working_tree, sent.definition),
     )
 
@@ -259,6 +268,8 @@ class Planner:
         if not self._knows_fingerprints() and any(task.deploys for task in planned.plan.tasks):  # of one version
             raise PistageError(Code.INVALID, "not every master knows `deploys` yet", hint="upgrade the others first")
         plan = with_hold(with_mounts(with_only(planned.plan, submission.only), submission.mounts), submission.hold_s)
+        plan = with_fresh_results(plan) if submission.is_fresh else plan
+        plan = plan if self._knows_fingerprints() else without_reuse(plan)  # of one version
         if submission.mounts and (own := actions(plan.name)) is not None and own.text == text:
             plan = without_caches(plan)  # what is mounted must not get into the caches of the registered action
         if submission.is_stored and not self._knows_captions():  # else its trigger would wait until the upgrade ends
@@ -266,8 +277,8 @@ class Planner:
         return replace(planned, plan=plan if submission.scheduled else self._for_masters(plan)), text
 
     def _for_masters(self, plan: Plan) -> Plan:
-        """Logical dates came with the version of fingerprints."""
-        return plan if self._knows_fingerprints() else without_date(plan)
+        """Logical dates and reuse came with the version of fingerprints."""
+        return plan if self._knows_fingerprints() else without_reuse(without_date(plan))
 
     def _tree_of(self, text: str) -> YamlText:
         """A tree follows from its text alone, so nothing can make it stale. Planning never changes one."""

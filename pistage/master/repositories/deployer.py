@@ -8,14 +8,12 @@ from typing import Final
 
 from pistage.core.commands import DecideDeployments
 from pistage.core.machine.repositories.rows import StoredRepository
-from pistage.errors import PistageError
-from pistage.master.group.due_work import DueWork, wait_after
+from pistage.master.group.due_work import DueWorkers
 from pistage.master.group.replica import Replica
 from pistage.master.repositories.deployment_order import Ancestry, verdict_of
 from pistage.master.state.queries.repositories import deployment_queries
 
 _RETRY_S: Final = 5.0
-_WAITING: Final = "deployments wait for their verdicts"
 _Place = tuple[str, str]  # a project, and an environment
 
 
@@ -24,16 +22,11 @@ class Deployer:
 
     def __init__(self, replica: Replica, ancestry_of: Callable[[StoredRepository], Ancestry]) -> None:
         self._replica, self._ancestry_of = replica, ancestry_of
-        self._busy: dict[_Place, bool] = {}  # with whether more may have become due since its last round began
-        self._start: Callable[[_Place], object] = lambda _: None
-        self._work = DueWork(replica, self._start_due, is_new=lambda outcome: outcome.has_due_tasks, waiting=_WAITING)
+        self._workers = DueWorkers(replica, self._due, self._follow, waiting="deployments wait for their verdicts")
 
     async def serve(self) -> None:
         """Until cancelled."""
-        self._busy.clear()
-        async with asyncio.TaskGroup() as group:
-            self._start = lambda place: group.create_task(self._follow(place))
-            await self._work.serve()
+        await self._workers.serve()
 
     async def decide_due(self) -> bool:
         """One round for each environment, in turn. Returns whether a command was proposed."""
@@ -43,25 +36,11 @@ class Deployer:
         async with self._replica.reader.single() as snapshot:
             return await deployment_queries.due_environments(snapshot)
 
-    async def _start_due(self) -> bool:
-        for place in await self._due():
-            if place not in self._busy:
-                self._start(place)
-            self._busy[place] = True
-        return False
-
-    async def _follow(self, place: _Place) -> None:
-        while self._busy[place]:
-            self._busy[place] = False
-            try:
-                has_proposed, has_problem = await self._decide(place)
-            except PistageError as refusal:
-                await wait_after(refusal, _WAITING)
-                has_proposed, has_problem = True, False
-            if has_problem and not has_proposed:
-                await asyncio.sleep(_RETRY_S)
-            self._busy[place] |= has_proposed or has_problem
-        del self._busy[place]
+    async def _follow(self, place: _Place) -> bool:
+        has_proposed, has_problem = await self._decide(place)
+        if has_problem and not has_proposed:
+            await asyncio.sleep(_RETRY_S)
+        return has_proposed or has_problem
 
     async def _decide(self, place: _Place) -> tuple[bool, bool]:
         """Whether a command was proposed, and whether a repository could not be read."""

@@ -38,6 +38,15 @@ class CommitHistory:
         """Id, author and subject of the newest commits that `commit` has and `since` has not."""
         return await self._read(lambda mirror: mirror.log(since, commit, count), *filter(None, (since, commit)))
 
+    async def list_files(self, commit: str) -> bytes:
+        """The output of `git ls-tree -r -z`."""
+        return await self._read(lambda mirror: mirror.list_files(commit), commit)
+
+    async def changed_paths(self, since: str, commit: str) -> tuple[str, ...] | None:
+        """As that of the mirror, but nothing is fetched."""
+        mirror = self._parts.mirror_of(self._repository, GitRemote(url=self._repository.settings.url))
+        return await mirror.changed_paths(since, commit, from_merge_base=False) if await mirror.has(since) else None
+
     async def _read(self, read: Callable[[MasterMirror], Awaitable[T]], *needed: str) -> T:
         """What the mirror has is read without its lock, and without the server."""
         parts, repository = self._parts, self._repository

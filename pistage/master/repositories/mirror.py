@@ -107,6 +107,10 @@ class MasterMirror:
             files[path], at = found[at : at + length], at + length + 2
         return files | links
 
+    async def list_files(self, commit: str) -> bytes:
+        """The output of `git ls-tree -r -z`. PistageError `too_large` for more files than a checkout can have."""
+        return await self._git("ls-tree", "-r", "-z", commit, output_bytes_max=limits.BUNDLE_FILES_MAX * _CHANGE_BYTES)
+
     async def changed_paths(self, since: str, commit: str, *, from_merge_base: bool) -> tuple[str, ...] | None:
         """The paths that differ between two commits; None if they are too many, or `since` cannot be had.
 

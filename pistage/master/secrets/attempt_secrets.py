@@ -27,7 +27,7 @@ from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries, attempt_queries
 from pistage.master.state.queries.repositories import suspension_queries
-from pistage.value import Frozen, Hidden
+from pistage.value import Frozen, Hidden, replace
 from pistage.wire.secrets import SecretsRequest
 
 log = logging.getLogger(__name__)
@@ -86,8 +86,7 @@ async def secrets_for(
         values[password] = known[password].value.decode()
     for use in uses:
         if (secret := known.get(use.name)) is None:
-            hint = f"set it with `pistage secret set {use.name}`"
-            raise PistageError(Code.NOT_FOUND, f"there is no secret {use.name!r}", hint=hint)
+            raise _missing(use.name)
         await _refuse_unless_allowed(snapshot, row, use, secret.rule)
         if secret.rule.source:
             places[use.name] = secret.rule.source
@@ -96,6 +95,24 @@ async def secrets_for(
     names = ",".join((*values, *places))
     log.debug("attempt=%s agent=%s may have secrets=%s", request.attempt_id, row["agent_name"], names)
     return GrantedSecrets(values, places, row)
+
+
+async def refuse_unless_for_task(
+    snapshot: Snapshot, run_id: str, position: int, rules: Mapping[str, SecretRule]
+) -> None:
+    """The PistageError of `secrets_for` on any agent, for a task without identity tokens. `rules` are by secret."""
+    row = await attempt_queries.unplaced_task(snapshot, run_id, position)
+    uses = secret_uses_of(json.loads(row["spec"]), row["late"])
+    _refuse_unless_same_repository(row)
+    await shell_rule.refuse_if_debugged(snapshot, row, uses)
+    for use in uses:
+        if use.name not in rules:
+            raise _missing(use.name)
+        await _refuse_unless_allowed(snapshot, row, use, replace(rules[use.name], agents=()))
+
+
+def _missing(name: str) -> PistageError:
+    return PistageError(Code.NOT_FOUND, f"there is no secret {name!r}", hint=f"set it with `pistage secret set {name}`")
 
 
 async def _claims(snapshot: Snapshot, row: Row, use: StepSecret) -> dict[str, Any]:

@@ -343,6 +343,9 @@ class Runtime(Protocol):
     def installs(self) -> tuple[str, ...]:
         """Those of them whose requirements can be installed."""
 
+    async def image_id(self, name: str) -> str | None:
+        """The id of the image that a step would get for this name; None unless that is known without a registry."""
+
     async def gpus(self) -> Sequence[Gpu]:
         """The GPUs of this machine that can be assigned to steps."""
 

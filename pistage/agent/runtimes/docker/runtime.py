@@ -78,6 +78,11 @@ class DockerRuntime(DockerResources):
         """See `Runtime`: images provide the installers."""
         return ()
 
+    async def image_id(self, name: str) -> str | None:
+        with translated_errors():
+            image = await self.engine.image(name)
+        return None if image is None else str(image["Id"])
+
     async def gpus(self) -> Sequence[Gpu]:
         """See `Runtime`: the GPUs of this machine, if the engine runs on it."""
         found = await asyncio.to_thread(gpus.found_below)

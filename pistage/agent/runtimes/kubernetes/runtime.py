@@ -156,6 +156,10 @@ class KubernetesRuntime:
         """See `Runtime`: images provide the installers."""
         return ()
 
+    async def image_id(self, name: str) -> str | None:
+        """See `Runtime`: each node has images of its own."""
+        return None
+
     async def gpus(self) -> Sequence[Gpu]:
         """See `Runtime`. Only their number means something: Kubernetes chooses the devices."""
         is_amd = self._settings.kubernetes_gpu_resource.startswith("amd.com/")

@@ -163,6 +163,9 @@ class OciRuntime:
         """See `Runtime`: images provide the installers."""
         return ()
 
+    async def image_id(self, name: str) -> str | None:
+        return await self._machine.images.id_of(name)
+
     async def gpus(self) -> Sequence[Gpu]:
         """See `Runtime`: it gives none to containers."""
         return ()

@@ -86,6 +86,9 @@ class ProcessRuntime:
     def installs(self) -> tuple[str, ...]:
         return tuple(name for name in self.languages() if self._programs.can_install(name))
 
+    async def image_id(self, name: str) -> str | None:
+        return None
+
     async def sweep(self, cluster_id: str, attempts: Collection[str], runs: Collection[str]) -> None:
         await self._programs.sweep()
         self._resources.secret_files.sweep(attempts)

@@ -10,7 +10,7 @@ import click
 from pistage.cli import completion, documents
 from pistage.cli.arguments import options
 from pistage.cli.connection import connect
-from pistage.cli.follow_options import FollowOptions, add_follow_options, hold_option, require_detachable
+from pistage.cli.follow_options import FollowOptions, add_follow_options, fresh_option, hold_option, require_detachable
 from pistage.cli.process import signals
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.client import all_items
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 @options.ref_options
 @click.option("--with", "pairs", multiple=True, metavar="NAME=VALUE", help="Set an input; repeatable.")
 @options.with_file_option("Inputs from a YAML or JSON file; repeatable.")
+@fresh_option
 @hold_option
 @add_follow_options
 @stdio.result_option
@@ -47,10 +48,13 @@ def run_pipeline(
     follow: FollowOptions,
     config: Config[ClientConfig],
     fmt: str = "table",
+    is_fresh: bool = False,
     **ref: str | None,
 ) -> int:
     body = documents.inputs_of(documents.parameters(pairs, with_files), None)
-    body |= {key: value for key, value in {**ref, "hold_s": hold_s}.items() if value is not None}
+    body |= {
+        key: value for key, value in {**ref, "hold_s": hold_s, "fresh": is_fresh or None}.items() if value is not None
+    }
     return signals.run(run_and_follow(config, target, body, follow.in_format(fmt)))
 
 

@@ -19,7 +19,7 @@ from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS
 from pistage.core.repositories.ref_rules import ref_text
 
 cache_verb = CommandGroup(
-    "cache", help="List and delete caches: the files that steps save with `cache` for later runs of their pipeline."
+    "cache", help="List and delete what later runs of a pipeline use: the files of `cache`, and the results of `reuse`."
 )
 
 
@@ -34,7 +34,9 @@ def _ref_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 @cache_verb.command(
-    "ls", help="List the caches of one pipeline or of all. A key has one cache for each version of its `files`."
+    "ls",
+    help="""List the caches and task results of one pipeline or of all. A key has one cache for each version of its
+    `files`. The KEY of a result is its task, which has one result for each set of inputs.""",
 )
 @click.argument("pipeline", required=False)
 @click.option("--repo", "repository", metavar="REPOSITORY", help="Only this repository.")
@@ -49,6 +51,7 @@ def list_caches(
     columns: dict[str, stdio.Cell] = {
         "PIPELINE": lambda one: str(one["pipeline"]),
         "KEY": lambda one: str(one["key"]),
+        "KIND": lambda one: "result" if one.get("is_result") else "cache",
         "SCOPE": _user,
         "FILES": lambda one: f"{one['files']:,}",
         "SIZE": lambda one: stdio.size(one["size"]),
@@ -59,7 +62,8 @@ def list_caches(
 
 
 @cache_verb.command(
-    "rm", help="Delete the caches of a pipeline, or only those of KEY. The next run starts without them."
+    "rm",
+    help="Delete the caches and task results of a pipeline, or only those of a KEY or task. The next run has none.",
 )
 @click.argument("pipeline")
 @click.argument("key", required=False)

@@ -14,7 +14,7 @@ from pistage.cli import completion, documents
 from pistage.cli.arguments import options
 from pistage.cli.arguments.parsed import Parsed
 from pistage.cli.connection import Connection, connect
-from pistage.cli.follow_options import FollowOptions, add_follow_options, hold_option, require_detachable
+from pistage.cli.follow_options import FollowOptions, add_follow_options, fresh_option, hold_option, require_detachable
 from pistage.cli.local.home import Home
 from pistage.cli.local.tree_paths import tree_of
 from pistage.cli.process import signals
@@ -45,9 +45,9 @@ _DECLINED = 3  # the exit code for what was cancelled
 
     A name such as shop/prices/Release starts that pipeline of a repository, like `pistage repo run`.
 
-    A pipeline with `schedule`, `crontab` or `after` is registered instead of run, unless you pass --now, --hold or
-    --only. If this replaces a schedule, the changes are listed. On a terminal, the command asks first if you pass
-    --with or if another user owns the schedule.
+    A pipeline with `schedule`, `crontab` or `after` is registered instead of run, unless you pass --now, --fresh,
+    --hold or --only. If this replaces a schedule, the changes are listed. On a terminal, the command asks first if
+    you pass --with or if another user owns the schedule.
 
     JSON and YAML output implies --wait unless you pass --detach, and is a list of runs if there is no FILE. Exit codes:
     0 succeeded, 1 failed, 3 cancelled; with --wait, 6 if no registered agent can run a task.
@@ -72,6 +72,7 @@ _DECLINED = 3  # the exit code for what was cancelled
     help="Mount a directory or file of this machine into every step, such as .:/src; repeatable.",
 )
 @click.option("--untrusted", "is_untrusted", is_flag=True, help="Run now as an untrusted run, without secrets.")
+@fresh_option
 @hold_option
 @add_follow_options
 @click.option("-v", "--verbose", count=True, help="Log more to stderr.")
@@ -87,6 +88,7 @@ def run_verb(
     is_now: bool,
     mounts: tuple[dict[str, object], ...],
     is_untrusted: bool = False,
+    is_fresh: bool = False,
     hold_s: int | None = None,
     follow: FollowOptions,
     verbose: int,
@@ -101,6 +103,7 @@ def run_verb(
     given, follow = documents.parameters(pairs, with_files), follow.in_format(fmt)
     more = documents.inputs_of(given, start_node, mounts) | ({"untrusted": True} if is_untrusted else {})
     more |= {"hold_s": hold_s} if hold_s else {}
+    more |= {"fresh": True} if is_fresh else {}
     more |= {"only": list(only)} if only else {}
     if chosen := {key: value for key, value in ref.items() if value is not None}:
         from pistage.cli.verbs.repositories.manual_runs import run_and_follow
@@ -121,7 +124,7 @@ def run_verb(
     assert target is not None, "without one there is a tree"
     body = documents.submission(target, parameters={}, start_node=None) | more
     again = _at_once(target, pairs, with_files, start_node, mounts)
-    is_now = is_now or is_untrusted or bool(hold_s or only)
+    is_now = is_now or is_untrusted or is_fresh or bool(hold_s or only)
     return signals.run(_run(config, target, body, follow, is_now=is_now, again=again, fmt=fmt))
 
 

@@ -26,9 +26,9 @@ _NO_OBSTACLE = "suitable, the task is waiting for its turn"
 
 @click.command(
     "why",
-    help="""Explain why tasks are waiting, agent by agent, or why they were retried, skipped or cancelled.
+    help="""Explain why tasks are waiting, agent by agent, or why they were retried, skipped, cancelled or not reused.
 
-    Without TASK, explains all tasks that have not succeeded.
+    Without TASK, explains all tasks that have not succeeded, and those with `reuse`.
     """,
 )
 @click.argument("what", metavar="RUN[/TASK]", shell_complete=completion.complete_run)
@@ -133,7 +133,9 @@ def _ways(task: Any) -> Iterator[str]:
 
 
 def _history(task: Any) -> Iterator[str]:
-    """Ended attempts, and who cancelled the task."""
+    """Why no earlier result was reused, ended attempts, and who cancelled the task."""
+    if (reuse := task.get("reuse")) and not reuse["is_hit"]:
+        yield f"not reused: {reuse['reason']}"
     for attempt in task["attempts"]:
         if attempt.get("finished_at"):
             where = attempt.get("agent_name") or attempt["agent_id"]

@@ -95,9 +95,8 @@ def _misspelt_key(key: str, level: Level, homes: Mapping[str, KeyHome]) -> Unkno
 
 def _severity(near: str, level: Level) -> Literal["slip", "warning"]:
     """A word that resembles a key of version 0.4 was a note before it."""
-    return (
-        "warning" if level.has_work and near in {"todo", "compat", "title", "deploys", "shell", "shm_size"} else "slip"
-    )
+    is_newer = near in {"todo", "compat", "title", "deploys", "reuse", "shell", "shm_size"}
+    return "warning" if level.has_work and is_newer else "slip"
 
 
 def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping[str, KeyHome]) -> UnknownKey:

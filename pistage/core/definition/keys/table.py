@@ -58,6 +58,7 @@ from pistage.core.definition.readers.storage import (
 from pistage.core.definition.repository.checkouts import checkout_schema
 from pistage.core.definition.repository.events import events_schema
 from pistage.core.definition.repository.filters import patterns_schema
+from pistage.core.definition.repository.reuse import reuse_schema
 from pistage.core.plans.plan import Compat, OnPartition, Plan, Step, Task, Workspace
 from pistage.value import replace
 
@@ -198,6 +199,14 @@ _OF_TASKS: Final = (
         text(),
         TASKS,
         more="See [deployments](../guides/deployments.md).",
+        home="a task",
+    ),
+    KeySpec(
+        "reuse",
+        "Reuse an earlier result if no input has changed: `true`, or a mapping.",
+        reuse_schema(),
+        TASKS,
+        more="See [result reuse](../guides/result-reuse.md).",
         home="a task",
     ),
 )

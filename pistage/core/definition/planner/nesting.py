@@ -39,6 +39,9 @@ def check_nested_group(
     if group.reports is not None and not task.has_reports:
         message = f"the action '{name}' has 'reports', and this task has none"
         report.error(at, "undeclared-reports", message, "write them in the task that uses it")
+    if group.reuse is not None and not task.has_reuse:
+        message = f"the action '{name}' has 'reuse', which has no effect where it is a part of another task"
+        report.warn(at, "no-effect", message, "write 'reuse' in the task that uses it")
     if group.files is not None:
         message = f"the action '{name}' has 'files' from one of its tasks to another, so it cannot be a part of a task"
         report.error(at, "nested-files", message, "write its tasks into the pipeline")

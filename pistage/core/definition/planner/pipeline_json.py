@@ -43,6 +43,7 @@ from pistage.core.definition.readers.plugin_settings import plugin_settings
 from pistage.core.definition.readers.retries import check_growth
 from pistage.core.definition.readers.schedules import crontab_field
 from pistage.core.definition.readers.storage import declared_networks, declared_volumes, directory_field
+from pistage.core.definition.repository.reuse import with_reuse
 from pistage.core.definition.templates.late_templates import LateNames, LateString, names_of_group
 from pistage.core.definition.templates.parameter_checks import check_names
 from pistage.core.definition.templates.rendering import LATE_IN_SERVICES, Renderer, with_each_service
@@ -207,7 +208,8 @@ class _Pipeline(Frozen, kw_only=False):
         node = self._with_late_texts(node, ("artifacts", "reports"), late)
         kept = self._files_reader().of_group(node.get("artifacts"), node.get("files"), node.get("reports"), needed)
         late_values = (*task.late, *kept.late)
-        return replace(task, artifacts=kept.artifacts, files=kept.files, reports=kept.reports, late=late_values)
+        task = replace(task, artifacts=kept.artifacts, files=kept.files, reports=kept.reports, late=late_values)
+        return with_reuse(task, node.get("reuse"), self.report)
 
     def _approval(self, node: MapNode, late: LateNames | None) -> Approval | None:
         def render(message: Node) -> Node | None:

@@ -119,6 +119,7 @@ class TaskBuilder(Mutable, kw_only=False):
     outputs: frozenset[str] = frozenset()  # the names of those that the task declares
     artifacts: frozenset[str] = frozenset()
     has_reports: bool = False
+    has_reuse: bool = False
     checkout: Checkout | None = None
     retry: Retry = field(default_factory=Retry)  # unless its settings have one
     takes_matrix: bool = False  # from the action that is all of the task

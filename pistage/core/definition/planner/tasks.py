@@ -32,6 +32,7 @@ from pistage.core.definition.readers.retries import WITHOUT_FAILURES, check_grow
 from pistage.core.definition.repository.checkouts import checkout_field
 from pistage.core.definition.repository.files import run_name
 from pistage.core.definition.repository.filters import ChangedFiles
+from pistage.core.definition.repository.reuse import with_reuse
 from pistage.core.definition.source.library import Library
 from pistage.core.definition.source.parsing import Definition, GroupSource
 from pistage.core.definition.templates.late_templates import LATE_NAMES, LateNames, names_of_group
@@ -146,6 +147,7 @@ def _task(expander: Expander, use: Use, group: GroupSource, needed: Sequence[Gro
         outputs=frozenset(one.name for one in group.outputs),
         artifacts=names_of_artifacts(group.artifacts),
         has_reports=group.reports is not None,
+        has_reuse=group.reuse is not None,
         checkout=_checkout(use.definition, group, expander.library),
         retry=Retry() if use.definition.events is None else WITHOUT_FAILURES,
         takes_matrix=bool(group.has_matrix_of_action),
@@ -190,7 +192,7 @@ def _task(expander: Expander, use: Use, group: GroupSource, needed: Sequence[Gro
         **builder.task_fields(settings),
     )
     _check_containers(task, group, expanded.image, expander.renderer, use.definition.report)
-    return task
+    return with_reuse(task, group.reuse, use.definition.report)
 
 
 def _check_containers(

@@ -109,6 +109,16 @@ def workspace_with_files(
     return Workspace.SHARED if present else asked
 
 
+def lasting_field(report: DocumentReport, node: Node | None, label: str) -> float | None:
+    """A duration in seconds without a limit, or `forever`."""
+
+    def parse(text: str) -> float | None:
+        seconds = limits.KEEP_FOREVER_S if text == FOREVER else seconds_of(text)
+        return min(seconds, limits.KEEP_FOREVER_S) if seconds else None
+
+    return measure_field(report, node, label, parse, expected="a duration or forever", sample="30d")
+
+
 class FilesReader(Frozen, kw_only=False):
     """Reads the keys about files at one place, whose patterns may have late values.
 
@@ -184,7 +194,7 @@ class FilesReader(Frozen, kw_only=False):
             paths=_plain(self._patterns(node.get("paths"), label), late),
             exclude=_plain(self._patterns(node.get("exclude"), f"{label}.exclude"), late),
             when=choice_field(self.report, node.get("when"), f"{label}.when", KeepWhen) or KeepWhen.SUCCESS,
-            keep_s=self._keep(node.get("keep"), f"{label}.keep"),
+            keep_s=lasting_field(self.report, node.get("keep"), f"{label}.keep"),
             every_s=self._every(node.get("every"), f"{label}.every"),
             is_resumed=boolean_field(self.report, node.get("resume"), f"{label}.resume"),
             may_be_missing=missing is Missing.IGNORE,
@@ -193,13 +203,6 @@ class FilesReader(Frozen, kw_only=False):
             message = f"{label} is stored only after a success, so an attempt that fails leaves nothing to resume"
             self.report.warn(node.keys["resume"], "no-effect", message, "add 'every: 10m' or 'when: always'")
         return artifact
-
-    def _keep(self, node: Node | None, label: str) -> float | None:
-        def parse(text: str) -> float | None:
-            seconds = limits.KEEP_FOREVER_S if text == FOREVER else seconds_of(text)
-            return min(seconds, limits.KEEP_FOREVER_S) if seconds else None
-
-        return measure_field(self.report, node, label, parse, expected="a duration or forever", sample="30d")
 
     def _every(self, node: Node | None, label: str) -> float | None:
         least = limits.CHECKPOINT_S_MIN

@@ -12,15 +12,14 @@ from pistage.core.definition.document.declaration import Schema
 from pistage.core.definition.document.fields import describe_node
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.templates.template import is_template
+from pistage.core.paths.filters import NOT, expression_of_list, reached_submodules
 from pistage.core.paths.patterns import PathPatternError, clean_pattern
-from pistage.core.paths.selection import Selection, expression_of
 from pistage.core.plans.git import BRANCHES, TAGS, GitEvent
 from pistage.core.repositories.commits import Commit
 from pistage.core.values.nodes import ListNode, Node, ScalarNode, shortened
 from pistage.core.values.scalars import ScalarKind
 from pistage.value import Frozen
 
-_NOT: Final = "!"
 _NOT_IN_NAMES: Final = re.compile(r"[\x00-\x20\x7f~^:\\]|\.\.|//|^/|/$")  # see git-check-ref-format(1)
 _OF_EXPRESSIONS: Final = re.compile(r"^\^|\$$|\]\+|\\|\|")
 _MATCHING_MAX: Final = 200_000_000  # characters of patterns times those of paths, for one file: about a second at worst
@@ -35,27 +34,17 @@ class NameFilter(Frozen, kw_only=False):
 
     def takes(self, name: str) -> bool:
         """Whether a branch or a tag passes."""
-        return self._takes_any([name], is_whole=True)
+        return expression_of_list(self.patterns, is_whole=True).fullmatch(name) is not None
 
     def takes_a_file_of(self, paths: Sequence[str]) -> bool:
         """Whether one of the files passes. A directory stands for all that is in it.
 
         A path that ends in a slash is a submodule: any file in it may have changed.
         """
-        if submodules := [path[:-1] for path in paths if path.endswith("/")]:
-            wanted = Selection(one for one in self.patterns if not one.startswith(_NOT))
-            unwanted = Selection(one[1:] for one in self.patterns[-1:] if one.startswith(_NOT))
-            if any(wanted.enters(path) and not unwanted.takes(path) for path in submodules):
-                return True
-        return self._takes_any([path.removesuffix("/") for path in paths], is_whole=False)
-
-    def _takes_any(self, names: Sequence[str], *, is_whole: bool) -> bool:
-        rules = [
-            (expression_of(one.removeprefix(_NOT), is_whole=is_whole), not one.startswith(_NOT))
-            for one in reversed(self.patterns)
-        ]
-        otherwise = self.patterns[0].startswith(_NOT)
-        return any(next((takes for rule, takes in rules if rule.fullmatch(name)), otherwise) for name in names)
+        if reached_submodules(self.patterns, [path[:-1] for path in paths if path.endswith("/")]):
+            return True
+        passes = expression_of_list(self.patterns).fullmatch
+        return any(passes(path.removesuffix("/")) for path in paths)
 
     def __str__(self) -> str:
         return shortened(", ".join(self.patterns), 100)
@@ -108,7 +97,7 @@ def _pattern(report: DocumentReport, node: Node, label: str, clean: Callable[[st
         message = f"{label} must be a pattern or a list of them, not {describe_node(node)}"
         report.slip(node, "wrong-kind", message, "write each in quotes: ['a/**', '!a/b']")
         return None
-    sign = _NOT if node.text.startswith(_NOT) else ""
+    sign = NOT if node.text.startswith(NOT) else ""
     try:
         return sign + clean(_with_known_signs(node.text.removeprefix(sign)))
     except PathPatternError as error:
@@ -149,7 +138,7 @@ def _path_pattern(text: str) -> str:
     if text.startswith("/"):
         hint = f"write it from the root of the repository: '{shortened(text.lstrip('/')) or '**'}'"
         raise PathPatternError("is absolute", hint)
-    if text.startswith(_NOT):
+    if text.startswith(NOT):
         raise PathPatternError("begins with two '!'", "write one to exclude files")
     pattern = clean_pattern(text, may_be_anywhere=True)
     return "**" if pattern == "." else pattern

@@ -37,7 +37,7 @@ from pistage.value import Frozen, field, replace
 
 _NO_SETTINGS = MapNode(entries={}, keys={})
 #: In a definition that is one step these keys are for the whole.
-_OF_ONLY_TASK = ("artifacts", "reports", "approve", "deploys")
+_OF_ONLY_TASK = ("artifacts", "reports", "approve", "deploys", "reuse")
 _NOT_OF_ONLY_STEP = DEFINITION.keys - {*TASKS_KEYS, "image", "description"} | {*_OF_ONLY_TASK}
 
 
@@ -76,6 +76,7 @@ class GroupSource(Frozen):
     reports: Node | None = None
     approve: Node | None = None
     deploys: Node | None = None
+    reuse: Node | None = None
     paths: NameFilter | None = None
     checkout: Node | None = None
 
@@ -266,6 +267,7 @@ def _group_with(
         reports=keys.get("reports"),
         approve=keys.get("approve"),
         deploys=keys.get("deploys"),
+        reuse=keys.get("reuse"),
         paths=check_paths(report, keys.get("paths"), paths_field(report, keys.get("paths"))),
         checkout=keys.get("checkout"),
     )

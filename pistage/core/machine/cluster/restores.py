@@ -52,6 +52,7 @@ class RestoreMark(Frozen):
 def begin_again(db: sqlite3.Connection, mark: RestoreMark, *, skipped: int) -> None:
     """Mark a state that no master has open, and let its counters go on `skipped` above the highest of them."""
     meta.put(db, {meta.RESTORE: codec.to_json(RestoreMark, mark)})
+    db.execute("DELETE FROM task_result WHERE key != ''")  # a later failure or `cache rm` may have removed any of them
     if skipped:
         number = db.execute(_HIGHEST).fetchone()[0] + skipped
         meta.put(db, {meta.COUNTED_FROM: str(number), "epochs_gone": str(number)})
@@ -102,8 +103,8 @@ def note_archived(db: sqlite3.Connection, run_id: str, url: str, place: str) -> 
 
 def forget_output(db: sqlite3.Connection, run_ids: Sequence[str]) -> None:
     """Record that these runs lost their output after the state was saved. No entry did that, so there is no event."""
-    position = meta.position(db)
-    drops = tuple(Drop(run_id=run_id, reason="it was removed while the backup was taken") for run_id in run_ids)
+    position, newest_first = meta.position(db), sorted(run_ids, reverse=True)  # a run keeps those that it reuses
+    drops = tuple(Drop(run_id=run_id, reason="it was removed while the backup was taken") for run_id in newest_first)
     outputs.drop(Transaction(db, position.index, position.at), DropOutput(drops=drops))
 
 

@@ -27,6 +27,7 @@ LAST_BEGUN: Final = """
 #: Whether `task` has deployed, itself or in the run that it was kept from, and another deployment has begun since.
 IS_REPLACED: Final = f"""
 EXISTS (SELECT 1 FROM deployment WHERE deployment.position = COALESCE(task.leg_of, task.position)
+        AND task.kept_position IS NULL
         AND deployment.run_id = COALESCE(task.kept_from, task.run_id) AND deployment.begun < {LAST_BEGUN})
 """
 # A preview is not rolled back once its branch is gone.

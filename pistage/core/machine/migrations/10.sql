@@ -173,16 +173,36 @@ CREATE INDEX commit_status_by_run ON commit_status (run_id);
 CREATE INDEX commit_status_failing ON commit_status (repository_id, run_id) WHERE problem != '';
 CREATE INDEX commit_status_open ON commit_status (repository_id, run_id) WHERE is_final = 0;
 CREATE TABLE task_result (
+  key TEXT NOT NULL DEFAULT '',
   repository_id TEXT NOT NULL,
   ref TEXT NOT NULL,
   file TEXT NOT NULL,
   task TEXT NOT NULL,
+  until INTEGER,
   run_id TEXT NOT NULL,
   position INTEGER,
   commit_id TEXT NOT NULL,
   definitions TEXT NOT NULL,
-  PRIMARY KEY (repository_id, ref, file, task)
+  PRIMARY KEY (repository_id, ref, file, task, key)
 );
 CREATE INDEX task_result_by_run ON task_result (run_id, task);
+CREATE INDEX task_result_by_key ON task_result (key) WHERE key != '';
+CREATE INDEX task_result_by_age ON task_result (repository_id, ref, file, task, until) WHERE key != '';
 ALTER TABLE pipeline ADD COLUMN short_name TEXT;
 CREATE INDEX pipeline_by_short_name ON pipeline (project, short_name) WHERE short_name IS NOT NULL;
+ALTER TABLE task ADD COLUMN kept_position INTEGER;
+ALTER TABLE task ADD COLUMN reuse_state TEXT;
+CREATE INDEX task_key_due ON task (run_id, position) WHERE reuse_state = 'due' AND state = 'pending';
+ALTER TABLE artifact ADD COLUMN keep_ms INTEGER;
+CREATE TABLE task_key (
+  run_id TEXT NOT NULL,
+  position INTEGER NOT NULL,
+  key TEXT NOT NULL,
+  files TEXT NOT NULL,
+  decided INTEGER NOT NULL,
+  reason TEXT NOT NULL,
+  images TEXT NOT NULL,
+  inputs TEXT NOT NULL,
+  PRIMARY KEY (run_id, position)
+);
+CREATE INDEX task_key_missed ON task_key (key, decided) WHERE reason != '';

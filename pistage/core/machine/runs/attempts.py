@@ -11,6 +11,7 @@ from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core import demand as demands
 from pistage.core.changes import AttemptEnded
+from pistage.core.machine import task_results
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.runs import cancellation, debug_marks, holds, kept_files, legs, queued_tasks, states
@@ -18,6 +19,7 @@ from pistage.core.machine.runs.cancellation import CANCEL_REASON
 from pistage.core.model import Result, State, StreamEnd, check_transition
 from pistage.core.plans.changes import with_more_memory
 from pistage.core.plans.plan import Backoff, FailureClass, Task
+from pistage.core.plans.reuse import ObservedInputs
 from pistage.core.plans.service_steps import is_service_step
 from pistage.errors import PistageError
 from pistage.value import replace
@@ -156,12 +158,20 @@ def _finish(tx: Transaction, event: c.Finished, run_id: str, task: str) -> None:
         tx.record(run_id, "attempt_noted", task=task, attempt=event.attempt_id, notes=list(event.notes))
     if event.reports:
         tx.db.execute(_KEEP_REPORT, (event.reports, event.attempt_id))
-    end(tx, event.attempt_id, event.result, at=event.at, outputs=event.outputs)
+    end(tx, event.attempt_id, event.result, at=event.at, outputs=event.outputs, observed=event.observed)
 
 
-def end(tx: Transaction, attempt_id: str, result: Result, *, at: int | None = None, outputs: str = "") -> None:
+def end(
+    tx: Transaction,
+    attempt_id: str,
+    result: Result,
+    *,
+    at: int | None = None,
+    outputs: str = "",
+    observed: ObservedInputs | None = None,
+) -> None:
     """End a running attempt, and with it its task, unless the task is retried."""
-    *key, state, failures, cancel_reason = tx.db.execute(_ENDING, (attempt_id,)).fetchone()
+    *key, state, failures, reuse_state, cancel_reason = tx.db.execute(_ENDING, (attempt_id,)).fetchone()
     key = TaskKey(*key)
     _close(tx, attempt_id, result, at or tx.at)
     counted: dict[str, int] = json.loads(failures)
@@ -173,6 +183,8 @@ def end(tx: Transaction, attempt_id: str, result: Result, *, at: int | None = No
             return
     if outputs:
         tx.db.execute(_KEEP_OUTPUTS, (*key.id, outputs))
+    if reuse_state is not None:
+        task_results.note_end(tx, key, result.state, observed)
     states.end_task(tx, key, State(state), result.state, result.reason)
     if not _is_one_of_many(tx, key, result):
         states.settle(tx, key.run_id)
@@ -272,7 +284,7 @@ def _seek_room_for_gang(tx: Transaction, key: TaskKey, gang: str, memory_bytes: 
 
 
 _ENDING = f"""
-SELECT attempt.run_id, attempt.position, task.name, task.state, task.failures, {CANCEL_REASON}
+SELECT attempt.run_id, attempt.position, task.name, task.state, task.failures, task.reuse_state, {CANCEL_REASON}
 FROM attempt
 JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position
 JOIN run ON run.id = attempt.run_id

@@ -19,8 +19,7 @@ from pistage.value import Frozen
 
 #: How the `action` of an owner begins that is a digest.
 APART: Final = "apart:"
-#: Selects the row for `cache_owner` by the id of an attempt.
-OWNER_OF_ATTEMPT: Final = f"""
+_OWNER: Final = f"""
 SELECT run.project, run.name, run.is_untrusted, COALESCE(run.stranger, 'run ' || run.id), run.plan, {SPEC},
   (SELECT sha256 FROM action WHERE action.project = run.project AND action.name = run.name AND text = run.source),
   (SELECT value FROM meta WHERE key = 'command_version'), run.repository_id, run.git_ref, {UNACCEPTED},
@@ -28,10 +27,14 @@ SELECT run.project, run.name, run.is_untrusted, COALESCE(run.stranger, 'run ' ||
    WHERE approval.run_id = run.id AND approval.position = COALESCE(task.leg_of, task.position)),
   IIF(run.repository_id IS NULL AND EXISTS (
     SELECT 1 FROM task AS one WHERE one.run_id = run.id AND instr(one.spec, '"approval":{{')), run.source, NULL)
-FROM attempt JOIN run ON run.id = attempt.run_id
-JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position
-WHERE attempt.id = ?
+FROM task JOIN run ON run.id = task.run_id
 """
+#: Selects the row for `cache_owner` by the id of an attempt.
+OWNER_OF_ATTEMPT: Final = (
+    f"{_OWNER} WHERE (task.run_id, task.position) = (SELECT run_id, position FROM attempt WHERE id = ?)"
+)
+#: The same by the id of a run and the position of a task.
+OWNER_OF_TASK: Final = f"{_OWNER} WHERE task.run_id = ? AND task.position = ?"
 
 
 class CacheOwner(Frozen):

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Final, assert_never
 
 from pistage.core import commands as c
+from pistage.core.machine import task_results
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import stored_bytes
 from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, cache_owner
@@ -14,8 +15,9 @@ from pistage.core.model import INSTANT_MAX
 from pistage.value import astuple
 
 _PUT_ARTIFACT: Final = """
-INSERT INTO artifact (run_id, position, name, attempt_id, bundle, files, size, at, kept_until)
-SELECT run_id, position, ?, id, ?, ?, ?, ?, ? FROM attempt WHERE id = ?
+INSERT INTO artifact (run_id, position, name, attempt_id, bundle, files, size, at, kept_until, keep_ms)
+SELECT run_id, position, ?, id, ?, ?, ?, ?, ?, IIF(reuse_state IS NULL, NULL, ?)
+FROM attempt JOIN task USING (run_id, position) WHERE id = ?
 ON CONFLICT (run_id, position, name) DO UPDATE
 SET attempt_id = excluded.attempt_id, bundle = excluded.bundle, files = excluded.files, size = excluded.size,
     at = excluded.at, kept_until = excluded.kept_until
@@ -40,7 +42,7 @@ _HAS_HEAD: Final = "SELECT 1 FROM head WHERE repository_id = ? AND ref = ?"
 def store_artifact(tx: Transaction, event: c.ArtifactStored, *, run_id: str, task: str) -> None:
     """Record an artifact of a running attempt; it replaces that of an earlier one."""
     kept_until = None if event.keep_ms is None else min(tx.at + event.keep_ms, INSTANT_MAX)
-    about = (event.name, event.bundle, event.files, event.size, tx.at, kept_until, event.attempt_id)
+    about = (event.name, event.bundle, event.files, event.size, tx.at, kept_until, event.keep_ms, event.attempt_id)
     replaced = _size_in(tx.db.execute(_REPLACED_ARTIFACT, (event.attempt_id, event.name)))
     tx.db.execute(_PUT_ARTIFACT, about)
     stored_bytes.count_for_run(tx, run_id, event.size - replaced)
@@ -80,6 +82,7 @@ def drop_with_output(tx: Transaction, run_id: str) -> None:
     """Remove the artifacts of a run that loses its output, except those with a time of their own."""
     gone = tx.db.execute("DELETE FROM artifact WHERE run_id = ? AND kept_until IS NULL RETURNING size", (run_id,))
     stored_bytes.count_for_run(tx, run_id, -_size_in(gone))
+    task_results.forget_incomplete(tx, run_id)
 
 
 def carry_out(tx: Transaction, command: c.FileCommand) -> dict[str, object]:
@@ -106,6 +109,7 @@ def _remove_artifacts(tx: Transaction, command: c.RemoveArtifacts) -> dict[str, 
         ).fetchall()
         if gone:
             removed += 1
+            task_results.forget_incomplete(tx, key.run_id, key.position)
             stored_bytes.count_for_run(tx, key.run_id, -_size_in(gone))
             (task,) = tx.db.execute(
                 "SELECT name FROM task WHERE run_id = ? AND position = ?", (key.run_id, key.position)
@@ -117,6 +121,9 @@ def _remove_artifacts(tx: Transaction, command: c.RemoveArtifacts) -> dict[str, 
 def _remove_caches(tx: Transaction, command: c.RemoveCaches) -> dict[str, object]:
     removed = 0
     for key in command.keys:
+        if key.is_result:
+            removed += task_results.forget_key(tx, key.files_hash, key.git_ref)
+            continue
         gone = tx.db.execute(f"DELETE FROM cache {_CACHE} RETURNING size", _cache_key(key)).fetchall()
         removed += len(gone)
         stored_bytes.count(tx, key.project, -_size_in(gone), is_untrusted=key.is_untrusted)

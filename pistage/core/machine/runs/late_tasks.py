@@ -18,7 +18,7 @@ from pistage.core.model import State
 from pistage.core.plans.late_values import LateKind
 from pistage.core.plans.plan import Constraint, Task
 
-_TASK: Final = "SELECT name, state, late_state, spec FROM task WHERE run_id = ? AND position = ?"
+_TASK: Final = "SELECT name, state, late_state, spec, reuse_state FROM task WHERE run_id = ? AND position = ?"
 _KEEP_VALUES: Final = """
 INSERT INTO task_values (run_id, position, late, outputs) VALUES (?, ?, ?, '')
 ON CONFLICT (run_id, position) DO UPDATE SET late = excluded.late
@@ -45,7 +45,9 @@ def resolve(tx: Transaction, command: c.ResolveTasks) -> dict[str, object]:
         elif not one.legs:  # those that may run are queued when the run is settled
             tx.db.execute(_KEEP_VALUES, (*key.id, json.dumps(one.values, ensure_ascii=False)))
             _constrain(tx, key, row[3], one.constraints)
-            if not deployments.hold_back(tx, key) and not approval_requests.hold_back(tx, key, key):
+            if row[4] is not None:
+                states.ask_for_keys(tx, *key.id)
+            elif not deployments.hold_back(tx, key) and not approval_requests.hold_back(tx, key, key):
                 states.release_task(tx, key)
     for run_id in dict.fromkeys(one.run_id for one in command.resolutions):
         states.settle(tx, run_id)

@@ -25,13 +25,15 @@ COALESCE(NULLIF(task.spec, ''),
 MATRIX_NAME: Final = """
 (SELECT matrix.name FROM task AS matrix WHERE matrix.run_id = task.run_id AND matrix.position = task.leg_of)
 """
+#: The run and the position at which a task has its attempts and artifacts, if it is kept or reused; for the same.
+HOME: Final = "(COALESCE(task.kept_from, task.run_id), COALESCE(task.kept_position, task.position))"
 _MAKE: Final = """
 INSERT INTO task (run_id, position, name, state, reason, needs, run_when, is_skip_planned, gang, has_volumes, demand,
                   queue_timeout_ms, cancel_reason, cleanup_until, cpus_milli, memory_bytes, gpus, ready_at, attempts,
-                  failures, finished_at, leg_of, may_fail, spec)
+                  failures, finished_at, leg_of, may_fail, reuse_state, spec)
 SELECT run_id, :position, :name, :state, :reason, needs, run_when, :is_skipped, gang, has_volumes, :demand,
        queue_timeout_ms, cancel_reason, cleanup_until, cpus_milli, memory_bytes, gpus, 0, 0, '{}', :finished_at,
-       position, :may_fail, ''
+       position, :may_fail, reuse_state, ''
 FROM task WHERE run_id = :run_id AND position = :matrix
 """
 _KEEP_VALUES: Final = "INSERT INTO task_values (run_id, position, late, matrix, outputs) VALUES (?, ?, ?, ?, '')"
@@ -61,7 +63,8 @@ SELECT matrix.legs_max - (
 FROM task AS matrix WHERE matrix.run_id = ? AND matrix.position = ?
 """
 _NEXT: Final = """
-SELECT position, name FROM task WHERE run_id = ? AND leg_of = ? AND state = 'pending' ORDER BY position LIMIT ?
+SELECT position, name FROM task WHERE run_id = ? AND leg_of = ? AND state = 'pending'
+AND COALESCE(reuse_state, 'miss') = 'miss' ORDER BY position LIMIT ?
 """
 _ENDS: Final = "SELECT name, state, reason, may_fail FROM task WHERE run_id = ? AND leg_of = ? ORDER BY position"
 _NAMED_MAX: Final = 5
@@ -143,7 +146,7 @@ def is_matrix(tx: Transaction, key: TaskKey) -> bool:
 
 
 def next_of(tx: Transaction, run_id: str, matrix: int) -> list[TaskKey]:
-    """The pending legs for which there is room beside those that run."""
+    """The pending legs that have to run, and for which there is room beside those that run."""
     (room,) = tx.db.execute(_ROOM, (run_id, matrix)).fetchone()
     rows = tx.db.execute(_NEXT, (run_id, matrix, room)).fetchall() if room > 0 else []
     return [TaskKey(run_id, position, name) for position, name in rows]

@@ -18,6 +18,11 @@ IS_READ: Final = f"""
 (EXISTS (SELECT 1 FROM task JOIN run AS reader ON reader.id = task.run_id
          WHERE task.kept_from = run.id AND (reader.finished_at IS NULL OR reader.is_pinned = 1)) OR {IS_RELEASE})
 """
+#: Whether a run that has its output shows output of `run`, since it reused a task of it.
+IS_REUSED: Final = """
+EXISTS (SELECT 1 FROM task JOIN run AS reader ON reader.id = task.run_id
+        WHERE task.kept_from = run.id AND task.kept_position IS NOT NULL AND reader.output_dropped_at IS NULL)
+"""
 #: Runs to which retention applies; there is an index for this condition.
 IS_BOUND: Final = "run.finished_at IS NOT NULL AND run.output_dropped_at IS NULL AND run.is_pinned = 0"
 # TOTAL, not SUM: reported sizes could exceed an integer, and an error here would stop every master.
@@ -35,7 +40,8 @@ SET age_ms = excluded.age_ms, bytes_max = excluded.bytes_max, runs_max = exclude
 """
 _ARCHIVED = "INSERT INTO archived (run_id, url, place, at) VALUES (?, ?, ?, ?) ON CONFLICT (run_id) DO NOTHING"
 _DROP = f"""
-UPDATE run SET output_dropped_at = ?, output_dropped_reason = ? WHERE id = ? AND {IS_BOUND} AND NOT {IS_READ}
+UPDATE run SET output_dropped_at = ?, output_dropped_reason = ?
+WHERE id = ? AND {IS_BOUND} AND NOT {IS_READ} AND NOT {IS_REUSED}
 RETURNING output_bytes
 """
 

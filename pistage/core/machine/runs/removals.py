@@ -23,6 +23,10 @@ IS_UNPOSTED: Final = "EXISTS (SELECT 1 FROM commit_status WHERE commit_status.ru
 #: Until when an artifact of it is kept, whatever becomes of the run; NULL if none is.
 KEPT_UNTIL: Final = "(SELECT MAX(kept_until) FROM artifact WHERE artifact.run_id = run.id)"
 _RUN = f"SELECT state, is_pinned, {IS_SHOWN}, {IS_FOLLOWED}, {IS_UNPOSTED}, {KEPT_UNTIL} > ? FROM run WHERE id = ?"
+_REUSED_BY = """
+SELECT run.name || '#' || number FROM task JOIN run ON run.id = run_id
+WHERE kept_from = ? AND kept_position IS NOT NULL ORDER BY run_id DESC LIMIT 1
+"""
 _WAITING = "SELECT position FROM delivery WHERE run_id = ? AND state = 'waiting' ORDER BY position"
 _ROWS = (
     "DELETE FROM step WHERE attempt_id IN (SELECT id FROM attempt WHERE run_id = ?)",
@@ -30,6 +34,7 @@ _ROWS = (
     "DELETE FROM attempt WHERE run_id = ?",
     "DELETE FROM task WHERE run_id = ?",
     "DELETE FROM task_values WHERE run_id = ?",
+    "DELETE FROM task_key WHERE run_id = ?",
     "DELETE FROM approval WHERE run_id = ?",
     "DELETE FROM event WHERE run_id = ?",
     "DELETE FROM delivery WHERE run_id = ?",
@@ -63,6 +68,8 @@ def _reason_to_keep(tx: Transaction, run_id: str) -> tuple[str, str] | None:  # 
     if is_pinned:
         return "it is pinned", "pistage unpin lets it go"
     if is_shown:
+        if (title := tx.db.execute(_REUSED_BY, (run_id,)).fetchone()) is not None:
+            return f"{title[0]} reuses one of its tasks", "remove that run first"
         return "a retry of it shows tasks that were kept from it", "remove the retry first"
     if is_kept:
         return "an artifact of it has a time of its own ('keep')", "pistage artifact rm removes it"

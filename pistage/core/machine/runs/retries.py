@@ -38,14 +38,14 @@ FROM run WHERE id = :source
 _COPY_TASKS = """
 INSERT INTO task (run_id, position, name, state, reason, needs, run_when, is_skip_planned, gang, has_volumes,
                   demand, queue_timeout_ms, cpus_milli, memory_bytes, gpus, ready_at, attempts, failures, finished_at,
-                  leg_of, legs_max, fails_fast, may_fail, late_state, spec)
+                  leg_of, legs_max, fails_fast, may_fail, late_state, reuse_state, spec)
 SELECT :run_id, position, name, CASE WHEN is_skip_planned = 1 THEN 'skipped' ELSE 'pending' END,
        CASE WHEN is_skip_planned = 1 THEN reason ELSE '' END, needs, run_when, is_skip_planned = 1, gang, has_volumes,
        demand, queue_timeout_ms, cpus_milli, memory_bytes, gpus, 0, 0, '{}', CASE WHEN is_skip_planned = 1 THEN :at END,
        leg_of, legs_max, fails_fast, may_fail,
        CASE WHEN position IN (SELECT value FROM json_each(:split)) THEN 'known'
             WHEN late_state IS NOT NULL THEN 'waiting' END,
-       spec
+       IIF(reuse_state IS NULL, NULL, 'waiting'), spec
 FROM task
 WHERE run_id = :source AND (leg_of IS NULL OR leg_of IN (SELECT value FROM json_each(:split))) ORDER BY position
 """
@@ -70,8 +70,8 @@ _UNENDED = "SELECT position, name, leg_of FROM task WHERE run_id = ? AND finishe
 _NEEDS = "SELECT name, needs FROM task WHERE run_id = ? ORDER BY position"
 _PLANNED_SKIPS = "SELECT name FROM task WHERE run_id = ? AND is_skip_planned = 1"
 _KEEP = """
-UPDATE task SET state = 'succeeded', reason = :reason, finished_at = :at, kept_from = (
-  SELECT COALESCE(other.kept_from, other.run_id) FROM task AS other
+UPDATE task SET state = 'succeeded', reason = :reason, finished_at = :at, (kept_from, kept_position) = (
+  SELECT COALESCE(other.kept_from, other.run_id), other.kept_position FROM task AS other
   WHERE other.run_id = :source AND other.position = :position)
 WHERE run_id = :run_id AND position = :position
 """

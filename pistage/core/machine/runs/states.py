@@ -88,6 +88,7 @@ class _TaskRow(NamedTuple):
     leg_of: int | None
     legs_max: int | None
     may_fail: int | None
+    reuse_state: str | None
 
     @property
     def is_split(self) -> bool:
@@ -109,9 +110,12 @@ def _settle_tasks(tx: Transaction, run_id: str) -> None:
     states = {row.name: _state_for_others(State(row.state), row.may_fail) for row in rows}
     for row in rows:
         if row.is_split:
+            if row.reuse_state is not None:
+                ask_for_keys(tx, run_id, row.position)
             states[row.name] = _settle_matrix(tx, TaskKey(run_id, row.position, row.name), row.may_fail)
     excused = {row.name for row in rows if row.is_skip_planned}
     late = {row.position for row in rows if row.late_state is not None}  # a known one waits for its approval
+    unkeyed = {row.position for row in rows if row.reuse_state is not None}
     pending = [
         PendingTask(row.position, row.name, json.loads(row.needs), When(row.run_when))
         for row in rows
@@ -123,6 +127,8 @@ def _settle_tasks(tx: Transaction, run_id: str) -> None:
         key = TaskKey(run_id, move.position, move.name)
         if move.to is State.QUEUED and move.position in late:
             _ask_for_values(tx, key)
+        elif move.to is State.QUEUED and move.position in unkeyed:
+            ask_for_keys(tx, run_id, move.position)
         elif move.to is State.QUEUED:
             queue_task(tx, key)
         else:
@@ -241,6 +247,17 @@ def _ask_for_values(tx: Transaction, key: TaskKey) -> None:
         "UPDATE task SET late_state = 'due' WHERE run_id = ? AND position = ? AND late_state = 'waiting'", key.id
     )
     tx.has_due_tasks = tx.has_due_tasks or changed.rowcount > 0
+
+
+def ask_for_keys(tx: Transaction, run_id: str, position: int) -> None:
+    """Make the leader look for an earlier result of a task with `reuse`, or of each job of such a matrix."""
+    tx.has_due_tasks |= tx.db.execute(_ASK_FOR_KEYS, (run_id, position)).rowcount > 0
+
+
+_ASK_FOR_KEYS = """
+UPDATE task SET reuse_state = 'due' WHERE run_id = ?1 AND (position = ?2 OR leg_of = ?2)
+AND state = 'pending' AND reuse_state = 'waiting' AND legs_max IS NULL
+"""
 
 
 def release_task(tx: Transaction, key: TaskKey) -> None:

@@ -43,7 +43,8 @@ git_file git_ref git_commit pull_request plan source timezone caption is_backfil
 """.split()  # noqa: SIM905 - a line for each would take a page
 _TASK_COLUMNS = """
 run_id ready_at finished_at position name state reason needs run_when is_skip_planned gang has_volumes demand
-queue_timeout_ms cpus_milli memory_bytes gpus attempts failures legs_max fails_fast may_fail late_state spec
+queue_timeout_ms cpus_milli memory_bytes gpus attempts failures legs_max fails_fast may_fail late_state
+reuse_state spec
 """.split()  # noqa: SIM905 - the same
 _INSERT_RUN = f"INSERT INTO run ({', '.join(_RUN_COLUMNS)}) VALUES ({', '.join('?' * len(_RUN_COLUMNS))})"
 _INSERT_TASK = f"INSERT INTO task ({', '.join(_TASK_COLUMNS)}) VALUES ({', '.join('?' * len(_TASK_COLUMNS))})"
@@ -330,7 +331,7 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
     due = {
         task.name
         for task in plan.tasks
-        if _is_late(task) and task.name in moved and moved[task.name].to is State.QUEUED
+        if (_is_late(task) or task.reuse is not None) and task.name in moved and moved[task.name].to is State.QUEUED
     }
     moved = {name: move for name, move in moved.items() if name not in due}
     for move in moved.values():
@@ -401,7 +402,8 @@ def _task_row(
     head = (position, task.name, state, reason, needs, task.when, is_skip_planned, task.gang)
     has_volumes = int(any(mount.kind == "volume" for one in task.containers for mount in one.mounts))
     late_state = None if not _is_late(task) else "due" if is_due else "waiting"
+    reuse_state = None if task.reuse is None else "due" if is_due and late_state is None else "waiting"
     matrix = task.matrix
     of_legs = (None, None) if matrix is None else (matrix.max_parallel or limits.LEGS_MAX, int(matrix.fail_fast))
-    end = (0, "{}", *of_legs, 1 if task.may_fail else None, late_state, codec.to_json(Task, task))
+    end = (0, "{}", *of_legs, 1 if task.may_fail else None, late_state, reuse_state, codec.to_json(Task, task))
     return state, (*head, has_volumes, demand, _timeout_ms(task), *wanted, *end)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
+import shlex
 from collections.abc import Sequence
 from typing import Final
 from urllib.parse import unquote_to_bytes
@@ -48,7 +49,7 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot)
             found = await artifact_queries.artifacts(snapshot, run_id, _cursor_in(request), limit + 1)
-            cursor = f"{found[limit - 1].position}.{found[limit - 1].name}" if len(found) > limit else None
+            cursor = f"{found[limit - 1].task_position}.{found[limit - 1].name}" if len(found) > limit else None
             return await page(snapshot, list(map(_view, found[:limit])), cursor)
 
     @Route(
@@ -121,6 +122,10 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
     @summary("Remove an artifact.")
     async def remove(self, request: web.Request) -> web.Response:
         artifact = await self._artifact_in(request)
+        if artifact.reused_from is not None:
+            place = shlex.join([artifact.reused_from, f"{artifact.task}/{artifact.name}"])
+            message = f"this run only reuses the artifact of {artifact.reused_from}, as other runs may"
+            raise PistageError(Code.CONFLICT, message, hint=f"remove it for all of them: pistage artifact rm {place}")
         key = ArtifactKey(run_id=artifact.run_id, position=artifact.position, name=artifact.name)
         reason = f"it was removed by {self.callers.owner_of(request)}"
         await self.replica.propose(RemoveArtifacts(keys=(key,), reason=reason))

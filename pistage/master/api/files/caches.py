@@ -20,6 +20,7 @@ from pistage.master.state.queries import file_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
+from pistage.value import replace
 
 _KEY: Final = tuple[str, str, int, str, str, str, str, str, str]  # of a row, with which it begins
 _KEY_COLUMNS: Final = 9
@@ -36,7 +37,8 @@ class CacheHandlers(ClientHandlers, kw_only=False):
         query="pipeline repository ref limit cursor",
         answers={200: PageOf(StoredCache)},
     )
-    @summary("List caches by pipeline; ?pipeline= &repository= &ref=refs/heads/main &limit= &cursor=.")
+    @summary("""List caches and the results of `reuse`, by pipeline; ?pipeline= &repository= &ref=refs/heads/main
+    &limit= &cursor=.""")
     async def list(self, request: web.Request) -> web.Response:
         project, pipeline = self.callers.project_of(request), request.query.get("pipeline")
         limit = limit_in(request)
@@ -58,7 +60,8 @@ class CacheHandlers(ClientHandlers, kw_only=False):
     @Route(
         "DELETE", "/api/v1/caches/{name}", Permission.EDITOR, By.LEADER, query="key ref", answers={200: RemovedCaches}
     )
-    @summary("Remove the caches of the pipeline {name}, or with ?key= those of one key, with &ref= of one ref.")
+    @summary("""Remove the caches and results of the pipeline {name}, or with ?key= those of one key or task, with &ref=
+    of one ref.""")
     async def remove(self, request: web.Request) -> web.Response:
         project, pipeline, key = self.callers.project_of(request), request.match_info["name"], request.query.get("key")
         removed, ref = 0, request.query.get("ref")
@@ -69,7 +72,8 @@ class CacheHandlers(ClientHandlers, kw_only=False):
                 )
             if not rows:
                 break
-            await self.replica.propose(RemoveCaches(keys=tuple(map(file_queries.cache_key, rows))))
+            keys = (replace(file_queries.cache_key(row), is_result=row["until"] is not None) for row in rows)
+            await self.replica.propose(RemoveCaches(keys=tuple(keys)))
             removed += len(rows)
         if not removed:
             which = "" if key is None else f" {key[:100]!r}"
@@ -91,6 +95,8 @@ def _view(row: Row) -> StoredCache:
     return {
         "pipeline": row["pipeline"],
         "key": row["key"],
+        "is_result": row["until"] is not None,
+        "expires_at": rfc3339(row["until"]),
         "files_hash": row["files_hash"],
         "is_untrusted": bool(row["is_untrusted"]),
         "stranger": row["stranger"] or None,

@@ -96,9 +96,20 @@ class RunEvents:
         self._waiting: TurnQueue = TurnQueue()
         self._has_watcher = False
 
+    def include(self, other: StreamSelection) -> None:
+        """Take over the sources that a follower has learned of since the first one came."""
+        if len(other.sources) > len(self.selection.sources):
+            self.selection.sources = other.sources
+            self.selection.set_attempts({**self.selection.attempts, **other.attempts})
+
     def cached_page(self, source: int, start: int) -> EventPage | None:
         """The page that begins with record `start`, if it is cached."""
-        return self._cache.page(self.selection.sources[source], start)
+        return self._cache.page(self._name_of(source), start)
+
+    def _name_of(self, source: int) -> str:
+        """Events have the number of their source, so runs that show the same output share no pages."""
+        run_id = self.selection.sources[source]
+        return run_id if run_id == self.selection.run_id else f"{run_id} in {self.selection.run_id}"
 
     async def page(
         self, source: int, start: int, live: LiveRuns, news: asyncio.Event, count: int | None
@@ -136,7 +147,7 @@ class RunEvents:
             await live.update_attempts(self.selection)
         # An estimate that includes the events, which are encoded later.
         page = EventPage(start, items, data, 4096 + 3 * sum(map(len, data)) + 1024 * len(items))
-        self._cache.store(run_id, page)
+        self._cache.store(self._name_of(source), page)
         return page
 
     async def share(self, key: object, make: Callable[[], Awaitable[T]]) -> T:

@@ -39,14 +39,16 @@ class EventStream:
 
     async def write(self) -> None:
         """Send the whole stream."""
-        sources = self._selection.sources
-        while self._source < len(sources):
+        while self._source < len(self._selection.sources):
+            self._run_events.include(self._selection)
             begins_at = self._at
             if begins_at == 0:
                 await self._write_gaps("dropped", 0)
             if self._live.is_read(self._selection, self._source):
                 await self._write_source()
                 await self._write_gaps("lost", begins_at)
+            if self._selection.sources[self._source] == self._selection.run_id:
+                await self._live.update_sources(self._selection)
             self._source, self._at, self._part = self._source + 1, 0, 0
         await self._sender.end_events()
 

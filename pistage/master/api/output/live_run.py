@@ -61,6 +61,14 @@ class LiveRunStatus(Frozen):
         async with self.context.replica.reader.snapshot() as snapshot:
             selection.set_attempts(await output_queries.attempts_with_output(snapshot, selection.run_id))
 
+    async def update_sources(self, selection: StreamSelection) -> None:
+        if self.includes_kept:
+            async with self.context.replica.reader.snapshot() as snapshot:
+                sources = tuple(await output_queries.output_sources(snapshot, selection.run_id))
+            if len(sources) > len(selection.sources):
+                await self.update_attempts(selection)
+                selection.sources = sources
+
     async def wait(self, news: asyncio.Event) -> None:
         await self.sender.wait(news)
 

@@ -98,15 +98,15 @@ class RunHandlers(Mutable, kw_only=False):
         Permission.SUBMITTER,
         By.LEADER,
         query="now create_only",
-        not_in_query="action with schedules after untrusted hold_s",
+        not_in_query="action with schedules after untrusted fresh hold_s",
         body=DEFINITION,
         answers={201: Run | TriggersSet, 200: Run},
     )
     @summary("""Start a run of a pipeline (YAML or JSON), or of {"action": name, "with": {...}}. For a pipeline with
     a schedule or an `after`, the triggers are set instead, and the answer is {"schedules", "after", "changes"}. It
-    is run immediately with ?now=1, with "untrusted": true, which marks the run as untrusted, or with "hold_s", the
-    seconds for which a failed step pauses. With ?create_only=1, a change to existing triggers is refused with 409
-    and the "changes".""")
+    is run immediately with ?now=1, with "untrusted": true, which marks the run as untrusted, with "fresh": true,
+    which reuses no result, or with "hold_s", the seconds for which a failed step pauses. With ?create_only=1, a change
+    to existing triggers is refused with 409 and the "changes".""")
     async def submit(self, request: web.Request) -> web.Response:
         sent = await self._read_request(request)
 
@@ -166,13 +166,13 @@ class RunHandlers(Mutable, kw_only=False):
         "/api/v1/repositories/{name}/runs",
         Permission.RUNNER,
         By.LEADER,
-        not_in_query="pipeline branch tag commit with hold_s",
+        not_in_query="pipeline branch tag commit with fresh hold_s",
         body=ManualRunBody,
         answers={201: Run, 200: Run},
     )
     @summary("""Start a pipeline that has `on: {manual: true}`: {"pipeline": name, "with": {...}}. It runs at the head
-    of the default branch, of "branch" or of "tag", or at an earlier "commit" of the branch. "hold_s" needs an
-    editor.""")
+    of the default branch, of "branch" or of "tag", or at an earlier "commit" of the branch. With "fresh": true
+    it reuses no result. "hold_s" needs an editor.""")
     async def run_pipeline(self, request: web.Request) -> web.Response:
         assert self.watcher is not None, "the handlers were made without a watcher"
         name = request.match_info["name"]
@@ -185,7 +185,9 @@ class RunHandlers(Mutable, kw_only=False):
         repository_id, commit = await fetch_commit(self.replica, self.watcher, sent.project, name, wanted)
         submission = await asyncio.to_thread(manual_submission, commit, wanted.pipeline, wanted.parameters)
         return await self._submit(
-            sent, lambda _: replace(submission, hold_s=wanted.hold_s), repository_id=repository_id
+            sent,
+            lambda _: replace(submission, hold_s=wanted.hold_s, is_fresh=wanted.fresh),
+            repository_id=repository_id,
         )
 
     async def _submit(

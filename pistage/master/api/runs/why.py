@@ -11,7 +11,7 @@ from typing import Any, Final
 from aiohttp import web
 
 from pistage.api_types.approvals import Approval
-from pistage.api_types.explanations import Cancellation, ExplainedAttempt, ExplainedTask, Running, Waiting
+from pistage.api_types.explanations import Cancellation, ExplainedAttempt, ExplainedTask, Running, TaskReuse, Waiting
 from pistage.api_types.holds import Hold
 from pistage.api_types.runs import Why
 from pistage.core.model import State
@@ -23,7 +23,7 @@ from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.views import runs
 from pistage.master.api.views.background_steps import background_steps
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries import hold_queries, run_queries, task_queries
+from pistage.master.state.queries import hold_queries, reuse_queries, run_queries, task_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
@@ -39,7 +39,8 @@ class WhyHandlers(ClientHandlers, kw_only=False):
     sessions: Sessions
 
     @Route("GET", "/api/v1/runs/{id}/why", Permission.VIEWER, By.LEADER_READ, query="task", answers={200: Why})
-    @summary("Explain the state of each task that has not succeeded, or of ?task=; for waiting tasks, agent by agent.")
+    @summary("""Explain the state of each task that has not succeeded or has `reuse`, or of ?task=; for waiting tasks,
+    agent by agent.""")
     async def why(self, request: web.Request) -> web.Response:
         name = request.query.get("task")
         async with self.replica.reader.snapshot() as snapshot:
@@ -48,6 +49,7 @@ class WhyHandlers(ClientHandlers, kw_only=False):
             facts = await _read_facts(snapshot, head)
             in_background = await background_steps(snapshot, run_id)
             chosen = [task for task in facts.tasks if _is_chosen(task, name)]
+            chosen.sort(key=lambda task: (task["state"] == State.SUCCEEDED, task["reuse_state"] == "hit"))
             tasks = []
             for task in chosen[:_TASKS_MAX]:
                 tasks.append(self._task(task, facts, in_background.get(task["position"], [])))
@@ -66,6 +68,7 @@ class WhyHandlers(ClientHandlers, kw_only=False):
             "state": state,
             "reason": row["reason"] or _reason_of_leg(row, facts),
             "kept_from": row["kept_from"],
+            "reuse": facts.reuses.get(row["position"]),
             "retry_limits": json.loads(row["retry_limits"] or "{}"),
             "needs": [{"task": need, "state": facts.states[need]} for need in json.loads(row["needs"])],
             "waiting": None if explanation is None else _waiting(row, explanation),
@@ -92,6 +95,8 @@ def _reason_of_leg(row: Row, facts: _RunFacts) -> str:
     """Why a leg has not begun, or what a matrix waits for; "" for other tasks."""
     if row["state"] != State.PENDING:
         return ""
+    if row["reuse_state"] == "due":
+        return "the leader looks for an earlier result"
     if runs.is_waiting(facts.approvals.get(row["leg_of"])):
         return "waits for the approval of its matrix"
     if reason := next((task["reason"] for task in facts.tasks if task["position"] == row["leg_of"]), ""):
@@ -102,7 +107,8 @@ def _reason_of_leg(row: Row, facts: _RunFacts) -> str:
 
 
 def _is_chosen(task: Row, name: str | None) -> bool:
-    return bool(task["state"] != State.SUCCEEDED if name is None else task["name"] == name)
+    is_open = task["state"] != State.SUCCEEDED or task["reuse_state"] in {"hit", "miss"}
+    return bool(is_open if name is None else task["name"] == name)
 
 
 def _waiting(row: Row, explanation: Explanation) -> Waiting:
@@ -137,6 +143,7 @@ class _RunFacts(Frozen):
     states: dict[str, State]
     attempts: dict[int, list[Row]]
     approvals: dict[int, Approval]
+    reuses: dict[int, TaskReuse]
     holds: dict[str, list[Hold]]  # by attempt
     retries: dict[str, dict[str, Any]]  # by attempt
     cancelled_tasks: dict[str, Cancellation]
@@ -165,6 +172,7 @@ async def _read_facts(snapshot: Snapshot, head: Row) -> _RunFacts:
         states={task["name"]: _state_of(task) for task in tasks},
         attempts=attempts,
         approvals=approvals,
+        reuses=await reuse_queries.of_run(snapshot, head["id"]) if any(one["reuse_state"] for one in tasks) else {},
         holds=await hold_queries.holds_by_attempt(snapshot, head["id"]),
         retries=retries,
         cancelled_tasks=cancelled_tasks,

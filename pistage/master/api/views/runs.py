@@ -38,7 +38,14 @@ from pistage.master.api import visitors
 from pistage.master.api.views.background_steps import background_steps
 from pistage.master.api.views.git import git_view
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries import approval_queries, hold_queries, notification_queries, run_queries, task_queries
+from pistage.master.state.queries import (
+    approval_queries,
+    hold_queries,
+    notification_queries,
+    reuse_queries,
+    run_queries,
+    task_queries,
+)
 from pistage.master.state.queries.artifact_queries import counts_of_tests
 from pistage.master.state.timestamps import rfc3339
 
@@ -121,7 +128,9 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
     in_background = await background_steps(snapshot, run_id) if attempts else {}
     tests = await counts_of_tests(snapshot, run_id) if attempts else {}
     approvals = await approvals_of(snapshot, run_id) if any(row["is_late"] for row in rows) else {}
+    reuses = await reuse_queries.of_run(snapshot, run_id) if any(row["reuse_state"] for row in rows) else {}
     for task, row_of_task in zip(tasks, rows, strict=True):
+        task["reuse"] = reuses.get(row_of_task["position"])
         task["approval"] = approvals.get(row_of_task["position"])
         task["background_steps"] = in_background.get(row_of_task["position"], [])
         task["tests"] = tests.get(task["name"])

@@ -40,7 +40,7 @@ class OutputQuery(Frozen):
 class StreamSelection:
     """The streams that match a query. Tell it the attempts with `set_attempts`, again whenever there are new ones.
 
-    `sources` are the runs that hold the output: earlier runs whose tasks were kept, then the run itself.
+    `sources` are the runs that hold the output: see `output_sources`. Until the run ends, more may follow.
     """
 
     def __init__(self, run_id: str, sources: Sequence[str], query: OutputQuery) -> None:

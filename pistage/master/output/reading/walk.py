@@ -7,6 +7,7 @@ import heapq
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing
 from functools import partial
+from itertools import count, takewhile
 from pathlib import Path
 from typing import Protocol
 
@@ -61,6 +62,9 @@ class LiveRuns(Protocol):
     async def update_attempts(self, selection: StreamSelection) -> None:
         """Pass all attempts that exist by now to the selection."""
 
+    async def update_sources(self, selection: StreamSelection) -> None:
+        """Add the runs whose tasks the selection's run has reused by now."""
+
     async def wait(self, news: asyncio.Event) -> None:
         """Wait for the event, sending signs of life to the reader."""
 
@@ -90,7 +94,7 @@ class RecordWalk(Mutable, kw_only=False):
     async def batches(self, start: OutputPosition) -> AsyncGenerator[PieceBatch, None]:
         """The pieces from that position on; with `is_followed` until the run is over."""
         lines = start.lines
-        for source in range(start.source, len(self.selection.sources)):
+        for source in takewhile(lambda one: one < len(self.selection.sources), count(start.source)):
             at, skipped = (start.record, start) if source == start.source else (0, OutputPosition())
             dropped = _gap_pieces(source, 0, await self.live.dropped(self.selection, source), lines)
             if dropped := [piece for piece in dropped if piece.number >= at]:
@@ -102,6 +106,8 @@ class RecordWalk(Mutable, kw_only=False):
                     skipped = OutputPosition()
                     if batch:
                         yield batch
+            if self.is_followed and self.selection.sources[source] == self.selection.run_id:
+                await self.live.update_sources(self.selection)
             lost = await self.live.lost(self.selection, source)
             lost_pieces = _gap_pieces(source, SOURCE_RECORDS_MAX // 2, lost, lines)
             if lost_pieces := [piece for piece in lost_pieces if piece.number >= at]:
@@ -116,7 +122,8 @@ class RecordWalk(Mutable, kw_only=False):
     async def _records(self, source: int, at: int) -> AsyncGenerator[tuple[int, list[FrameRecord]], None]:
         run_id = self.selection.sources[source]
         if not self.is_followed or run_id != self.selection.run_id:
-            while records := await self.files.records(run_id, at, min(_RECORDS_AT_ONCE, self.ends[source] - at)):
+            end = self.ends[source] if source < len(self.ends) else await self.live.readable(run_id)
+            while records := await self.files.records(run_id, at, min(_RECORDS_AT_ONCE, end - at)):
                 yield at, records
                 at += len(records)
             return

@@ -9,6 +9,7 @@ from typing import Final
 from pistage.api_types.artifacts import TestReport
 from pistage.api_types.runs import TestCounts
 from pistage.core.commands import ArtifactKey
+from pistage.core.machine.runs.legs import HOME
 from pistage.core.reports import passed_on_repeat
 from pistage.master.state.database import Snapshot
 from pistage.value import Frozen
@@ -20,20 +21,23 @@ class StoredArtifact(Frozen):
     run_id: str
     position: int
     task: str
+    task_position: int = 0  # in the run that shows it
     name: str
     bundle: str
     files: int
     size: int
     at: int
     kept_until: int | None
+    reused_from: str | None = None  # the name and number of that run, if the task is a hit
 
 
 # A task that was kept from another run has its artifacts and reports there.
-_SELECT: Final = """
-SELECT artifact.run_id, artifact.position, task.name AS task, artifact.name, artifact.bundle, artifact.files,
-       artifact.size, artifact.at, artifact.kept_until
+_SELECT: Final = f"""
+SELECT artifact.run_id, artifact.position, task.name AS task, task.position AS task_position, artifact.name,
+  artifact.bundle, artifact.files, artifact.size, artifact.at, artifact.kept_until,
+  (SELECT name || '#' || number FROM run WHERE id = task.kept_from AND task.kept_position IS NOT NULL) AS reused_from
 FROM task JOIN artifact
-  ON artifact.run_id = COALESCE(task.kept_from, task.run_id) AND artifact.position = task.position
+  ON (artifact.run_id, artifact.position) = {HOME}
 """
 _PAGE: Final = f"""
 {_SELECT} WHERE task.run_id = ? AND (task.position, artifact.name) > (?, ?)
@@ -45,17 +49,17 @@ _HAS_BUNDLE: Final = """
 SELECT 1 FROM artifact JOIN run ON run.id = artifact.run_id
 WHERE artifact.bundle = ? AND run.project = COALESCE(?, run.project) LIMIT 1
 """
-_REPORTS: Final = """
+_REPORTS: Final = f"""
 SELECT task.name AS task, attempt.number AS attempt, test_report.summary
 FROM task JOIN test_report
-  ON test_report.run_id = COALESCE(task.kept_from, task.run_id) AND test_report.position = task.position
+  ON (test_report.run_id, test_report.position) = {HOME}
 JOIN attempt ON attempt.id = test_report.attempt_id
 WHERE task.run_id = ? ORDER BY task.position, attempt.number
 """
-_COUNTS: Final = """
+_COUNTS: Final = f"""
 SELECT task.name AS task, json_extract(test_report.summary, '$.tests') AS counts
 FROM task JOIN test_report
-  ON test_report.run_id = COALESCE(task.kept_from, task.run_id) AND test_report.position = task.position
+  ON (test_report.run_id, test_report.position) = {HOME}
 JOIN attempt ON attempt.id = test_report.attempt_id
 WHERE task.run_id = ? ORDER BY task.position, attempt.number
 """

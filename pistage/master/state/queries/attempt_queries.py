@@ -119,22 +119,31 @@ async def asking_attempt(
     return row
 
 
+async def unplaced_task(snapshot: Snapshot, run_id: str, position: int) -> Row:
+    """As `asking_attempt`, without the columns of an attempt and its agent."""
+    [row] = await snapshot.rows(_UNPLACED, (run_id, position))
+    return row
+
+
 _HELD: Final = """
 SELECT attempt.id, attempt.fence, attempt.run_id, task.name FROM attempt
 JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position
 WHERE attempt.agent_id = ? AND attempt.state IN ('queued', 'running') ORDER BY attempt.fence DESC, attempt.id
 """
-_ASKING: Final = f"""
-SELECT attempt.state, run.id AS run_id, run.name, run.number, run.project, run.is_untrusted, task.name AS task_name,
-  agent.info, agent.name AS agent_name, attempt.id AS attempt_id, run.debugged, task.cleanup_until,
-  {strict_sql("run.project")} AS is_strict, ?4 AS asker,
+_OF_TASK: Final = f"""
+run.id AS run_id, run.name, run.number, run.project, run.is_untrusted, task.name AS task_name, run.debugged,
+  task.cleanup_until, {strict_sql("run.project")} AS is_strict,
   run.repository_id, run.repository, run.git_ref AS ref, run.git_commit AS "commit",
   EXISTS (SELECT 1 FROM repository WHERE id = run.repository_id) AS has_repository,
   (SELECT standing FROM repository WHERE id = run.repository_id) AS standing,
   IIF(run.repository_id IS NULL, NULL, json_extract(run.plan, '$.git')) AS git,
-  (SELECT labels FROM agent_credential WHERE agent_id = agent.id AND revoked_at IS NULL) AS granted,
   {SPEC} AS spec,
   (SELECT late FROM task_values WHERE run_id = task.run_id AND position = task.position) AS late
+"""
+_UNPLACED: Final = f"SELECT {_OF_TASK} FROM task JOIN run ON run.id = task.run_id WHERE run.id = ? AND position = ?"
+_ASKING: Final = f"""
+SELECT attempt.state, agent.info, agent.name AS agent_name, attempt.id AS attempt_id, ?4 AS asker,
+  (SELECT labels FROM agent_credential WHERE agent_id = agent.id AND revoked_at IS NULL) AS granted, {_OF_TASK}
 FROM attempt JOIN run ON run.id = attempt.run_id JOIN agent ON agent.id = attempt.agent_id
 JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position
 WHERE attempt.id = ?1 AND attempt.fence = ?2 AND agent.incarnation = ?3 AND agent.id = COALESCE(?4, agent.id)

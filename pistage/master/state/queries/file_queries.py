@@ -12,6 +12,7 @@ from pistage.core import limits
 from pistage.core.commands import ArtifactKey, ArtifactStored, CacheKey
 from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, cache_owner
 from pistage.core.machine.runs.kept_files import CACHE_KEY
+from pistage.core.machine.runs.legs import HOME
 from pistage.core.machine.runs.outputs import IS_READ
 from pistage.core.model import Feature, State
 from pistage.core.plans.git import BRANCHES
@@ -22,10 +23,10 @@ from pistage.value import Frozen, asdict
 from pistage.wire import StoredFiles
 
 # A task that was kept from another run has its artifacts there.
-_OF_TASK: Final = """
+_OF_TASK: Final = f"""
 SELECT task.name, task.leg_of, artifact.bundle
 FROM task LEFT JOIN artifact
-  ON artifact.run_id = COALESCE(task.kept_from, task.run_id) AND artifact.position = task.position
+  ON (artifact.run_id, artifact.position) = {HOME}
   AND artifact.name = ?3
 WHERE task.run_id = ?1 AND task.legs_max IS NULL
   AND (task.name = ?2 OR task.leg_of = (SELECT position FROM task WHERE run_id = ?1 AND name = ?2))
@@ -44,7 +45,10 @@ ORDER BY tried.age LIMIT 1
 _TRIES_MAX: Final = 100
 
 
-_HOMES: Final = "SELECT name, position, COALESCE(kept_from, run_id) AS home FROM task WHERE run_id = ?"
+_HOMES: Final = """
+SELECT name, COALESCE(kept_position, position) AS position, COALESCE(kept_from, run_id) AS home
+FROM task WHERE run_id = ?
+"""
 _EVER_STORED: Final = """
 SELECT DISTINCT json_extract(fields, '$.task'), json_extract(fields, '$.name')
 FROM event WHERE run_id = ? AND kind = 'artifact_stored'
@@ -194,19 +198,32 @@ async def caches(
     repository: str | None = None,
     ref: str | None = None,
 ) -> list[Row]:
-    """Caches of a project in the order of their keys, which they begin with; `after` is such a key, or empty."""
+    """Caches and results of a project by their keys, which they begin with; `after` is such a key, or empty."""
     return await snapshot.rows(
         _CACHES, (*(after or (project, *_BEFORE_ALL)), project, pipeline, key, limit, repository, ref)
     )
 
 
 _BEFORE_ALL: Final = ("", -1, "", "", "", "", "", "")
+# The result of a task is listed as a cache: its key is the task, and its hash the key of the result.
+_RESULTS: Final = """
+SELECT run.project, run.name, 0, '', '', result.repository_id, result.ref, result.task, result.key, result.run_id,
+  (SELECT CAST(TOTAL(files) AS INTEGER) FROM artifact WHERE run_id = run.id AND position = result.position),
+  (SELECT CAST(TOTAL(size) AS INTEGER) FROM artifact WHERE run_id = run.id AND position = result.position),
+  task.finished_at, COALESCE(
+    (SELECT finished_at FROM task AS hit WHERE kept_from = run.id AND kept_position = result.position
+     ORDER BY hit.run_id DESC LIMIT 1), task.finished_at), result.until
+FROM task_result AS result INDEXED BY task_result_by_key CROSS JOIN run ON run.id = result.run_id
+CROSS JOIN task ON task.run_id = result.run_id AND task.position = result.position
+WHERE result.key != '' AND run.debugged IS NULL
+"""
 _CACHES: Final = f"""
-SELECT {CACHE_KEY}, run_id, files, size, at, used_at,
+SELECT {CACHE_KEY}, run_id, files, size, at, used_at, until,
   (SELECT name FROM repository WHERE id = cache.repository_id) AS repository
-FROM cache
+FROM (SELECT {CACHE_KEY}, run_id, files, size, at, used_at, NULL AS until FROM cache UNION ALL {_RESULTS}) AS cache
 WHERE ({CACHE_KEY}) > (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)
-  AND project = ?10 AND key = COALESCE(?12, key) AND (pipeline = COALESCE(?11, pipeline)
+  AND project = ?10 AND (key = COALESCE(?12, key) OR until IS NOT NULL AND instr(key, ?12 || ':') = 1)
+  AND (pipeline = COALESCE(?11, pipeline)
     OR pipeline IN (SELECT name FROM pipeline WHERE project = ?10 AND short_name = ?11))
   AND (?14 IS NULL OR repository = ?14) AND git_ref = COALESCE(?15, git_ref)
 ORDER BY {CACHE_KEY} LIMIT ?13

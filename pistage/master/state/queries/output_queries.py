@@ -7,16 +7,24 @@ from collections.abc import Sequence
 from sqlite3 import Row
 from typing import Final, NamedTuple
 
-from pistage.core.machine.runs.legs import MATRIX_NAME
+from pistage.core.machine.runs.legs import HOME, MATRIX_NAME
 from pistage.master.state.database import Snapshot
 
 
 async def output_sources(snapshot: Snapshot, run_id: str) -> list[str]:
-    """The runs whose output belongs to this one: those that it kept tasks from, the oldest first, then itself."""
-    rows = await snapshot.rows(
-        "SELECT DISTINCT kept_from FROM task WHERE run_id = ? AND kept_from IS NOT NULL ORDER BY kept_from", (run_id,)
-    )
-    return [*(kept_from for (kept_from,) in rows), run_id]
+    """The runs whose output belongs to this one: those that a retry kept tasks from, itself, and those that it reuses.
+
+    Readers resume by their place in this list, so a later hit only ever adds to its end.
+    """
+    rows = await snapshot.rows(_SOURCES, (run_id,))
+    kept = [source for source, decided in rows if decided is None]
+    return [*kept, run_id, *(source for source, decided in rows if decided is not None)]
+
+
+_SOURCES: Final = """
+SELECT kept_from, MIN(task_key.decided) AS decided FROM task LEFT JOIN task_key USING (run_id, position)
+WHERE run_id = ? AND kept_from IS NOT NULL GROUP BY kept_from ORDER BY decided, kept_from
+"""
 
 
 class AttemptOrigin(NamedTuple):
@@ -38,7 +46,7 @@ async def attempts_with_output(snapshot: Snapshot, run_id: str) -> dict[str, Att
 
 _ATTEMPTS_WITH_OUTPUT = f"""
 SELECT attempt.id, task.name, attempt.number, {MATRIX_NAME}
-FROM task JOIN attempt ON attempt.run_id = COALESCE(task.kept_from, task.run_id) AND attempt.position = task.position
+FROM task JOIN attempt ON (attempt.run_id, attempt.position) = {HOME}
 WHERE task.run_id = ?
 """
 
@@ -76,7 +84,7 @@ WHERE run.id = ? AND run.output_dropped_at IS NULL AND step.finished_at IS NOT N
 """
 _KEPT_TASKS: Final = f"""
 SELECT task.name, {MATRIX_NAME} AS leg_of, (
-  SELECT attempt.id FROM attempt WHERE attempt.run_id = task.kept_from AND attempt.position = task.position
+  SELECT attempt.id FROM attempt WHERE (attempt.run_id, attempt.position) = {HOME}
   ORDER BY attempt.number DESC LIMIT 1) AS attempt_id
 FROM task WHERE task.run_id = ? AND task.kept_from = ? ORDER BY task.position
 """

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from typing import Final
 
 from pistage.core.machine.environments.deployments import IS_RELEASE
-from pistage.core.machine.runs.outputs import IS_BOUND, IS_READ
+from pistage.core.machine.runs.outputs import IS_BOUND, IS_READ, IS_REUSED
 from pistage.core.machine.runs.removals import IS_FOLLOWED, IS_SHOWN, IS_UNPOSTED, KEPT_UNTIL
 from pistage.core.retention import ALL_PIPELINES, EndedRun, Kept, Retention
 from pistage.master.state.database import Snapshot
@@ -112,7 +112,7 @@ async def oldest(
 
 
 OLDEST: Final = f"""
-SELECT run.id, run.finished_at, run.output_bytes, {IS_READ} OR {_IS_RESUMED} AS is_read
+SELECT run.id, run.finished_at, run.output_bytes, {IS_READ} OR {IS_REUSED} OR {_IS_RESUMED} AS is_read
 FROM run WHERE run.project = ? AND run.name = ? AND {IS_BOUND} AND (run.finished_at, run.id) > (?, ?) AND {_IS_OF_TRUST}
 ORDER BY run.finished_at, run.id LIMIT ?
 """

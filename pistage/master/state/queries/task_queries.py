@@ -8,7 +8,7 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.core import codec, limits
-from pistage.core.machine.runs.legs import MATRIX_NAME, SPEC
+from pistage.core.machine.runs.legs import HOME, MATRIX_NAME, SPEC
 from pistage.core.model import State
 from pistage.core.plans.plan import Task
 from pistage.master.state.database import Snapshot
@@ -26,7 +26,7 @@ _ANY_LENGTH = 1 << 62
 _OUTPUTS = "SELECT COUNT(*) AS count, COALESCE(SUM(LENGTH(outputs)), 0) AS size FROM task_values WHERE run_id = ?"
 _TO_SHOW = f"""
 SELECT task.run_id, task.position, name, state, reason, needs, queue_timeout_ms, cancel_reason, cleanup_until,
-  kept_from, started_at, finished_at, {SPEC} AS spec, task_values.late,
+  kept_from, reuse_state, started_at, finished_at, {SPEC} AS spec, task_values.late,
   CASE WHEN LENGTH(task_values.outputs) <= ?3 THEN task_values.outputs END AS outputs,
   LENGTH(task_values.outputs) > ?3 AS has_more_outputs, task_values.matrix, may_fail,
   legs_max IS NOT NULL AND late_state IS 'known' AND task.reason = '' AS is_split, late_state IS NOT NULL AS is_late,
@@ -42,7 +42,7 @@ async def tasks_to_explain(snapshot: Snapshot, run_id: str) -> list[Row]:
 
 
 _TO_EXPLAIN = f"""
-SELECT run_id, position, name, state, reason, needs, queue_timeout_ms, kept_from, ready_at, leg_of,
+SELECT run_id, position, name, state, reason, needs, queue_timeout_ms, kept_from, reuse_state, ready_at, leg_of,
   CASE WHEN json_valid({SPEC}) THEN json_extract({SPEC}, '$.retry.limits') END AS retry_limits,
   (SELECT matrix.legs_max FROM task AS matrix WHERE matrix.run_id = task.run_id AND matrix.position = task.leg_of)
   AS legs_at_once,
@@ -68,13 +68,12 @@ async def steps_by_attempt(snapshot: Snapshot, run_id: str) -> dict[str, dict[st
     return found
 
 
-# The attempts of a kept task belong to the run that it was kept from, where it has the same position.
-_THEIR_ATTEMPTS = """
-task JOIN attempt ON attempt.run_id = COALESCE(task.kept_from, task.run_id) AND attempt.position = task.position
+_THEIR_ATTEMPTS = f"""
+task JOIN attempt ON (attempt.run_id, attempt.position) = {HOME}
 """
 #: The attempts of a run's tasks, in their order.
 ATTEMPTS: Final = f"""
-SELECT attempt.id, attempt.position, attempt.number, attempt.agent_id, agent.name AS agent_name, attempt.fence,
+SELECT attempt.id, task.position, attempt.number, attempt.agent_id, agent.name AS agent_name, attempt.fence,
   attempt.state, attempt.failure, attempt.exit_code, attempt.reason, attempt.runtime, attempt.assigned_at,
   attempt.started_at, attempt.finished_at
 FROM {_THEIR_ATTEMPTS} LEFT JOIN agent ON agent.id = attempt.agent_id

@@ -156,6 +156,15 @@ class ImageStore:
         is_stored = record is not None and record.is_public and self._assembled(record.contents) is not None
         return await self._archives.find(reference) is not None or is_stored
 
+    async def id_of(self, name: str) -> str | None:
+        """The id of the image in an archive, else of the one that was last pulled. Nothing is unpacked or held."""
+        try:
+            archived = await self._archives.find(reference := parse_reference(name))
+            record = self._directory.image(reference)
+        except (RegistryError, OSError) as error:
+            raise failed_pull(name, str(error), None) from None
+        return archived[0].id if archived is not None else None if record is None else record.contents.id
+
     async def ask_registry(self, name: str) -> None:
         """RegistryError unless the registry offers this image without a login. No layer is fetched."""
         await self._registries.contents(parse_reference(name), self._platform, None)

@@ -24,7 +24,7 @@ SELECT result.task, result.run_id, run.name || '#' || run.number AS title, resul
     AS was_not_needed
 FROM task_result AS result JOIN run ON run.id = result.run_id
 LEFT JOIN task ON task.run_id = result.run_id AND task.position = result.position
-WHERE result.repository_id = ?1 AND result.ref = ?2 AND result.file = ?3
+WHERE result.repository_id = ?1 AND result.ref = ?2 AND result.file = ?3 AND result.key = ''
 """
 
 

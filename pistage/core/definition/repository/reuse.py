@@ -1,0 +1,57 @@
+"""Reads `reuse`, and checks the task that has it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pistage.core.definition.document import schemas
+from pistage.core.definition.document.declaration import KeySpec, Schema, level_of
+from pistage.core.definition.document.fields import check_keys, wrong_kind
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.readers.kept_files import lasting_field
+from pistage.core.definition.repository.dead_filters import check_paths
+from pistage.core.definition.repository.filters import paths_field, patterns_schema
+from pistage.core.plans.plan import Task
+from pistage.core.plans.reuse import Reuse
+from pistage.core.reuse.obstacles import absent_variables, obstacles_of
+from pistage.core.values.nodes import MapNode, Node, ScalarNode, is_true, shortened
+from pistage.core.values.scalars import ScalarKind
+from pistage.value import replace
+
+REUSE: Final = level_of(
+    "reuse",
+    KeySpec("paths", "The only files that the task gets; all by default. `!` excludes files.", patterns_schema()),
+    KeySpec("for", "How long a result can be reused: a duration, or forever; 7d by default.", schemas.lasting()),
+)
+_PASS_IN: Final = "pass a value in, so that it counts as an input: env: {COMMIT: '{{ .git.commit }}'}"
+
+
+def reuse_schema() -> Schema:
+    return schemas.any_of(schemas.boolean(), schemas.mapping(REUSE))
+
+
+def with_reuse(task: Task, node: Node | None, report: DocumentReport) -> Task:
+    """The task with the `reuse` in `node`. What a result could not replace is an error."""
+    if node is None or (reuse := _reuse_field(report, node)) is None:
+        return task
+    name = shortened(task.name, 40)
+    for obstacle in obstacles_of(task):
+        report.error(node, "not-reusable", f"the task '{name}' cannot be reused: {obstacle.reason}", obstacle.hint)
+    for variable in dict.fromkeys(one for step in task.steps() for one in absent_variables(step)):
+        message = f"the task '{name}' reads {variable}, which is not set in a task with 'reuse'"
+        report.error(node, "not-reusable", message, _PASS_IN)
+    return replace(task, reuse=reuse)
+
+
+def _reuse_field(report: DocumentReport, node: Node) -> Reuse | None:
+    usual = Reuse()
+    if isinstance(node, ScalarNode) and node.kind is ScalarKind.BOOLEAN:
+        return usual if is_true(node) else None
+    if not isinstance(node, MapNode):
+        expected = "true, false, or a mapping with 'paths' and 'for'"
+        wrong_kind(report, node, "reuse", expected, "write for example reuse: {paths: [src, go.sum]}")
+        return None
+    check_keys(report, node, REUSE)
+    paths = check_paths(report, node.get("paths"), paths_field(report, node.get("paths"), "reuse.paths"))
+    for_s = lasting_field(report, node.get("for"), "reuse.for")
+    return Reuse(paths=usual.paths if paths is None else paths.patterns, for_s=for_s or usual.for_s)

@@ -1,0 +1,1 @@
+"""Reuse of results in the state: hits and misses. `task_results` keeps the results themselves."""

@@ -1,0 +1,72 @@
+"""Applies hits and misses. A hit refers to the task that ran, as a task that a retry keeps does, and copies no file."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pistage.core import codec, limits
+from pistage.core import commands as c
+from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.runs import states
+from pistage.core.machine.task_results import REUSABLE
+from pistage.core.model import INSTANT_MAX, State
+
+_DUE: Final = """
+SELECT name, leg_of FROM task WHERE run_id = ? AND position = ? AND state = 'pending' AND reuse_state = 'due'
+"""
+_KEEP_KEY: Final = """
+INSERT INTO task_key (run_id, position, key, files, decided, reason, images, inputs) VALUES (?, ?, ?, ?, ?, ?, '{}', ?)
+"""
+_MISS: Final = "UPDATE task SET reuse_state = 'miss' WHERE run_id = ? AND position = ?"
+_HIT: Final = """
+UPDATE task SET reuse_state = 'hit', kept_from = :source_id, kept_position = :source_position
+WHERE run_id = :run_id AND position = :position
+"""
+_COPY_OUTPUTS: Final = """
+INSERT INTO task_values (run_id, position, late, outputs)
+SELECT :run_id, :position, '[]', outputs FROM task_values WHERE run_id = :source_id AND position = :source_position
+ON CONFLICT (run_id, position) DO UPDATE SET outputs = excluded.outputs
+"""
+# `keep` counts from each run that shows the artifact.
+_KEEP_LONGER: Final = f"""
+UPDATE artifact SET kept_until = MIN(:at + keep_ms, {INSTANT_MAX})
+WHERE run_id = :source_id AND position = :source_position AND keep_ms IS NOT NULL
+"""
+
+
+def decide(tx: Transaction, command: c.DecideReuse) -> dict[str, object]:
+    """End each hit, and queue each miss. Tasks that were cancelled or decided meanwhile stay as they are."""
+    changed: dict[str, None] = {}
+    for one in command.decisions:
+        if (row := tx.db.execute(_DUE, (one.run_id, one.position)).fetchone()) is None:
+            continue
+        task, changed[one.run_id] = TaskKey(one.run_id, one.position, row[0]), None
+        if one.source_id and _take_result(tx, task, one):
+            continue
+        _keep_key(tx, one, "its result was removed just now" if one.source_id else one.reason)
+        tx.db.execute(_MISS, task.id)
+        if row[1] is None:  # a matrix queues its jobs when the run is settled
+            states.queue_task(tx, task)
+    for run_id in changed:
+        states.settle(tx, run_id)
+    return {}
+
+
+def _take_result(tx: Transaction, task: TaskKey, decision: c.ReuseDecision) -> bool:
+    """Whether the result is still there, and this run may read it; then the task has succeeded."""
+    about = {"run_id": task.run_id, "position": task.position, "at": tx.at}
+    for source_id, source_position, title in tx.db.execute(REUSABLE, (task.run_id, decision.key, tx.at)).fetchall():
+        if source_id == decision.source_id:
+            about |= {"source_id": source_id, "source_position": source_position}
+            for sql in (_HIT, _COPY_OUTPUTS, _KEEP_LONGER):
+                tx.db.execute(sql, about)
+            _keep_key(tx, decision, "")
+            tx.record(task.run_id, "task_reused", task=task.name, run=source_id)
+            states.end_task(tx, task, State.PENDING, State.SUCCEEDED, f"reused from {title}")
+            return True
+    return False
+
+
+def _keep_key(tx: Transaction, decision: c.ReuseDecision, reason: str) -> None:
+    told = (reason[: limits.REASON_CHARS_MAX], codec.canonical_json(decision.inputs))
+    tx.db.execute(_KEEP_KEY, (decision.run_id, decision.position, decision.key, decision.files, tx.index, *told))

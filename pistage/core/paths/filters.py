@@ -1,0 +1,30 @@
+"""Lists of patterns in which `!` excludes, and the last pattern that matches decides."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from pistage.core.paths.selection import Selection, expression_of
+
+NOT: Final = "!"
+
+
+def expression_of_list(patterns: Sequence[str], *, is_whole: bool = False) -> re.Pattern[str]:
+    """What passes the list; use its `fullmatch`. A list that begins with an exclusion begins with everything."""
+    text = ".*" if patterns[0].startswith(NOT) else "(?!)"
+    for one in patterns:
+        own = expression_of(one.removeprefix(NOT), is_whole=is_whole).pattern
+        text = rf"(?!{own}\Z)(?:{text})" if one.startswith(NOT) else f"{own}|{text}"
+    return re.compile(text, re.DOTALL)
+
+
+def reached_submodules(patterns: Sequence[str], submodules: Sequence[str]) -> list[str]:
+    """Those of the submodules in which a file may pass the list."""
+    if not submodules:
+        return []
+    passes = expression_of_list(patterns).fullmatch
+    wanted = Selection(one for one in patterns if not one.startswith(NOT))
+    unwanted = Selection(one[1:] for one in patterns[-1:] if one.startswith(NOT))
+    return [path for path in submodules if passes(path) or (wanted.enters(path) and not unwanted.takes(path))]

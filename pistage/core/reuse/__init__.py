@@ -1,0 +1,1 @@
+"""Reuse of results: which tasks qualify, and the keys that cover their inputs."""

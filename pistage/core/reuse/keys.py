@@ -1,0 +1,145 @@
+"""The key of a task's result: a digest of the resolved task and of all its inputs.
+
+Each input also has a digest of its own, under the name that people know it by, so that a miss can say what changed.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from pistage.core import codec
+from pistage.core.plans.plan import Block, Context, ParallelBlock, Parameter, SequenceBlock, Service, Step, Task
+from pistage.core.plans.reuse import Reuse
+from pistage.core.plans.shared_parameters import with_shared_parameters
+from pistage.core.values.nodes import shortened
+from pistage.value import Frozen, field
+
+#: Raise it when the same inputs could give another result than before, as with a new predefined variable.
+_FORMAT: Final = 1
+#: The name of the input that is the checkout.
+FILES: Final = "the checkout"
+_NAMES_MAX: Final = 300  # of the inputs that are kept for explanations
+_DIGEST_CHARS: Final = 12  # the same
+_OF_BLOCKS: Final = {"the order of the steps": "name children when is_async may_fail"}
+#: The fields in the key, by what a miss calls them. There, `{}` stands for the id of a step, or a name.
+#: Every field of a task must be here or in `NOT_KEYED`, and so must those of the classes that are named.
+KEYED: Final[Mapping[type, Mapping[str, str]]] = {
+    Task: {
+        "the task's name": "name",
+        "the steps": "body contexts services parameters names_env shares_workspace",
+        "'when' or 'may_fail'": "when may_fail",
+        "'agent'": "constraints",
+        "'resources'": "resources",
+        "'retry' or a timeout": "retry timeout_s cleanup_s on_partition",
+        "'outputs'": "outputs",
+        "'artifacts'": "artifacts",
+        "'files'": "files",
+        "'reports'": "reports",
+        "'checkout'": "checkout",
+        "'reuse'": "reuse",
+        "'approve' or 'deploys'": "approval deploys",
+    },
+    Reuse: {"'reuse'": "paths for_s"},
+    Context: {
+        "the image": "image language auth",
+        "'resources'": "resources shm_bytes",
+        "the steps": "id networks mounts",
+    },
+    Service: {
+        "the service {}": """name image command env auth health ports user mounts links secrets cpus_milli memory_bytes
+            shm_bytes"""
+    },
+    SequenceBlock: _OF_BLOCKS,
+    ParallelBlock: _OF_BLOCKS,
+    Step: {
+        "step {}": """id name context script program entrypoint command env parameters shares_parameters workdir
+            user timeout_s when skip_reason is_async retries retried reentry failed action may_fail cache is_plugin
+            secrets shell compat"""
+    },
+    Parameter: {"the parameter {}": "name value"},
+}
+#: Lists of values with names of their own. An empty one adds nothing, or its first item would count as two changes.
+_LISTS: Final = frozenset({"parameters", "services"})
+#: The fields that no step can observe, with the reason.
+NOT_KEYED: Final[Mapping[type, Mapping[str, str]]] = {
+    Task: {
+        "needs": "it only orders tasks: their outputs and artifacts are inputs of their own",
+        "skip_reason": "a skipped task has no key",
+        "late": "the resolved task has the values",
+        "matrix": "a job has only its own values",
+        "gang": "it only places tasks",
+        "queue_timeout_s": "it ends before the task begins",
+        "hold_s": "a task that was held leaves no result",
+    },
+    Reuse: {"is_fresh": "a fresh result replaces the earlier one"},
+    Parameter: {"origin": "it is only for people"},
+}
+
+
+class TaskInputs(Frozen):
+    """All that a result depends on. Each value of the mappings changes with the content that it stands for."""
+
+    scope: tuple[str, ...]  # whose results these are: see `cache_owners`
+    task: Task  # with its late values; of a matrix job, with its name
+    matrix: Mapping[str, str] = field(default_factory=dict)
+    files: str = ""  # the digest of its checkout
+    artifacts: Mapping[str, str] = field(default_factory=dict)  # by the directory that they go to
+    secrets: Mapping[str, str] = field(default_factory=dict)  # versions, never values
+
+
+class ResultKey(Frozen):
+    """The key, and a short digest of each input by its name."""
+
+    key: str
+    inputs: Mapping[str, str]
+
+
+def key_of(inputs: TaskInputs) -> ResultKey:
+    """The key for these inputs."""
+    parts: defaultdict[str, list[object]] = defaultdict(list)
+    for name, value in (
+        ("the scope", (_FORMAT, *inputs.scope)),
+        (FILES, inputs.files),
+        *((f"the matrix value {name}", value) for name, value in inputs.matrix.items()),
+        *((f"the artifact in {place}", digest) for place, digest in inputs.artifacts.items()),
+        *((f"the secret {name}", version) for name, version in inputs.secrets.items()),
+        *(("the order of the services", one.name) for one in inputs.task.services),  # it gives their logs their ids
+        *_parts_of(with_shared_parameters(inputs.task), ""),
+    ):
+        parts[name].append(value)
+    digests = {name: _hashed(values) for name, values in parts.items()}
+    kept = {shortened(name, 200): digest[:_DIGEST_CHARS] for name, digest in list(digests.items())[:_NAMES_MAX]}
+    return ResultKey(key=_hashed(sorted(digests.items())), inputs=kept)
+
+
+def changed_inputs(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
+    """The names of the inputs that differ, were added or are gone."""
+    return [name for name in {**new, **old} if old.get(name) != new.get(name)]
+
+
+def _parts_of(value: Any, place: str) -> Iterator[tuple[str, object]]:
+    """The keyed fields of a value at any depth. `place` is the id of the step around it."""
+    kind, place = type(value), value.id if isinstance(value, Step) else place
+    yield from [("the order of the steps", _shape_of(value))] if isinstance(value, Block) else ()
+    for label, names in KEYED[kind].items():
+        named = label.format(place if kind is Step else getattr(value, "name", ""))
+        for name in names.split():
+            item = getattr(value, name)
+            items = item if isinstance(item, tuple) else (item,)
+            if kind is Step and name == "env":
+                yield from ((f"the variable {one}", (place, text)) for one, text in item.items())
+            elif items and type(items[0]) in KEYED:
+                yield from (part for one in items for part in _parts_of(one, place))
+            elif item != () or name not in _LISTS:
+                yield named, (place, name, codec.to_plain(type(item), item))
+
+
+def _shape_of(block: Block) -> object:
+    return type(block).__name__, [one.id if isinstance(one, Step) else None for one in block.children]
+
+
+def _hashed(plain: object) -> str:
+    return hashlib.sha256(codec.canonical_json(plain).encode(errors="surrogatepass")).hexdigest()

@@ -1,0 +1,52 @@
+"""What rules out reuse: effects that a hit would skip, and inputs that no key can cover."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from pistage.core.plans.compat import is_fact_of_run
+from pistage.core.plans.left_files import texts_in
+from pistage.core.plans.plan import Step, Task
+from pistage.core.plans.secrets import ID_TOKEN
+
+#: The variables of Pistage that a task with `reuse` does not have.
+RUN_VARIABLE: Final = re.compile(r"PISTAGE_(?:(?:RUN|GIT|SCHEDULE)_\w+|SCHEDULED_AT|ATTEMPT|FENCE|AGENT)")
+_VARIABLE: Final = re.compile(r"\b(?:PISTAGE|GITHUB|GITLAB|CI)_[A-Z_]+\b")
+_APART: Final = "move that to a task without 'reuse', and pass files to it as artifacts"
+
+
+class Obstacle(NamedTuple):
+    """Why a task cannot be reused, and what to do."""
+
+    reason: str
+    hint: str
+
+
+def obstacles_of(task: Task) -> Iterator[Obstacle]:
+    """The reasons why an earlier result cannot replace the task."""
+    if task.deploys is not None:
+        yield Obstacle("it has 'deploys'", _APART)
+    if task.approval is not None:
+        yield Obstacle("it has 'approve'", _APART)
+    if any(one.name.startswith(ID_TOKEN) for one in task.secret_uses()):
+        yield Obstacle("it has 'id_tokens'", _APART)
+    if any(one.mounts for one in task.containers):
+        hint = "use 'artifacts', 'files' and 'cache'; move the pipeline's 'volumes' to the tasks that need them"
+        yield Obstacle("it mounts a volume or a host directory, whose contents are unknown", hint)
+    if any(one.networks for one in task.contexts):
+        hint = "use 'services'; move the pipeline's 'networks' to the tasks that need them"
+        yield Obstacle("it joins a network with other containers", hint)
+    if any(one.is_resumed for one in task.artifacts):
+        yield Obstacle("it resumes from a checkpoint", "remove 'resume' or 'reuse'")
+    if task.checkout is not None and task.checkout.depth != 1:
+        yield Obstacle("it has 'checkout.depth', but gets no .git", "write checkout: {depth: 1} in this task")
+
+
+def absent_variables(step: Step) -> Iterator[str]:
+    """The variables of the run and the commit that a step names, although a task with `reuse` does not have them."""
+    named = dict.fromkeys(name for text in texts_in(step) for name in _VARIABLE.findall(text))
+    for name in (name for name in named if name not in step.env):
+        if RUN_VARIABLE.fullmatch(name) or (step.compat is not None and is_fact_of_run(step.compat, name)):
+            yield name

@@ -1,0 +1,83 @@
+"""The files of a working tree that tasks get: those that are tracked, and the others that are not ignored."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from pistage.value import Frozen
+
+#: Modes, as Git writes them.
+REGULAR, EXECUTABLE, LINK, SUBMODULE = "100644", "100755", "120000", "160000"
+_BOOLEAN: Final = ("config", "--default=true", "--get", "--bool")
+
+
+class TreeListing(Frozen):
+    """The `modes` in the index by path, and the `others` and the `nested` repositories that are not ignored.
+
+    Git does not look at the files that are `sparse`, or `assumed` to be unchanged. Where the file system has no modes
+    or no links, as on a drive of Windows, Git takes them from the index.
+    """
+
+    modes: Mapping[str, str]
+    others: frozenset[str]
+    nested: frozenset[str]
+    sparse: frozenset[str]
+    assumed: frozenset[str]
+    has_modes: bool
+    has_links: bool
+
+
+class WorkingFile(NamedTuple):
+    """A file, a link with its `target`, or the directory of a submodule."""
+
+    path: str
+    mode: str
+    target: bytes = b""
+
+
+async def list_tree(git: Callable[..., Awaitable[bytes]]) -> TreeListing:
+    """What Git says of the tree in which `git` runs it."""
+    rows = [row.split("\t", 1) for row in _rows(await git("ls-files", "-z", "-v", "--stage"))]
+    others = _rows(await git("ls-files", "-z", "--others", "--exclude-standard"))
+    return TreeListing(
+        modes={path: about.split()[1] for about, path in rows},
+        others=frozenset(path for path in others if not path.endswith("/")),
+        nested=frozenset(path for path in others if path.endswith("/")),
+        sparse=frozenset(path for about, path in rows if about[0] in "Ss"),
+        assumed=frozenset(path for about, path in rows if about[0] in "hs"),
+        has_modes=(await git(*_BOOLEAN, "core.fileMode")).strip() == b"true",
+        has_links=(await git(*_BOOLEAN, "core.symlinks")).strip() == b"true",
+    )
+
+
+def working_files(top: Path, listed: TreeListing) -> Iterator[WorkingFile]:
+    """What is there of the listed paths, in order, and not behind a link. It blocks, and raises OSError."""
+    directories = {"": True}
+
+    def is_directory(path: str) -> bool:
+        if path not in directories:
+            is_reached = is_directory(path.rpartition("/")[0])
+            directories[path] = is_reached and not (top / path).is_symlink() and (top / path).is_dir()
+        return directories[path]
+
+    for path in sorted(listed.modes.keys() | listed.others):
+        if not os.path.lexists(top / path) or not is_directory(path.rpartition("/")[0]):
+            continue
+        mode, staged = (top / path).lstat().st_mode, listed.modes.get(path)
+        if stat.S_ISLNK(mode):
+            yield WorkingFile(path, LINK, os.readlink(os.fsencode(top / path)))  # noqa: PTH115 - as it is written
+        elif stat.S_ISREG(mode) and staged == LINK and not listed.has_links:
+            yield WorkingFile(path, LINK, (top / path).read_bytes())
+        elif stat.S_ISREG(mode):
+            is_executable = bool(mode & stat.S_IXUSR) if listed.has_modes else staged == EXECUTABLE
+            yield WorkingFile(path, EXECUTABLE if is_executable else REGULAR)
+        elif stat.S_ISDIR(mode) and staged == SUBMODULE:
+            yield WorkingFile(path, SUBMODULE)
+
+
+def _rows(listed: bytes) -> list[str]:
+    return os.fsdecode(listed).split("\0")[:-1]

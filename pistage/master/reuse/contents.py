@@ -1,0 +1,120 @@
+"""Digests of the files that tasks begin with: those of a commit, of a working tree, and of artifacts."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.paths.filters import expression_of_list, reached_submodules
+from pistage.core.recent import Recent
+from pistage.core.reuse.files import CommitFiles, digest_of_file, shapes_checkout
+from pistage.errors import Code, PistageError
+from pistage.git import working_files as tree
+from pistage.git.personal import run_git_in_tree
+from pistage.master.files.bundle_reader import BundleReader
+from pistage.master.repositories.history import CommitHistory
+from pistage.wire.bundles import BundleEntry
+
+Patterns = tuple[str, ...]
+_GIT_S: Final = 60.0
+_RECENT_BYTES: Final = 16 * limits.MIB
+_MODES: Final = {tree.REGULAR: 0o644, tree.EXECUTABLE: 0o755, tree.LINK: 0o777}
+
+
+class ContentDigests:
+    """Calls raise PistageError. Commits and bundles never change, so their digests are kept for a while.
+
+    `opened_trees` gives the working trees that may be read.
+    """
+
+    def __init__(
+        self,
+        bundles: BundleReader,
+        history_of: Callable[[StoredRepository], CommitHistory],
+        opened_trees: Callable[[], Container[str]] = tuple,
+    ) -> None:
+        self._bundles, self._history_of, self._opened_trees = bundles, history_of, opened_trees
+        self._recent: Recent[str] = Recent(_RECENT_BYTES)
+
+    async def of_commit(self, repository: StoredRepository, commit: str, wanted: Sequence[Patterns]) -> list[str]:
+        """A digest for each list of patterns. The commit is listed at most once."""
+        known = [self._recent.get((repository.id, commit, one)) for one in wanted]
+        if None not in known:
+            return list(filter(None, known))
+        try:
+            async with asyncio.timeout(_GIT_S):
+                listed = await self._history_of(repository).list_files(commit)
+        except TimeoutError:
+            raise PistageError(Code.UNAVAILABLE, f"the commit was not fetched within {_GIT_S:g} s") from None
+        digests = await asyncio.to_thread(lambda: list(map(CommitFiles(listed).digest, wanted)))
+        for patterns, digest in zip(wanted, digests, strict=True):
+            self._recent.keep((repository.id, commit, patterns), digest, sum(map(len, patterns)))
+        return digests
+
+    async def changed(self, repository: StoredRepository, old: str, new: str, patterns: Patterns) -> list[str]:
+        """The files in the digest that differ between two commits; none if that is not known at once."""
+        paths = await self._history_of(repository).changed_paths(old, new) or ()
+        return await asyncio.to_thread(_among, paths, patterns)
+
+    async def of_tree(self, top: str, patterns: Patterns, *, has_submodules: bool) -> dict[str, str]:
+        """By path, the digests of the selected files of a working tree, as its checkout would have them now."""
+        if top not in self._opened_trees():
+            raise PistageError(Code.FORBIDDEN, "`pistage run` has not opened this working tree")
+        found: dict[str, str] = {}
+        prefixes = [""]
+        try:
+            for prefix in prefixes:  # which grow by their submodules
+                listed = await tree.list_tree(partial(run_git_in_tree, Path(top, prefix), timeout_s=_GIT_S))
+                files = await asyncio.to_thread(list, tree.working_files(Path(top, prefix), listed))
+                found |= await asyncio.to_thread(_digests_of, top, prefix, files, patterns)
+                linked = (prefix + one.path for one in files if one.mode == tree.SUBMODULE and has_submodules)
+                prefixes += [f"{path}/" for path in linked if Path(top, path, ".git").exists()]  # noqa: ASYNC240 - few
+        except OSError as error:
+            raise PistageError(Code.UNAVAILABLE, f"a file cannot be read: {error.strerror}") from None
+        return found
+
+    async def of_bundle(self, bundle: str) -> str:
+        """A digest of the names, modes and contents of an artifact, without the times: a rebuild changes those."""
+        if (known := self._recent.get(bundle)) is None:
+            root = await self._bundles.root(bundle)
+            digest = hashlib.sha256(b"".join(block.digest for block in root.contents))
+            for number in range(len(root.entries)):
+                digest.update(await asyncio.to_thread(_without_times, await self._bundles.entries(root, number)))
+            self._recent.keep(bundle, known := digest.hexdigest(), 0)
+        return known
+
+    async def refuse_unless_whole(self, bundles: Iterable[str]) -> None:
+        """PistageError unless the masters have every block of these artifacts. No content is read."""
+        for bundle in bundles:
+            await self._bundles.refuse_unless_whole(await self._bundles.root(bundle))
+
+
+def _among(paths: Sequence[str], patterns: Patterns) -> list[str]:
+    passes = expression_of_list(patterns).fullmatch
+    submodules = reached_submodules(patterns, [path[:-1] for path in paths if path.endswith("/")])
+    files = (path for path in paths if not path.endswith("/"))
+    return [*(path for path in files if passes(path) or shapes_checkout(patterns, path)), *submodules]
+
+
+def _digests_of(top: str, prefix: str, files: Sequence[tree.WorkingFile], patterns: Patterns) -> Mapping[str, str]:
+    passes, found = expression_of_list(patterns).fullmatch, {}
+    for one in files:
+        if one.mode == tree.SUBMODULE or not passes(path := prefix + one.path):
+            continue
+        if one.mode == tree.LINK:
+            found[path] = digest_of_file(_MODES[one.mode], os.fsdecode(one.target), ())
+            continue
+        with Path(top, path).open("rb") as file:
+            found[path] = digest_of_file(_MODES[one.mode], "", iter(partial(file.read, limits.MIB), b""))
+    return found
+
+
+def _without_times(entries: Sequence[BundleEntry]) -> bytes:
+    return "".join(ascii((one.path, int(one.kind), one.mode, one.size, one.target)) for one in entries).encode()

@@ -1,0 +1,136 @@
+"""Collects the inputs of the due tasks of one run, and makes their keys."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Mapping
+from sqlite3 import Row
+
+from pistage.core import codec
+from pistage.core import demand as demands
+from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.plans.plan import Task
+from pistage.core.plans.registries import registries_of
+from pistage.core.plans.resolved_tasks import texts_of, with_late_values
+from pistage.core.plans.secrets import SECRET_GIVEN, SECRET_OF_REGISTRY, SecretRule
+from pistage.core.reuse.files import digest_of_files, named_files
+from pistage.core.reuse.keys import ResultKey, TaskInputs, key_of
+from pistage.core.reuse.obstacles import obstacles_of
+from pistage.core.values.parameters import loads
+from pistage.errors import Code, PistageError
+from pistage.master.group.replica import Replica
+from pistage.master.reuse.contents import ContentDigests, Patterns
+from pistage.master.secrets.attempt_secrets import refuse_unless_for_task
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries import file_queries, reuse_queries
+from pistage.value import Frozen, field, replace
+
+
+class DueRun(Frozen):
+    """A run with tasks whose keys are due. `patterns` are the `reuse.paths` of all its open tasks."""
+
+    row: Row
+    git: GitFacts | None
+    repository: StoredRepository | None
+    patterns: tuple[Patterns, ...]
+
+
+class KeyedTask(Frozen):
+    """A resolved task with its key. `files` is the digest that its agent must confirm, of a working tree."""
+
+    task: Task
+    key: ResultKey
+    files: str = ""
+
+
+class _Files(Frozen):
+    digest: str = ""
+    named: Mapping[str, str] = field(default_factory=dict)
+
+
+class KeyMaker:
+    """For one round of decisions, in which the files of each list of patterns are read once."""
+
+    def __init__(self, replica: Replica, contents: ContentDigests, run: DueRun) -> None:
+        self._replica, self._contents, self._run = replica, contents, run
+        self._files: dict[tuple[Patterns, bool], _Files] = {}
+        self._problem: PistageError | None = None  # of the commit, which is not tried again in this round
+
+    async def keyed(self, due: Row) -> KeyedTask:
+        """PistageError, with a sentence for people, if the task can have no key."""
+        run, task = self._run.row, await asyncio.to_thread(_resolved, due)
+        if (obstacle := next(obstacles_of(task), None)) is not None:
+            raise PistageError(Code.CONFLICT, obstacle.reason)
+        async with self._replica.reader.snapshot() as snapshot:
+            owner = await reuse_queries.owner_of(snapshot, run["id"], due["position"])
+            secrets = await _secret_versions(snapshot, run, due["position"], task)
+            stored = await file_queries.files_at_start(snapshot, run["id"], task)
+        files, artifacts = await self._files_of(task), dict[str, str]()
+        for one in stored:  # several may go to one directory
+            artifacts[one.directory] = artifacts.get(one.directory, "") + await self._contents.of_bundle(one.bundle)
+        inputs = TaskInputs(
+            scope=(owner.project, owner.pipeline, owner.action, owner.repository_id, str(self._run.git is None)),
+            task=task,
+            matrix=texts_of(loads(due["matrix"] or "{}")),
+            files=files.digest,
+            artifacts=artifacts,
+            secrets=secrets,
+        )
+        key = await asyncio.to_thread(key_of, inputs)
+        is_of_tree = self._run.git is not None and self._run.git.event is GitEvent.LOCAL
+        key = replace(key, inputs={**key.inputs, **files.named})
+        return KeyedTask(task=task, key=key, files=files.digest if is_of_tree else "")
+
+    async def _files_of(self, task: Task) -> _Files:
+        if task.checkout is None or task.reuse is None or (git := self._run.git) is None:
+            return _Files()
+        patterns, is_of_tree = task.reuse.paths, git.event is GitEvent.LOCAL
+        wanted = (patterns, is_of_tree and task.checkout.has_submodules)
+        if wanted not in self._files and is_of_tree:
+            digests = await self._contents.of_tree(git.directory, patterns, has_submodules=wanted[1])
+            self._files[wanted] = await asyncio.to_thread(_of_tree, digests)
+        elif wanted not in self._files:
+            await self._read_commit(git.commit)
+        return self._files[wanted]
+
+    async def _read_commit(self, commit: str) -> None:
+        if self._run.repository is None:
+            raise PistageError(Code.NOT_FOUND, "its repository was removed")
+        if self._problem is None:
+            try:
+                digests = await self._contents.of_commit(self._run.repository, commit, self._run.patterns)
+            except PistageError as problem:
+                self._problem = PistageError(problem.code, f"the files of the commit are unknown: {problem}")
+            else:
+                pairs = zip(self._run.patterns, digests, strict=True)
+                self._files |= {(patterns, False): _Files(digest=digest) for patterns, digest in pairs}
+                return
+        raise self._problem
+
+
+def _resolved(due: Row) -> Task:
+    task = with_late_values(codec.from_json(Task, due["spec"]), json.loads(due["late"] or "[]"))
+    return replace(task, name=due["name"], constraints=demands.from_json(due["demand"]).constraints)
+
+
+def _of_tree(digests: Mapping[str, str]) -> _Files:
+    return _Files(digest=digest_of_files(sorted(digests), digests), named=named_files(digests))
+
+
+async def _secret_versions(snapshot: Snapshot, run: Row, position: int, task: Task) -> dict[str, str]:
+    """By name. PistageError unless the run would get them: a hit must not give it what was made with them."""
+    names = {one.name for one in task.secret_uses()}
+    logins = {SECRET_OF_REGISTRY + one for one in registries_of(task)} if run["is_untrusted"] else set()
+    if run["is_untrusted"] and task.checkout is not None and task.checkout.has_submodules:
+        raise PistageError(Code.FORBIDDEN, "an untrusted run gets no credentials for submodules")
+    known = await reuse_queries.secrets(snapshot, run["project"], names | logins) if names or logins else {}
+    rules: dict[str, SecretRule] = {name: codec.from_json(SecretRule, rule) for name, (_, rule) in known.items()}
+    if any(not rules[name].allows_untrusted for name in logins & rules.keys()):
+        raise PistageError(Code.FORBIDDEN, "an untrusted run does not get the registry login for its image")
+    if names:
+        await refuse_unless_for_task(snapshot, run["id"], position, rules)
+    if external := sorted(name for name in names if rules[name].source):
+        raise PistageError(Code.CONFLICT, f"the secret {external[0]!r} is read from Vault, so its version is unknown")
+    return {name: known[name][0] for name in names if not name.startswith(SECRET_GIVEN)}  # that name follows the value

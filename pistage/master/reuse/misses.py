@@ -1,0 +1,77 @@
+"""Explains why a key has no result: what became of the last task with it, or which inputs have changed."""
+
+from __future__ import annotations
+
+import json
+from sqlite3 import Row
+from typing import Final
+
+from pistage.core.model import State
+from pistage.core.plans.git import BRANCHES
+from pistage.core.repositories.ref_rules import ref_text
+from pistage.core.reuse.files import FILE, printable
+from pistage.core.reuse.keys import FILES, changed_inputs
+from pistage.core.values.nodes import shortened
+from pistage.master.group.replica import Replica
+from pistage.master.reuse.contents import ContentDigests
+from pistage.master.reuse.inputs import DueRun, KeyedTask
+from pistage.master.state.queries import reuse_queries
+
+_NAMED_MAX: Final = 5
+
+
+class MissExplainer:
+    """For one round of decisions, in which each pair of commits is compared once for a list of patterns."""
+
+    def __init__(self, replica: Replica, contents: ContentDigests, run: DueRun) -> None:
+        self._replica, self._contents, self._run = replica, contents, run
+        self._changed: dict[tuple[str, tuple[str, ...]], list[str]] = {}
+        repository, git = run.repository, run.git
+        self._refs = [""] if repository is None or git is None else [git.ref, BRANCHES + repository.default_branch]
+
+    async def reason(self, keyed: KeyedTask) -> str:
+        """Why the task has to run, for people."""
+        async with self._replica.reader.snapshot() as snapshot:
+            same = await reuse_queries.last_with_key(snapshot, keyed.key.key)
+            last = await reuse_queries.last_result(snapshot, self._run.row["id"], keyed.task.name, self._refs)
+        reasons = [] if last is None else [await self._changes_since(last, keyed)]
+        reasons += [] if same is None else [self._fate_of(same)]
+        return "; ".join(filter(None, reasons)) or "it has no earlier result"
+
+    def _fate_of(self, same: Row) -> str:
+        state, title = State(same["state"]), same["title"]
+        if not state.is_terminal:
+            return f"{title} has the same inputs, and has not finished yet"
+        if state is not State.SUCCEEDED:
+            return f"{title} had the same inputs, and ended as {state}"
+        if same["is_untrusted"] or same["is_debugged"]:
+            why = "it is untrusted" if same["is_untrusted"] else "it was debugged"
+        elif self._run.repository is not None and same["git_ref"] not in self._refs:
+            why = f"only {ref_text(same['git_ref'])} reads its results"
+        elif same["until"] is not None:
+            why = "its result has expired (reuse.for)"
+        else:
+            why = "its result was removed, or its inputs changed while it ran"
+        return f"{title} passed with the same inputs, but {why}"
+
+    async def _changes_since(self, last: Row, keyed: KeyedTask) -> str:
+        if not (old := json.loads(last["inputs"])):
+            return ""
+        names = changed_inputs(old, keyed.key.inputs)
+        if FILES in names:
+            names = [*(FILE + printable(path) for path in await self._files_since(last["git_commit"], keyed)), *names]
+        if any(name.startswith(FILE) for name in names):
+            names = [name for name in names if name != FILES]
+        more = f" and {len(names) - _NAMED_MAX:,} more" if len(names) > _NAMED_MAX else ""
+        listed = ", ".join(shortened(name, 200) for name in names[:_NAMED_MAX])
+        return listed and f"changed since {last['title']}: {listed}{more}"
+
+    async def _files_since(self, commit: str, keyed: KeyedTask) -> list[str]:
+        repository, git, reuse = self._run.repository, self._run.git, keyed.task.reuse
+        if repository is None or git is None or reuse is None:
+            return []
+        if (commit, reuse.paths) not in self._changed:
+            self._changed[commit, reuse.paths] = await self._contents.changed(
+                repository, commit, git.commit, reuse.paths
+            )
+        return self._changed[commit, reuse.paths]

@@ -1,0 +1,117 @@
+"""On the leader: proposes a hit or a miss for each task whose key is due. Whatever is in doubt is a miss."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections.abc import Callable
+from sqlite3 import Row
+from typing import Final
+
+from pistage.core import codec, limits
+from pistage.core.commands import DecideReuse, ReuseDecision
+from pistage.core.plans.plan import Plan, Task
+from pistage.errors import PistageError
+from pistage.master.group.due_work import DueWorkers
+from pistage.master.group.replica import Replica
+from pistage.master.reuse.contents import ContentDigests
+from pistage.master.reuse.images import ImageCheck
+from pistage.master.reuse.inputs import DueRun, KeyedTask, KeyMaker
+from pistage.master.reuse.misses import MissExplainer
+from pistage.master.state.queries import reuse_queries
+from pistage.master.state.queries.repositories import repository_queries
+from pistage.value import replace
+
+log = logging.getLogger(__name__)
+
+_RUNS_AT_ONCE: Final = 16  # others wait, while Git or an agent is asked for these
+_TASKS_AT_ONCE: Final = 200
+_COMMAND_BYTES_MAX: Final = limits.MIB  # beyond it, the other due tasks wait for the next round
+
+
+class Reuser:
+    """Run `serve` while this master leads. The next leader continues with the tasks that are still due."""
+
+    def __init__(self, replica: Replica, contents: ContentDigests, new_image_check: Callable[[], ImageCheck]) -> None:
+        self._replica, self._contents, self._new_image_check = replica, contents, new_image_check
+        self._slots = asyncio.Semaphore(_RUNS_AT_ONCE)
+        self._workers = DueWorkers(replica, self._due, self._decide, waiting="tasks wait for earlier results")
+
+    async def serve(self) -> None:
+        """Until cancelled."""
+        await self._workers.serve()
+
+    async def decide_due(self) -> bool:
+        """One round for each run, in turn. Returns whether a command was proposed."""
+        return any([await self._decide(run_id) for run_id in await self._due()])
+
+    async def _due(self) -> list[str]:
+        async with self._replica.reader.single() as snapshot:
+            return await reuse_queries.due_runs(snapshot)
+
+    async def _decide(self, run_id: str) -> bool:
+        async with self._slots:
+            async with self._replica.reader.snapshot() as snapshot:
+                if not (due := await reuse_queries.due_tasks(snapshot, run_id, _TASKS_AT_ONCE)):
+                    return False
+                row = await reuse_queries.run(snapshot, run_id)
+                repository = row["repository_id"] and await repository_queries.with_id(snapshot, row["repository_id"])
+                patterns = tuple(await reuse_queries.patterns_of(snapshot, run_id))
+            run = DueRun(row=row, git=codec.from_json(Plan, row["plan"]).git, repository=repository, patterns=patterns)
+            one_round = _Round(self._replica, self._contents, self._new_image_check(), run)
+            decisions, size = [], 0
+            for task in due:
+                decisions.append(await one_round.decision(task))
+                if (size := size + len(codec.to_json(ReuseDecision, decisions[-1]))) > _COMMAND_BYTES_MAX:
+                    break
+        await self._replica.propose(DecideReuse(decisions=tuple(decisions)))
+        return True
+
+
+class _Round:
+    """The decisions for the tasks of one run that are due together."""
+
+    def __init__(self, replica: Replica, contents: ContentDigests, images: ImageCheck, run: DueRun) -> None:
+        self._replica, self._contents, self._images, self._run = replica, contents, images, run.row
+        self._keys, self._misses = KeyMaker(replica, contents, run), MissExplainer(replica, contents, run)
+
+    async def decision(self, due: Row) -> ReuseDecision:
+        """Never raises: that would stop this leader, and then each of its successors."""
+        made = ReuseDecision(run_id=self._run["id"], position=due["position"])
+        try:
+            keyed = await self._keys.keyed(due)
+            made = replace(made, key=keyed.key.key, files=keyed.files)
+            source_id, reason = await self._look_up(keyed)
+        except PistageError as problem:
+            return replace(made, reason=problem.message)
+        except Exception as bug:
+            log.exception("run=%s the key of task %d cannot be made", made.run_id, made.position)
+            return replace(made, reason=f"its key cannot be made: {type(bug).__name__}")
+        return (
+            replace(made, source_id=source_id) if source_id else replace(made, reason=reason, inputs=keyed.key.inputs)
+        )
+
+    async def _look_up(self, keyed: KeyedTask) -> tuple[str, str]:
+        """The id of the run whose result replaces the task, or else the reason why none does."""
+        if reason := _reason_to_be_fresh(self._run, keyed.task):
+            return "", reason
+        async with self._replica.reader.snapshot() as snapshot:
+            found = await reuse_queries.result(snapshot, self._run["id"], keyed.key.key, self._replica.now_ms())
+        if found is None:
+            return "", await self._misses.reason(keyed)
+        source_id, title, source = found
+        try:
+            await self._contents.refuse_unless_whole(json.loads(source["bundles"]))
+        except PistageError as problem:
+            return "", f"the artifacts of {title} are not complete: {problem.message}"
+        change = await self._images.change_since(source, keyed.task.images)
+        return ("", f"{change} since {title}") if change else (source_id, "")
+
+
+def _reason_to_be_fresh(run: Row, task: Task) -> str:
+    if task.reuse is not None and task.reuse.is_fresh:
+        return "the run was started with --fresh"
+    if run["retry_of"] is not None:
+        return "a retry runs its tasks again"
+    return "a scheduled run always runs its tasks" if run["is_scheduled"] else ""

@@ -1,0 +1,128 @@
+"""Queries for the reuse of results: the tasks whose keys are due, their earlier results, and what became of them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from sqlite3 import Row
+from typing import Final
+
+from pistage.api_types.explanations import TaskReuse
+from pistage.core.machine.runs.cache_owners import OWNER_OF_TASK, CacheOwner, cache_owner
+from pistage.core.machine.runs.legs import SPEC
+from pistage.core.machine.task_results import IS_READABLE, REUSABLE
+from pistage.master.state.database import Snapshot
+
+#: For how long the task that `task` reuses has run, in milliseconds; NULL unless it is a hit.
+SAVED_MS: Final = """
+(SELECT attempt.finished_at - attempt.started_at FROM task AS ran JOIN attempt ON attempt.id = ran.attempt_id
+ WHERE task.reuse_state = 'hit' AND ran.run_id = task.kept_from AND ran.position = task.kept_position)
+"""
+_IS_DUE: Final = "reuse_state = 'due' AND state = 'pending'"
+_DUE_RUNS: Final = f"SELECT DISTINCT run_id FROM task INDEXED BY task_key_due WHERE {_IS_DUE} ORDER BY run_id"
+_DUE_TASKS: Final = f"""
+SELECT task.position, task.name, task.demand, {SPEC} AS spec, task_values.late, task_values.matrix
+FROM task INDEXED BY task_key_due LEFT JOIN task_values USING (run_id, position)
+WHERE task.run_id = ? AND {_IS_DUE} ORDER BY task.position LIMIT ?
+"""
+_RUN: Final = """
+SELECT id, project, name, plan, is_untrusted, repository_id, retry_of,
+  nominal IS NOT NULL OR git_event IS 'schedule' AS is_scheduled
+FROM run WHERE id = ?
+"""
+_PATTERNS: Final = """
+SELECT DISTINCT json_extract(spec, '$.reuse.paths') FROM task
+WHERE run_id = ? AND leg_of IS NULL AND reuse_state IS NOT NULL AND finished_at IS NULL
+"""
+_SECRETS: Final = """
+SELECT name, version || ' ' || value_index, rule FROM secret
+WHERE project = ? AND name IN (SELECT value FROM json_each(?))
+"""
+_SOURCE: Final = """
+SELECT task_key.images, attempt.runtime, attempt.agent_id, agent.name AS agent_name, agent.info,
+  (SELECT json_group_array(bundle) FROM artifact WHERE run_id = ?1 AND position = ?2) AS bundles
+FROM task_key JOIN task USING (run_id, position) JOIN attempt ON attempt.id = task.attempt_id
+LEFT JOIN agent ON agent.id = attempt.agent_id WHERE task_key.run_id = ?1 AND task_key.position = ?2
+"""
+_LAST_WITH_KEY: Final = """
+SELECT run.name || '#' || run.number AS title, task.state, run.is_untrusted, run.git_ref, run.debugged IS NOT NULL
+  OR EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id AND hold.task = task.name) AS is_debugged,
+  (SELECT until FROM task_result WHERE run_id = run.id AND task = task.name AND key != '') AS until
+FROM task_key INDEXED BY task_key_missed CROSS JOIN task USING (run_id, position) CROSS JOIN run ON run.id = task.run_id
+WHERE task_key.key = ? AND task_key.reason != '' ORDER BY task_key.decided DESC LIMIT 1
+"""
+_LAST_RESULT: Final = f"""
+SELECT source.name || '#' || source.number AS title, source.git_commit, task_key.inputs
+FROM run AS reader CROSS JOIN task_result AS result INDEXED BY task_result_by_age
+CROSS JOIN run AS source ON source.id = result.run_id
+CROSS JOIN task_key ON task_key.run_id = result.run_id AND task_key.position = result.position
+WHERE reader.id = ?1 AND result.file = reader.name AND result.task = ?2 AND result.ref = ?3 AND {IS_READABLE}
+ORDER BY result.until DESC LIMIT 1
+"""
+_OF_RUN: Final = f"""
+SELECT position, reuse_state, task_key.reason, {SAVED_MS} AS saved_ms
+FROM task_key JOIN task USING (run_id, position) WHERE run_id = ?
+"""
+
+
+async def due_runs(snapshot: Snapshot) -> list[str]:
+    """The runs with tasks whose keys are due, the oldest first."""
+    return [run_id for (run_id,) in await snapshot.rows(_DUE_RUNS)]
+
+
+async def due_tasks(snapshot: Snapshot, run_id: str, count: int) -> list[Row]:
+    """The next such tasks of a run."""
+    return await snapshot.rows(_DUE_TASKS, (run_id, count))
+
+
+async def run(snapshot: Snapshot, run_id: str) -> Row:
+    """The run of a due task."""
+    [row] = await snapshot.rows(_RUN, (run_id,))
+    return row
+
+
+async def patterns_of(snapshot: Snapshot, run_id: str) -> list[tuple[str, ...]]:
+    """Each `reuse.paths` of the tasks of a run that have not ended."""
+    return [tuple(json.loads(paths)) for (paths,) in await snapshot.rows(_PATTERNS, (run_id,))]
+
+
+async def owner_of(snapshot: Snapshot, run_id: str, position: int) -> CacheOwner:
+    """Whose caches a task uses. They may shape its result, so that has the same owner."""
+    [row] = await snapshot.rows(OWNER_OF_TASK, (run_id, position))
+    return cache_owner(tuple(row))
+
+
+async def secrets(snapshot: Snapshot, project: str, names: Iterable[str]) -> dict[str, tuple[str, str]]:
+    """By name, a text that changes with the value and the rule of a secret, and the JSON of that rule."""
+    rows = await snapshot.rows(_SECRETS, (project, json.dumps(list(names))))
+    return {name: (version, rule) for name, version, rule in rows}
+
+
+async def result(snapshot: Snapshot, run_id: str, key: str, now_ms: int) -> tuple[str, str, Row] | None:
+    """Id and title of the run with the newest result that this run may reuse, and how its task ran."""
+    found = await snapshot.row(REUSABLE, (run_id, key, now_ms))
+    if found is None:
+        return None
+    [source] = await snapshot.rows(_SOURCE, (found[0], found[1]))
+    return found[0], found[2], source
+
+
+async def last_with_key(snapshot: Snapshot, key: str) -> Row | None:
+    """The last task with this key that had to run."""
+    return await snapshot.row(_LAST_WITH_KEY, (key,))
+
+
+async def last_result(snapshot: Snapshot, run_id: str, task: str, refs: Iterable[str]) -> Row | None:
+    """The newest result of a task, whatever its key, on the first of these refs that has one."""
+    for ref in refs:
+        if (row := await snapshot.row(_LAST_RESULT, (run_id, task, ref))) is not None:
+            return row
+    return None
+
+
+async def of_run(snapshot: Snapshot, run_id: str) -> dict[int, TaskReuse]:
+    """The hits and misses of a run, by the positions of their tasks."""
+    return {
+        position: {"is_hit": state == "hit", "reason": reason, "saved_s": saved_ms and max(0, saved_ms) / 1000}
+        for position, state, reason, saved_ms in await snapshot.rows(_OF_RUN, (run_id,))
+    }

@@ -247,6 +247,7 @@ KEEP_FOREVER_S: Final = 10_000 * 366 * 86_400.0  # beyond the last date that Pyt
 CACHES_MAX: Final = 50_000  # of all pipelines; beyond that the least recently used ones are removed
 CACHE_UNUSED_MS: Final = 90 * 86_400_000  # after which a cache is removed
 REUSE_DEFAULT_S: Final = 7 * 86_400.0  # for how long the result of a task can be reused
+REUSE_MATCHES_MAX: Final = 20_000_000  # paths times patterns, for one run: some seconds
 STORED_REMOVALS_MAX: Final = 1_000  # artifacts or caches in one command
 
 # --- the session between agent and master ------------------------------------------------------------------

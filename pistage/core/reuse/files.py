@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
+from pistage.core import limits
 from pistage.core.paths.filters import NOT, expression_of_list, reached_submodules
 from pistage.core.paths.selection import Selection, root_of
 from pistage.errors import Code, PistageError
@@ -18,7 +19,6 @@ _ATTRIBUTES: Final = ".gitattributes"
 _SUBMODULE: Final = "160000"
 _AT_ONCE: Final = 5_000  # paths in one call, which holds the interpreter's lock
 _CHUNK_BYTES: Final = 1 << 19  # the same
-_MATCHES_MAX: Final = 20_000_000  # paths times patterns, for one run: some seconds
 _NAMED_MAX: Final = 5_000  # files of a working tree; more are named by their directories
 
 
@@ -32,7 +32,7 @@ class CommitFiles:
         self._paths = sorted(self._objects)  # Git does not check the order of a tree that it lists
         self._attributes = [path for path in self._paths if path.endswith(_ATTRIBUTES)]
         self._submodules = [path for path, about in self._objects.items() if about.startswith(_SUBMODULE)]
-        self._matches_left = _MATCHES_MAX
+        self._matches_left = limits.REUSE_MATCHES_MAX
 
     def digest(self, patterns: Sequence[str]) -> str:
         """Changes with whatever the checkout of these files depends on. PistageError `too_large`."""

@@ -110,8 +110,8 @@ class _Round:
 
 
 def _reason_to_be_fresh(run: Row, task: Task) -> str:
-    if task.reuse is not None and task.reuse.is_fresh:
-        return "the run was started with --fresh"
     if run["retry_of"] is not None:
         return "a retry runs its tasks again"
-    return "a scheduled run always runs its tasks" if run["is_scheduled"] else ""
+    if run["is_scheduled"]:
+        return "a scheduled run always runs its tasks"
+    return "the run was started with --fresh or `cron run`" if task.reuse is not None and task.reuse.is_fresh else ""

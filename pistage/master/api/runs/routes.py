@@ -157,7 +157,11 @@ class RunHandlers(Mutable, kw_only=False):
         time = scheduled.time_asked_for(*await scheduled.load_schedule(self.replica, project, name), asked.at)
         is_editor = self.callers.may(request, Permission.EDITOR)
         submission = await scheduled.with_given(
-            self.planner, replace(submission, scheduled=time), project, asked.parameters, is_editor=is_editor
+            self.planner,
+            replace(submission, scheduled=time, is_fresh=True),
+            project,
+            asked.parameters,
+            is_editor=is_editor,
         )
         return await self._submit(sent, lambda _: submission, schedule=name)
 

@@ -149,3 +149,40 @@ def test_show_names_failed_tests_as_text_and_has_the_coverage(laptop: Laptop) ->
     said = laptop.says("show", "CI")
     assert "failed test t0 x: 2 != 3\n" in said and "t10" not in said and "and 2 more failed tests" in said
     assert "coverage 50% (1 of 2 lines)" in said
+
+
+def test_results_are_reused_by_the_files_as_they_are_and_why_names_an_edit(laptop: Laptop) -> None:
+    top = laptop.tree("shop", "reuse: {paths: [api]}\nrun: ls -A; cat api/a", {"api/a": "one", "web/w": ""})
+    (top / "api/link").symlink_to("a")
+    (top / os.fsdecode(b"api/\xff")).touch(0o755)
+    (top / ".git/info/exclude").write_text("*.o\n", encoding="utf-8")
+
+    def reason(*words: str) -> str:
+        (task,) = laptop.json("run", ".pistage/ci.yaml", *words)["tasks"]
+        return str(task["reason"] or task["reuse"]["reason"])
+
+    assert reason() == "it has no earlier result"
+    assert laptop.says("logs", "CI").count("web") == laptop.says("logs", "CI").count(".git") == 0
+    for name in ("api/a.o", "web/w"):
+        (top / name).write_text("ignored, or not in the paths", encoding="utf-8")
+    assert reason() == "reused from shop/CI#1"
+    (top / "api/a").write_text("two", encoding="utf-8")
+    (top / "api/new").touch()
+    assert reason() == "changed since shop/CI#1: the file api/a, the file api/new"
+    assert "not reused: changed since shop/CI#1: the file api/a" in laptop.says("why", "CI#3")
+    assert reason("--fresh").startswith("the run was started with --fresh")
+    assert reason() == "reused from shop/CI#4"
+    assert laptop.says("cache", "ls").count(" result ") == 2
+    laptop.says("cache", "rm", "CI", "main")
+    assert "its result was removed" in reason()
+
+
+def test_an_edit_between_the_key_and_the_checkout_leaves_no_result(laptop: Laptop, tmp_path: Path) -> None:
+    """The second job of the matrix has its key already when the first edits the tree."""
+    job = f"matrix: {{n: [1, 2]}}, max_parallel: 1, run: 'cat a; echo new >{tmp_path}/shop/a'"
+    top = laptop.tree("shop", f"tasks:\n  test: {{reuse: true, {job}}}", {"a": "old\n"})
+    laptop.says("run")
+    assert [one["key"] for one in laptop.json("cache", "ls")] == ["test:1"]
+    (top / "a").write_text("old\n", encoding="utf-8")
+    laptop.says("run")
+    assert "old" in laptop.says("logs", "CI#2/test:2")

@@ -1,0 +1,89 @@
+"""Hits survive a change of leader, a restore and retention, or become misses: never a success without its files."""
+
+import shutil
+from pathlib import Path
+
+from pistage.core.commands import versions
+from pistage.master.state.layout import MasterPath
+from tests.support.chaos.group import until
+from tests.support.master.backup.clusters import back_up, context_of, restore
+from tests.support.master.fakes import Api, a_master
+from tests.support.master.reuse import Ended, a_cluster, a_real_agent, put, results, run
+from tests.support.master.three_masters import three_masters
+
+BUILD = "name: Build\nreuse: true\nartifacts: {bin: app}\nrun: echo built | tee app"
+WHOLE = ("built\n", "built\n")
+
+
+async def left_by(ended: Ended) -> tuple[str, str]:
+    return await ended.get("logs"), await ended.file("main/bin/app")
+
+
+async def stored_bytes(api: Api) -> int:
+    return int((await api.call("GET", "/api/v1/projects"))[1]["items"][0]["used"]["stored_bytes"])
+
+
+async def test_a_new_leader_reuses_what_the_old_one_stored(tmp_path: Path) -> None:
+    async with three_masters(tmp_path) as masters, a_real_agent(masters.urls, tmp_path):
+        old = await masters.leader()
+        await until(
+            lambda: old.call("GET", "/api/v1/cluster"),
+            60,
+            is_there=lambda _: all(
+                one.context.replica.command_version == versions.NEWEST for one in masters.up.values()
+            ),
+        )
+        await run(old, BUILD)
+        await masters.stop(old.url)
+        hit = await run(await masters.leader(other_than=old.url), BUILD)
+        assert (hit.hits, await left_by(hit)) == (["main"], WHOLE)
+
+
+async def test_a_restore_keeps_the_files_of_earlier_hits_and_forgets_the_results(tmp_path: Path) -> None:
+    async with a_master(tmp_path / "master") as api, a_real_agent([api.url], tmp_path):
+        await run(api, BUILD)
+        hit = await run(api, BUILD)
+        await back_up(api, tmp_path / "backup")
+    restore(tmp_path / "restored", tmp_path / "backup")
+    async with a_master(tmp_path / "restored") as api, a_real_agent([api.url], tmp_path / "new"):
+        assert (hit.hits, await left_by(Ended(api, hit.shown))) == (["main"], WHOLE)
+        assert [(await run(api, BUILD)).hits for _ in range(2)] == [[], ["main"]]
+
+
+async def test_retention_keeps_what_a_newer_run_reuses_and_counts_it_once(tmp_path: Path) -> None:
+    async with a_cluster(tmp_path) as api:
+        first, once = await run(api, BUILD), await stored_bytes(api)
+        second, third = await run(api, BUILD), await run(api, BUILD)
+        assert await stored_bytes(api) == once == 12
+        status, said = await api.call("DELETE", first.path)
+        assert (status, "Build#3 reuses one of its tasks" in str(said)) == (409, True)
+
+        async def dropped(ended: Ended) -> bool:
+            context_of(api).retention.wake()
+            return (await api.run(ended.shown["id"]))["output_dropped_at"] is not None
+
+        await put(api, "retention/Build", runs_max=1)
+        await until(lambda: dropped(second), 60)
+        assert (await dropped(first), await left_by(third)) == (False, WHOLE)
+        await run(api, BUILD.replace("built", "other"))
+        await until(lambda: dropped(first), 60)
+        again = await run(api, BUILD)
+        assert (again.hits, await left_by(again)) == ([], WHOLE)
+
+
+async def test_a_result_whose_files_are_removed_or_lost_is_a_miss(tmp_path: Path) -> None:
+    async with a_cluster(tmp_path) as api:
+        first, hit = await run(api, BUILD), await run(api, BUILD)
+        status, said = await api.call("DELETE", f"{hit.path}/artifacts/main/bin")
+        assert (status, "artifact rm 'Build#1' main/bin" in said["hint"]) == (409, True)
+        await api.call("DELETE", f"{first.path}/artifacts/main/bin")
+        assert await results(api) == []
+        again = await run(api, BUILD)
+        assert ("its result was removed" in again.miss(), await left_by(again)) == (True, WHOLE)
+        for directory in MasterPath.BLOCKS.within(tmp_path / "master").glob("??"):
+            shutil.rmtree(directory)
+        repaired = await run(api, BUILD)
+        assert (repaired.miss().startswith("the artifacts of Build#3 are not complete"), await left_by(repaired)) == (
+            True,
+            WHOLE,
+        )

@@ -1,0 +1,111 @@
+"""In a repository: a task has only its `paths`, and each ref has its own results. Real Git makes the commits."""
+
+from pathlib import Path
+
+from tests.support.git.watched import FILE
+from tests.support.master.reuse import a_site, put, results, run, started
+
+PARTS = """\
+name: CI
+on: {push: true, tag: true, pull_request: true, manual: true}
+tasks:
+  api: {reuse: {paths: [api, go.sum, '!**/*.md']}, run: 'find . -mindepth 1 | sort; cat api/a'}
+  web: {reuse: {paths: web}, run: cat web/w}
+"""
+FILES = {"api/a": "a\n", "api/docs/x.md": "", "go.sum": "", "web/w": "w\n", "README": ""}
+
+
+async def test_the_checkout_has_only_the_paths_and_why_names_the_file(tmp_path: Path) -> None:
+    async with a_site(tmp_path, PARTS) as site:
+        first = await site.push(FILES)
+        assert await first.get("logs?task=api") == "./api\n./api/a\n./go.sum\na\n"
+        assert (await site.push({"README": "1", "api/docs/x.md": "1"})).hits == ["api", "web"]
+        third = await site.push({"api/a": "b\n", "web/w": "v\n"})
+        assert third.miss("api") == "changed since shop/prices/CI#1: the file api/a"
+        reverted = await site.push({"api/a": "a\n"})
+        assert [one["reason"] for one in reverted.tasks.values()] == [f"reused from shop/prices/CI#{n}" for n in (1, 3)]
+        (site.watched.tree.directory / "go.sum").chmod(0o755)
+        assert (await site.push()).miss("api").count("the file go.sum")
+        ends = await site.push({".gitattributes": "web/w text eol=crlf\n"})
+        assert ends.miss("web").endswith("the file .gitattributes")
+        assert await ends.get("logs?task=web&download=1") != await third.get("logs?task=web&download=1")
+
+
+async def test_a_forgotten_input_fails_and_the_failure_suggests_it(tmp_path: Path) -> None:
+    text = PARTS.replace("cat web/w", "cat go.sum").replace("find . -mindepth 1 | sort", "git describe --always")
+    text = text.replace("paths: web", "paths: [web, webb]").replace("name: CI", "name: CI\nenv: {GIT_DIR: .git}")
+    async with a_site(tmp_path, text) as site:
+        failed = await site.push(FILES)
+        assert "if go.sum is in the repository, add it to reuse.paths" in failed.tasks["web"]["reason"]
+        assert "a task with 'reuse' has no .git" in failed.tasks["api"]["reason"]
+        assert any("webb" in note and "selects no file" in note for note in failed.shown["notes"])
+
+
+async def test_a_ref_reads_its_own_results_and_those_of_main_and_writes_only_its_own(tmp_path: Path) -> None:
+    async with a_site(tmp_path, PARTS) as site:
+        tree, api = site.watched.tree, site.watched.api
+        await site.push(FILES)
+        tree.git("switch", "-c", "topic")
+        assert (await site.push({"api/a": "b"})).hits == ["web"]
+        assert (await site.push()).hits == ["api", "web"]
+        tree.git("branch", "other")
+        assert (await site.look()).miss("api").endswith("but only branch topic reads its results")
+        fork = await site.push_from_fork(7, {"web/w": "from a fork"})
+        assert (fork.hits, fork.shown["state"]) == (["api"], "succeeded")
+        same_name = PARTS.replace("name: CI", "name: shop/prices/CI").replace("cat web/w", "'true'")
+        assert (await run(api, same_name)).hits == []
+        merged = await site.push({"api/a": "b", "web/w": "from a fork"})
+        assert (merged.hits, merged.miss("web").endswith("but it is untrusted")) == ([], True)
+        tree.git("tag", "v1")
+        assert (await site.look()).hits == ["api", "web"]
+        tree.git("branch", "-D", "topic", "other")
+        await site.watched.look()
+        assert {ref for _, ref in await results(api)} - {None} == {"refs/heads/main"}
+        manual = "/api/v1/repositories/shop%2Fprices/runs"
+        assert (await started(api, manual, {"pipeline": "CI"})).hits == ["api", "web"]
+        assert (await started(api, manual, {"pipeline": "CI", "fresh": True})).hits == []
+
+
+async def test_a_hit_gives_no_ref_what_was_made_with_a_secret_that_it_would_not_get(tmp_path: Path) -> None:
+    text = "name: CI\non: {push: true, pull_request: true}\nreuse: {paths: api}\nsecrets: {KEY: key}\nrun: 'true'"
+    async with a_site(tmp_path, text) as site:
+        await put(
+            site.watched.api, "secrets/key", value="only for main", repositories=["shop/prices"], branches=["main"]
+        )
+        assert (await site.push(FILES)).shown["state"] == "succeeded"
+        fork = await site.push_from_fork(7)
+        site.watched.tree.git("switch", "-c", "topic")
+        for refused in (fork, await site.push()):
+            assert (refused.shown["state"], "is only for runs of" in refused.miss()) == ("failed", True)
+        assert await results(site.watched.api) == [("main", "refs/heads/main")]
+
+
+async def test_a_hit_counts_as_a_pass_for_paths_and_supplies_the_tasks_that_need_its_files(tmp_path: Path) -> None:
+    text = """\
+on: push
+tasks:
+  api: {paths: [api], reuse: {paths: [api]}, artifacts: {bin: api/}, run: 'true'}
+  pack: {needs: api, paths: [web], files: {in/: api.bin}, run: cat in/a}
+"""
+    async with a_site(tmp_path, text) as site:
+        await site.push(FILES)
+        second = await site.push({"web/w": "2"})
+        assert (second.hits, await second.get("logs?task=pack")) == (["api"], "a\n")
+        third = await site.push({"README": "2"})
+        assert third.tasks["api"]["reason"].endswith("since it passed in shop/prices/ci#2")
+
+
+async def test_a_submodule_counts_by_its_commit_and_only_selected_ones_are_fetched(tmp_path: Path) -> None:
+    text = "on: push\ncheckout: {submodules: true}\nreuse: {paths: [lib/src]}\nrun: grep -r . ."
+    async with a_site(tmp_path, text) as site:
+        lib, tree = site.watched.server.repository("lib"), site.watched.tree
+        named = "".join(f'[submodule "{one}"]\npath = {one}\nurl = ../{one}\n' for one in ("lib", "gone"))
+        runs = []
+        for files in ({"src/a": "1", "other": "1"}, {"src/a": "2"}, None):
+            commit = lib.commit(files) if files else lib.git("rev-parse", "HEAD")
+            for path in ("lib", "gone"):
+                (tree.directory / path).mkdir(exist_ok=True)
+                tree.git("update-index", "--add", "--cacheinfo", f"160000,{commit},{path}")
+            runs.append(await site.push({".gitmodules": named, FILE: text}))
+        assert [await one.get("logs") for one in runs] == [f"./lib/src/a:{number}\n" for number in (1, 2, 2)]
+        assert (runs[1].miss().endswith("the file lib"), runs[2].hits) == (True, ["main"])

@@ -1,0 +1,84 @@
+"""The key `reuse`: what it reads, and which tasks cannot have it."""
+
+import json
+
+import pytest
+
+from pistage.core import limits
+from pistage.core.definition import lint
+from pistage.core.plans.reuse import Reuse
+from tests.support.core.definition.commits import a_commit, errors_at, plan_at
+from tests.support.core.definition.documents import library, only_task, plan_of
+
+
+def a_file(keys: str, top: str = "", run: str = "make") -> str:
+    return f"name: CI\non: push\nimage: alpine\n{top}\ntasks:\n  api: {{run: {run!r}, {keys}}}\n"
+
+
+@pytest.mark.parametrize(
+    ("written", "read"),
+    [
+        ("true", Reuse(paths=("**",), for_s=7 * 86_400)),
+        ("false", None),
+        ("{}", Reuse()),
+        ("{paths: ./api/}", Reuse(paths=("api",))),
+        ("{paths: [api, '!**.md'], for: 12h}", Reuse(paths=("api", "!**/*.md"), for_s=12 * 3_600)),
+        ("{for: forever}", Reuse(for_s=limits.KEEP_FOREVER_S)),
+    ],
+)
+def test_it_is_read(written: str, read: Reuse | None) -> None:
+    assert plan_at(a_commit(a_file(f"reuse: {written}"))).tasks[0].reuse == read
+
+
+def test_a_file_of_one_step_and_pipeline_json_have_it_too() -> None:
+    assert only_task("name: a\nimage: alpine\nrun: make\nreuse: true").reuse == Reuse()
+    task = {"name": "a", "reuse": {"for": "1h"}, "steps": [{"image": "alpine", "command": ["make"]}]}
+    assert plan_of(json.dumps({"pipelineTasks": [task]})).tasks[0].reuse == Reuse(for_s=3_600)
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        (a_file("reuse: [api]"), "true, false, or a mapping with 'paths' and 'for'"),
+        (a_file("reuse: {path: api}"), "'path'"),
+        (a_file("reuse: {paths: []}"), "reuse.paths has 0 patterns"),
+        (a_file("reuse: {paths: /api}"), "is absolute"),
+        (a_file("reuse: {paths: '{{ .part }}'}"), "has a template"),
+        (a_file("reuse: {for: soon}"), "a duration or forever"),
+        (a_file("reuse: true, deploys: production"), "cannot be reused: it has 'deploys'"),
+        (a_file("reuse: true, approve: true"), "cannot be reused: it has 'approve'"),
+        (a_file("reuse: true, id_tokens: {T: {audience: a}}"), "cannot be reused: it has 'id_tokens'"),
+        (a_file("reuse: true", "volumes: ['out:/out']"), "it mounts a volume"),
+        (a_file("reuse: true, services: {db: {image: redis, volumes: ['d:/d']}}"), "it mounts a volume"),
+        (a_file("reuse: true, networks: [n]"), "it joins a network"),
+        (a_file("reuse: true, artifacts: {c: {paths: c, every: 1m, resume: true}}"), "resumes from a checkpoint"),
+        (a_file("reuse: true", "checkout: {depth: 0}"), "gets no .git"),
+        (a_file("reuse: true", run="echo $PISTAGE_GIT_COMMIT"), "reads PISTAGE_GIT_COMMIT, which is not set"),
+        (a_file("reuse: true", run="echo ${PISTAGE_RUN_NUMBER}"), "reads PISTAGE_RUN_NUMBER"),
+        (a_file("reuse: true, compat: github", run="echo $GITHUB_SHA"), "reads GITHUB_SHA"),
+    ],
+)
+def test_a_mistake_is_an_error_that_says_what_to_do(text: str, said: str) -> None:
+    (error,) = errors_at(a_commit(text))
+    assert said in error.message
+    assert error.hint
+
+
+@pytest.mark.parametrize("effect", ["deploys: production", "approve: true", "id_tokens: {T: {audience: a}}"])
+def test_an_effect_of_an_action_counts_for_the_task_that_calls_it(effect: str) -> None:
+    text = "name: CI\non: push\ntasks:\n  api: {dep: Ship, reuse: true}"
+    (error,) = errors_at(a_commit(text), {"Ship": f"name: Ship\nimage: alpine\nrun: ship\n{effect}"})
+    assert error.code == "not-reusable"
+
+
+def test_a_variable_that_is_passed_in_or_never_changes_is_no_mistake() -> None:
+    keys = "reuse: true, compat: github, env: {GITHUB_SHA: '{{ .git.commit }}'}"
+    text = a_file(keys, run="echo $GITHUB_SHA $GITHUB_JOB $GITHUB_WORKSPACE $PISTAGE_TASK >$PISTAGE_OUTPUTS/x")
+    assert plan_at(a_commit(text)).tasks[0].reuse is not None
+
+
+def test_it_has_no_effect_inside_an_action_and_a_warning_says_so() -> None:
+    actions = {"Build": "name: Build\nimage: alpine\nrun: make\nreuse: true"}
+    assert only_task("name: a\ndep: Build", actions).reuse is None
+    for own, codes in (("", ["no-effect"]), ("\nreuse: true", [])):
+        assert [one.code for one in lint(f"name: a\ndep: Build{own}", actions=library(actions)).findings] == codes

@@ -1,0 +1,116 @@
+"""The digest of a commit's files changes exactly when the checkout of a task with these `paths` may."""
+
+import fnmatch
+import random
+
+import pytest
+
+from pistage.core.paths.filters import expression_of_list
+from pistage.core.reuse.files import CommitFiles, named_files
+from pistage.errors import PistageError
+from tests.support.nightly import seeds
+
+NAMES = ("a", "a0", "a.b", "a-b", "b", "x.go", "x.md", "é", "a\nb", "a\tb", "\udcff")
+PARTS = (*NAMES[:8], "*", "*.go", "*.md", "a*", "?", "[ab]", "**")
+
+
+def listing(files: dict[str, str], rng: random.Random | None = None) -> CommitFiles:
+    lines = [f"{about}\t{path}\0" for path, about in sorted(files.items())]
+    lines = lines if rng is None else rng.sample(lines, len(lines))  # Git lists a tree in the order that it has
+    return CommitFiles("".join(lines).encode(errors="surrogateescape"))
+
+
+def matches(pattern: list[str], path: list[str]) -> bool:
+    """The model: whether the path, or a directory above it, matches."""
+    if not pattern:
+        return True
+    if pattern[0] == "**":
+        return bool(path) and any(matches(pattern[1:], path[at:]) for at in range(len(path)))
+    return bool(path) and fnmatch.fnmatchcase(path[0], pattern[0]) and matches(pattern[1:], path[1:])
+
+
+def passes(patterns: list[str], path: str) -> bool:
+    found = [not one.startswith("!") for one in patterns if matches(one.lstrip("!").split("/"), path.split("/"))]
+    return found[-1] if found else patterns[0].startswith("!")
+
+
+def some_patterns(rng: random.Random) -> list[str]:
+    return [
+        rng.choice(("", "", "!")) + "/".join(rng.choices(PARTS, k=rng.randint(1, 3))) for _ in range(rng.randint(1, 4))
+    ]
+
+
+def some_paths(rng: random.Random) -> list[str]:
+    paths = {"/".join(rng.choices(NAMES, k=rng.randint(1, 3))) for _ in range(25)}
+    return sorted(path for path in paths if not any(other.startswith(f"{path}/") for other in paths))
+
+
+def test_a_change_of_a_file_changes_the_digest_exactly_if_the_patterns_select_it() -> None:
+    selected = 0
+    for seed in range(seeds(150, 5_000)):
+        rng = random.Random(seed)
+        patterns, files = some_patterns(rng), dict.fromkeys(some_paths(rng), "100644 blob 1")
+        known = listing(files).digest(patterns)
+        assert listing(files, rng).digest(patterns) == known, seed
+        for path in files:
+            is_selected = passes(patterns, path)
+            selected += is_selected
+            assert bool(expression_of_list(patterns).fullmatch(path)) == is_selected, (seed, path)
+            about = rng.choice(("100644 blob 2", "100755 blob 1", "120000 blob 1", None))
+            other = {name: one for name, one in (files | {path: about}).items() if one}
+            assert (listing(other).digest(patterns) != known) == is_selected, (seed, patterns, path)
+    assert selected > 500
+
+
+def test_a_submodule_counts_if_any_file_in_it_is_selected() -> None:
+    reached = 0
+    for seed in range(seeds(300, 10_000)):
+        rng = random.Random(seed)
+        patterns, submodule = some_patterns(rng), rng.choice(some_paths(rng))
+        if any(passes(patterns, f"{submodule}/{inner}") for inner in some_paths(rng)):
+            reached += 1
+            digests = {listing({submodule: f"160000 commit {commit}"}).digest(patterns) for commit in "12"}
+            assert len(digests) == 2, (seed, patterns, submodule)
+    assert reached > 50
+
+
+@pytest.mark.parametrize(
+    ("path", "patterns", "counts"),
+    [
+        (".gitattributes", ["api/src"], True),
+        ("api/.gitattributes", ["api/src/main.go"], True),
+        ("api/src/.gitattributes", ["api/**/*.go"], True),
+        ("web/.gitattributes", ["**/*.go"], True),
+        ("web/.gitattributes", ["api"], False),
+        ("api/not.gitattributes", ["api/src"], False),
+        (".gitmodules", ["lib/src"], True),
+        (".gitmodules", ["api"], False),
+    ],
+)
+def test_the_files_count_by_which_git_makes_the_checkout(path: str, patterns: list[str], counts: bool) -> None:
+    files = {"api/src/main.go": "100644 blob 1", "lib": "160000 commit 1"}
+    digests = {listing(files | {path: f"100644 blob {content}"}).digest(patterns) for content in "12"}
+    assert (len(digests) == 2) == counts
+
+
+def test_a_long_listing_is_read_whole_and_an_empty_one_too() -> None:
+    files = {f"{'d' * 100}/{number}": "100644 blob 1" for number in range(12_000)}
+    known = listing(files).digest(["**"])
+    for number in (0, 4_400, 11_999):
+        assert listing(files | {f"{'d' * 100}/{number}": "100644 blob 2"}).digest(["**"]) != known
+    assert listing({}).digest(["**"]) == listing(files).digest(["other"])
+
+
+def test_patterns_that_would_take_too_long_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pistage.core.limits.REUSE_MATCHES_MAX", 15)
+    files = listing({str(number): "100644 blob 1" for number in range(10)})
+    assert files.digest(["*"]) == files.digest(["**"])
+    with pytest.raises(PistageError, match="take too long to match"):
+        files.digest(["?"])
+
+
+def test_many_files_of_a_working_tree_are_named_by_their_directories() -> None:
+    assert list(named_files({"a/b": "1", "\udcff": "1"})) == ["the file a/b", "the file \\xff"]
+    many = {f"src/{number % 3}/{number}": "1" for number in range(6_000)} | {"go.sum": "1"}
+    old, new = named_files(many), named_files(many | {"src/1/1": "2"})
+    assert (len(old), [name for name in old if old[name] != new[name]]) == (4, ["the file src/1/**"])

@@ -20,6 +20,7 @@ class RunOfPipeline(TimedRun, total=False):
     """One of the last runs of a pipeline."""
 
     is_debugged: bool  # somebody had a shell in it, so its result counts for no figure
+    has_hits: bool  # it reused a result, so its duration counts for `usual_with_hits_s` alone
 
 
 class PipelineStatistics(Figures, total=False):
@@ -27,9 +28,18 @@ class PipelineStatistics(Figures, total=False):
 
     branch: str | None  # whose runs these are; None for all runs of that name
     runs: list[RunOfPipeline]
+    usual_with_hits_s: float | None  # as `usual_s`, of the runs that reused a result; one that ran no task took 0
     usual_wait_s: float | None  # the median time from the making of a run to its start, without waits for approvals
     waiting_runs: int  # how many of its runs wait for a person, on any branch
     next_at: str | None  # of its schedules
+
+
+class ReuseCounts(TypedDict, total=False):
+    """How often tasks with `reuse` took an earlier result, and how often they ran."""
+
+    hits: int
+    misses: int
+    saved_s: float  # the sum of the durations of the attempts that were reused
 
 
 class TaskInRun(TypedDict, total=False):
@@ -38,12 +48,14 @@ class TaskInRun(TypedDict, total=False):
     id: str
     state: str
     took_s: float | None
+    is_hit: bool  # it reused a result, and counts for `reuse` alone
 
 
 class TaskTrend(Figures, total=False):
     """A task in the last runs, the newest first."""
 
     runs: list[TaskInRun]
+    reuse: ReuseCounts | None  # None without `reuse`
 
 
 class SlowStep(TypedDict, total=False):
@@ -76,6 +88,7 @@ class PipelineDetails(PipelineStatistics, total=False):
 
     tasks: list[TaskTrend]
     more_tasks: int
+    reuse: ReuseCounts | None  # of all tasks, including those that were left out
     slowest_steps: list[SlowStep]
     flaky_tests: list[FlakyTest]
     applied_index: int

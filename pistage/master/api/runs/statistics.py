@@ -74,7 +74,7 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
         answers={200: PipelineDetails},
     )
     @summary("""Show the same for one pipeline, or for its runs on a ?branch=, with the trend of each task, the slowest
-    steps and the flaky tests; &last=.""")
+    steps, the flaky tests, and the hits, misses and saved time of `reuse`; &last=.""")
     async def show(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         async with self.replica.reader.snapshot() as snapshot:

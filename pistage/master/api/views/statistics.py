@@ -8,7 +8,16 @@ from collections.abc import Sequence
 from sqlite3 import Row
 
 from pistage.api_types.runs import TimedRun
-from pistage.api_types.statistics import Figures, FlakyTest, PipelineDetails, PipelineStatistics, SlowStep, TaskTrend
+from pistage.api_types.statistics import (
+    Figures,
+    FlakyTest,
+    PipelineDetails,
+    PipelineStatistics,
+    ReuseCounts,
+    SlowStep,
+    TaskInRun,
+    TaskTrend,
+)
 from pistage.core import codec, trends
 from pistage.core.cron import Schedule
 from pistage.core.model import State
@@ -25,16 +34,19 @@ def pipeline_view(
     name: str, branch: str | None, runs: Sequence[Row], next_at: str | None, waiting_runs: int = 0
 ) -> PipelineStatistics:
     """A pipeline by its last runs, the newest first. One with a shell in it is listed, and says nothing of the code."""
-    timings = [
-        _PASSED if run["is_undeployed"] else _timing(run, run["idle_ms"]) for run in runs if not run["is_debugged"]
-    ]
+    counted = [(_timing_of_run(run), run["has_hits"]) for run in runs if not run["is_debugged"]]
+    timings = [Timing(state=one.state, took_ms=None) if has_hits else one for one, has_hits in counted]
     started = [run for run in runs if run["started_at"] is not None]
     waits = [max(0, run["started_at"] - run["created_at"] - run["idle_before_start_ms"]) for run in started]
     return {
         "name": name,
         "branch": branch,
-        "runs": [{**timed_run(run), "is_debugged": bool(run["is_debugged"])} for run in runs],
+        "runs": [
+            {**timed_run(run), "is_debugged": bool(run["is_debugged"]), "has_hits": bool(run["has_hits"])}
+            for run in runs
+        ],
         **_figures(timings),
+        "usual_with_hits_s": trends.usual_s([one for one, has_hits in counted if has_hits]),
         "usual_wait_s": trends.median_s(waits),
         "next_at": next_at,
         "waiting_runs": waiting_runs,
@@ -67,24 +79,27 @@ def next_by_pipeline(schedules: Sequence[Row], now: int) -> dict[str, str]:
 
 
 def task_trends(tasks: Sequence[Row]) -> PipelineDetails:
-    """`tasks` with their durations in each run, the slowest first, and the number of `more_tasks`."""
+    """`tasks` with their durations in each run, the slowest first, the number of `more_tasks`, and their `reuse`."""
     by_name: dict[str, list[Row]] = defaultdict(list)
     for task in tasks:
         by_name[task["name"]].append(task)
-    timings = {name: [_timing(row) for row in rows] for name, rows in by_name.items()}
-    slowest = sorted(by_name, key=lambda name: -(trends.usual_s(timings[name]) or 0))
+    timings = {name: [_timing(row) for row in rows if row["reuse_state"] != "hit"] for name, rows in by_name.items()}
+
+    def usual_s(name: str) -> float:
+        """A task that only hit is ranked by how long it would have taken."""
+        return trends.usual_s(timings[name]) or trends.median_s([row["saved_ms"] or 0 for row in by_name[name]]) or 0
+
+    slowest = sorted(by_name, key=usual_s, reverse=True)
     shown: list[TaskTrend] = [
         {
             "name": name,
             **_figures(timings[name]),
-            "runs": [
-                {"id": row["run_id"], "state": one.state, "took_s": one.took_ms and one.took_ms / 1000}
-                for row, one in zip(by_name[name], timings[name], strict=True)
-            ],
+            "runs": [_task_in_run(row) for row in by_name[name]],
+            "reuse": _reuse_counts(by_name[name]),
         }
         for name in slowest[:_TASKS_SHOWN]
     ]
-    return {"tasks": shown, "more_tasks": len(slowest) - len(shown)}
+    return {"tasks": shown, "more_tasks": len(slowest) - len(shown), "reuse": _reuse_counts(tasks)}
 
 
 def slowest_steps(tasks: Sequence[Row], steps: Sequence[Row]) -> list[SlowStep]:
@@ -133,6 +148,26 @@ def _figures(timings: Sequence[Timing]) -> Figures:
         "usual_s": trends.usual_s(timings),
         "change": trends.change(timings),
     }
+
+
+def _task_in_run(task: Row) -> TaskInRun:
+    took_ms, is_hit = _timing(task).took_ms, task["reuse_state"] == "hit"
+    return {"id": task["run_id"], "state": task["state"], "took_s": took_ms and took_ms / 1000, "is_hit": is_hit}
+
+
+def _reuse_counts(tasks: Sequence[Row]) -> ReuseCounts | None:
+    states = [task["reuse_state"] for task in tasks]
+    hits, misses = states.count("hit"), states.count("miss")
+    saved_s = sum(max(0, task["saved_ms"] or 0) for task in tasks) / 1000
+    return {"hits": hits, "misses": misses, "saved_s": saved_s} if hits or misses else None
+
+
+def _timing_of_run(run: Row) -> Timing:
+    if run["is_undeployed"]:
+        return _PASSED
+    if run["has_hits"] and run["started_at"] is None:
+        return Timing(state=run["state"], took_ms=0)
+    return _timing(run, run["idle_ms"])
 
 
 def _timing(row: Row, idle_ms: int = 0) -> Timing:

@@ -11,6 +11,7 @@ from pistage.core.machine.repository_runs import IS_PARTIAL
 from pistage.core.machine.runs.legs import SPEC
 from pistage.core.plans.git import BRANCHES
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.reuse_queries import SAVED_MS
 from pistage.master.state.queries.run_queries import TIMED_COLUMNS
 
 #: Of a pipeline with so many, fewer runs are looked at: the newest.
@@ -53,12 +54,12 @@ async def schedules_of(snapshot: Snapshot, project: str, names: Sequence[str]) -
 
 
 async def tasks_of(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
-    """The tasks that have run in these runs themselves, in the order of the runs."""
+    """The tasks that have run in these runs themselves or were hits, in the order of the runs."""
     return await snapshot.rows(_TASKS, (json.dumps(run_ids), _TASKS_MAX))
 
 
 async def specs_of(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
-    """`name`, `spec` and `attempt_id` of the first of those tasks."""
+    """`name`, `spec` and `attempt_id` of the first tasks that have run in these runs themselves."""
     return await snapshot.rows(_SPECS, (json.dumps(run_ids), _SPECS_MAX))
 
 
@@ -85,9 +86,11 @@ AND EXISTS (
     AND run.git_event IS NOT 'manual')
 ORDER BY length(name) DESC LIMIT 1
 """
+# Only tasks with `reuse` have a key, and only a miss has a reason.
 _RUN: Final = f"""
 {TIMED_COLUMNS}, idle_before_start_ms, retry_of, git_commit, debugged IS NOT NULL AS is_debugged,
-EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id) AS was_held
+EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id) AS was_held,
+EXISTS (SELECT 1 FROM task_key WHERE task_key.run_id = run.id AND task_key.reason = '') AS has_hits
 """
 _LAST_RUNS: Final = f"""
 SELECT {_RUN} FROM run INDEXED BY run_by_name WHERE project = ?1 AND name = ?2 AND is_untrusted IS ?4
@@ -113,15 +116,14 @@ SELECT pipeline, spec, decided_until FROM (
 WHERE pipeline IN (SELECT value FROM json_each(?2))
 """
 # CROSS JOIN keeps the order of the list, so that LIMIT ends the reading.
-_RAN: Final = """
-FROM json_each(?) AS asked CROSS JOIN task ON task.run_id = asked.value
-WHERE task.attempt_id IS NOT NULL AND task.kept_from IS NULL AND task.finished_at IS NOT NULL LIMIT ?
-"""
+_OF_RUNS: Final = "FROM json_each(?) AS asked CROSS JOIN task ON task.run_id = asked.value"
+_HAS_RUN: Final = "task.attempt_id IS NOT NULL AND task.kept_from IS NULL AND task.finished_at IS NOT NULL"
 _TASKS: Final = f"""
-SELECT task.run_id, task.name, task.state, task.started_at, task.finished_at,
-  EXISTS (SELECT 1 FROM hold WHERE hold.run_id = task.run_id AND hold.task = task.name) AS was_held {_RAN}
+SELECT task.run_id, task.name, task.state, task.started_at, task.finished_at, task.reuse_state, {SAVED_MS} AS saved_ms,
+  EXISTS (SELECT 1 FROM hold WHERE hold.run_id = task.run_id AND hold.task = task.name) AS was_held
+{_OF_RUNS} WHERE ({_HAS_RUN}) OR task.reuse_state = 'hit' LIMIT ?
 """
-_SPECS: Final = f"SELECT task.name, task.attempt_id, {SPEC} AS spec {_RAN}"
+_SPECS: Final = f"SELECT task.name, task.attempt_id, {SPEC} AS spec {_OF_RUNS} WHERE {_HAS_RUN} LIMIT ?"
 _STEPS: Final = """
 SELECT attempt_id, step.id, state, started_at, finished_at, cpu_ms, memory_bytes, EXISTS (
   SELECT 1 FROM attempt CROSS JOIN hold ON hold.run_id = attempt.run_id AND hold.attempt_id = attempt.id

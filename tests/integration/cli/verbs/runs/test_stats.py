@@ -14,6 +14,11 @@ DETAILS = {
     "slowest_steps": [{"task": "test", "name": "pytest", "usual_s": 60, "cpu_s": None, "memory_bytes": 2048}],
     "flaky_tests": [{"name": "test_clock", "runs": 2, "last_run": {"number": 7}}],
 }
+REUSE = {"reuse": {"hits": 2, "misses": 0, "saved_s": 120}, "usual_s": None, "success_rate": None}
+REUSING = REUSE | {
+    "usual_with_hits_s": 0,
+    "tasks": [FIGURES | REUSE | {"name": "api", "runs": [{"is_hit": True}] * 2}, FIGURES | {"name": "lint"}],
+}
 
 
 class CountingMaster(FakeMaster):
@@ -24,6 +29,8 @@ class CountingMaster(FakeMaster):
             return web.json_response({"items": [CI], "next": None})
         if request.raw_path.startswith("/api/v1/statistics/shop%2FCI") and request.query["branch"] == "main":
             return web.json_response(CI | DETAILS)
+        if request.path == "/api/v1/statistics/Reusing":
+            return web.json_response(CI | DETAILS | REUSING)
         return await super().handle(request)
 
 
@@ -43,3 +50,11 @@ def test_pipelines_are_listed_and_one_is_shown(pistage: Pistage, capsys: pytest.
     for row in ("++x. 67% 1m15s +25%", "1m00s - 2.0 KiB test: pytest", "2 #7 test_clock"):
         assert row in " ".join(shown.split())
     assert pistage("stats", "--branch", "main") == 2
+
+
+def test_hits_have_columns_of_their_own(pistage: Pistage, capsys: pytest.CaptureFixture[str]) -> None:
+    assert pistage("stats", "Reusing") == 0
+    rows = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
+    assert rows[0] == "PIPELINE BRANCH RUNS SUCCESS MEDIAN TREND WITH HITS HITS MISSES SAVED WAIT NEXT"
+    assert rows[1].startswith("shop/CI main ++x. - - - 0.00s 2 0 2m00s ")
+    assert rows[4:6] == ["api == - - - 2 0 2m00s", "lint ++x. 67% 1m15s - - - -"]

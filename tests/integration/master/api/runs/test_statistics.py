@@ -8,9 +8,11 @@ from typing import Any
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core import machine
-from pistage.core.model import HoldOutcome, Result, State
+from pistage.core.model import Feature, HoldOutcome, Result, State
 from pistage.core.plans.plan import FailureClass
+from pistage.core.plans.reuse import ObservedInputs
 from pistage.core.usage import StepUsage
+from pistage.master.api import visitors
 from pistage.master.state.queries import statistics_queries as queries
 from tests.support.core.machine.cluster import FAILED
 from tests.support.databases import open_database
@@ -37,13 +39,13 @@ async def ended(
     counts = {"passed": 2 - len(failing), "failed": len(failing), "skipped": 0, "time_s": 1}
     report = {"tests": counts, "failures": [{"name": name} for name in failing], "flaky": []}
     usage = StepUsage(cpu_ms=took_s * 500, memory_bytes=took_s << 20)
-    await agent.report(c.Accepted(**key, at=at))
+    await agent.report(c.Accepted(**key, at=at - took_s * 1000))
     if is_debugged:
         await mark_debugged(api, agent, assign)
     await agent.report(
         c.StepStarted(**key, at=at - took_s * 1000, step="1"),
         c.StepFinished(**key, at=at, step="1", result=result, usage=usage),
-        c.Finished(**key, at=at, result=result, reports=json.dumps(report)),
+        c.Finished(**key, at=at, result=result, reports=json.dumps(report), observed=ObservedInputs()),
     )
     return await api.ended(assign.run_id)
 
@@ -71,6 +73,7 @@ async def test_a_pipeline_shows_its_success_its_slowest_step_and_a_test_that_pas
     assert (await read(api, "/Build?last=2"))["success_rate"] == 1
     [listed] = (await read(api, ""))["items"]
     assert listed == {key: shown[key] for key in listed}
+    assert shown["reuse"] is shown["tasks"][0]["reuse"] is shown["usual_with_hits_s"] is None
     assert run["tasks"][0]["attempts"][0]["steps"][0]["usage"] == {
         "cpu_s": 30,
         "memory_bytes": 60 << 20,
@@ -78,6 +81,29 @@ async def test_a_pipeline_shows_its_success_its_slowest_step_and_a_test_that_pas
         "memory_reserved_bytes": 4 << 30,
         "hint": "it needed little of the 4.0 GiB that it reserves: lower resources.memory",
     }
+
+
+async def test_hits_are_counted_with_the_time_saved_and_in_no_other_figure(api: Api) -> None:
+    reusing = "name: Build\nimage: busybox\nuses: {main: {reuse: true, run: make}}\n"
+    async with an_agent(api, features=tuple(Feature)) as (agent, _):
+        await api.submit(reusing)
+        await ended(api, agent, 10)
+    before = await read(api, "/Build")
+    hits = [await api.ended((await api.submit(reusing))["id"]) for _ in range(2)]
+    saved_s = hits[0]["tasks"][0]["reuse"]["saved_s"]
+    assert saved_s > 0
+    shown = await read(api, "/Build")
+    [task] = shown["tasks"]
+    assert shown["reuse"] == task["reuse"] == {"hits": 2, "misses": 1, "saved_s": 2 * saved_s}
+    assert [run["has_hits"] for run in shown["runs"]] == [run["is_hit"] for run in task["runs"]] == [True, True, False]
+    assert (shown["usual_s"], shown["usual_with_hits_s"]) == (before["usual_s"], 0)
+    assert (task["usual_s"], shown["slowest_steps"]) == (before["tasks"][0]["usual_s"], before["slowest_steps"])
+
+    only_hits = await read(api, "/Build?last=2")
+    [task] = only_hits["tasks"]
+    assert (task["reuse"]["hits"], task["usual_s"], task["success_rate"]) == (2, None, None)
+    assert (only_hits["success_rate"], only_hits["usual_s"], only_hits["slowest_steps"]) == (1, None, [])
+    assert visitors._PIPELINE(only_hits) == only_hits
 
 
 async def test_what_was_mended_in_a_shell_is_no_success_and_no_flaky_test(api: Api) -> None:

@@ -19,6 +19,8 @@ from pistage.cli.screen.progress import OVER, Row, ended, shortened, waits
 from pistage.cli.screen.stdio import STATE_COLOURS
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from pistage.cli.screen.progress import RunProgress, TaskProgress, Work
     from pistage.client import Chunk, Event, Gap, Run
 
@@ -120,7 +122,7 @@ class LiveScreen:
         text.append(f"{_glyph(run, now)} {self._progress.title} ", style=_style(run.state))
         text.append(ended(run.state, run.elapsed(now), run.reason), style=_style(run.state))
         text.append(f"   {over}/{len(self._progress.tasks)} tasks", style="bright_black")
-        return text
+        return text.append(_reused(self._progress.tasks.values()), style="bright_black")
 
     def _graph(self, width: int, now: datetime, height: int) -> RenderableType:
         levels = self._progress.levels()
@@ -216,8 +218,8 @@ def _fit(level: list[TaskProgress], width: int) -> list[list[TaskProgress]]:
 
 
 def _visible_rows(task: TaskProgress) -> list[Row]:
-    """The rows of a panel: those around the running step if there are too many."""
-    rows = list(task.rows)
+    """The rows of a panel: those around the running step if there are too many, and none if no step runs."""
+    rows = [] if task.is_reused else list(task.rows)
     if len(rows) <= _STEPS_SHOWN:
         return rows
     current = [n for n, row in enumerate(rows) if row.step and task.steps[row.step].state in _CURRENT]
@@ -237,7 +239,13 @@ def _leg_line(task: TaskProgress) -> Text:
     for state in ("failed", "lost", "cancelled", "running", "queued"):
         if count := counts.get(state):
             text.append(f", {count} {state}", style=_style(state))
-    return text
+    return text.append(_reused(task.legs.values()))
+
+
+def _reused(tasks: Iterable[TaskProgress]) -> str:
+    """A matrix counts if all its legs were reused."""
+    count = sum(all(one.is_reused for one in task.legs.values() or [task]) for task in tasks)
+    return f", {count} reused" if count else ""
 
 
 def _failed_legs(task: TaskProgress) -> list[Text]:

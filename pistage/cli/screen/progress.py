@@ -70,6 +70,7 @@ class TaskProgress(Work):
         self.needs, self.rows, self.steps, self.retry_limits = needs, rows, steps, retry_limits
         self.services: dict[str, str] = {}  # their names, by the ids of their logs
         self.attempts = 0
+        self.is_reused = False  # it took an earlier result, so its steps have no events
         self.asked: list[str] = []  # the request for its approval, while that waits
         self.held: dict[str, str] = {}  # what is said of each step that is held, by its id
         self.legs: dict[str, TaskProgress] = {}  # of a matrix, once they have begun
@@ -157,6 +158,8 @@ class RunProgress:
                 task.reason = "waits for an approval" if task.asked else ""
             case "task_queued":
                 task.state = "queued"
+            case "task_reused":
+                task.is_reused = True
             case "task_assigned":
                 self._assign(task, at)
             case "attempt_accepted" | "attempt_noted":

@@ -94,6 +94,20 @@ def test_a_matrix_is_one_box_with_counts() -> None:
     assert "/3 tasks" in picture
 
 
+def test_a_reused_task_shows_its_origin_in_place_of_its_steps(capsys: pytest.CaptureFixture[str]) -> None:
+    history = [
+        event("task_reused", task="fetch", run="earlier"),
+        event("task_finished", task="fetch", state="succeeded", reason="reused from demo#0"),
+    ]
+    for picture in (drawn(history), drawn(history, height=10)):
+        assert "✓ fetch" in picture and "reused from demo#0" in picture and "clone" not in picture
+        assert "1/3 tasks, 1 reused" in picture
+    with PlainScreen(RunProgress(RUN, PLAN)) as screen:
+        for item in history:
+            screen.on_event(item)
+    assert capsys.readouterr().err == "task fetch: succeeded: reused from demo#0\n"
+
+
 def test_names_and_output_are_never_markup_nor_commands() -> None:
     data = b"[blink]x[/] \x1b]0;owned\x07\x1b[2Jy\n"
     chunk = Chunk(number=0, task="lint", attempt=1, step="1", stream="stdout", at="", data=data)

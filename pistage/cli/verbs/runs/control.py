@@ -246,6 +246,7 @@ def _described(run: Run, reports: Sequence[Any] = ()) -> Iterator[str]:
         yield f"  logs     {kept}"
     if tested := _tests_of(run):
         yield f"  tests    {tested}"
+    yield from _hit_lines(run)
     for note in run.get("notes") or []:
         yield terminal.styled(f"  note     {terminal.one_line(note)}", fg="yellow", bold=True)
     if any(
@@ -297,6 +298,12 @@ def _tests_of(run: Run) -> str:
     return told
 
 
+def _hit_lines(run: Run) -> Iterator[str]:
+    if hits := [reuse for task in run.get("tasks") or [] if (reuse := task.get("reuse")) and reuse["is_hit"]]:
+        saved = stdio.duration(sum(hit["saved_s"] or 0 for hit in hits))
+        yield f"  reused   {len(hits)} task{'' if len(hits) == 1 else 's'}, which saved {saved} of task time"
+
+
 def _output_of(run: Run) -> str:
     """The size of the output, and whether it is pinned or dropped; "" if there is nothing to say."""
     if run.get("output_dropped_at"):
@@ -318,7 +325,11 @@ def _task_lines(task: Task, title: str) -> Iterator[str]:
     waiting = waits(task["waiting"]) if task["state"] == "queued" and task.get("waiting") else ""
     waiting = waiting or (awaited(steps) if (steps := task.get("background_steps")) else "")
     state, waiting = ("held", "") if task.get("holds") else (task["state"], waiting)
-    yield _line(f"  {task['name']}{needs}", state, "", waiting or task.get("reason") or "")
+    reuse = task.get("reuse")
+    saved = f", saved {stdio.duration(saved_s)}" if reuse and (saved_s := reuse["saved_s"]) else ""
+    yield _line(f"  {task['name']}{needs}", state, "", (waiting or task.get("reason") or "") + saved)
+    if reuse and not reuse["is_hit"]:
+        yield f"    not reused: {terminal.one_line(reuse['reason'])}".removesuffix(": ")  # visitors get no reason
     yield from (f"    {line}" for line in approval_lines(task.get("approval")))
     for attempt in attempts:
         if len(attempts) > 1:

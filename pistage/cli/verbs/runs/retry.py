@@ -81,7 +81,8 @@ async def _retry(
 
 
 def _kept(run: Run) -> str:
-    tasks = run.get("tasks") or []
+    matrices = {task.get("leg_of") for task in run.get("tasks") or []}  # their legs are kept, and are counted
+    tasks = [task for task in run.get("tasks") or [] if task["name"] not in matrices]
     count = sum(task.get("kept_from") is not None for task in tasks)
     return f": {count} of {len(tasks)} tasks are kept" if count else ""
 

@@ -11,6 +11,7 @@ const STATES = {
   held: { is: 'waiting', path: 'M6.4 5.5v5M9.6 5.5v5', word: 'paused' }, // of the page alone: see run/holds.js
   waiting: { is: 'waiting', path: 'M9.4 6a1.4 1.4 0 1 1-2.8 0 1.4 1.4 0 0 1 2.8 0M5.2 11.2a2.8 2 0 0 1 5.6 0', word: 'waiting' }, // for a person
   succeeded: { is: 'succeeded', path: CHECK, word: 'succeeded' },
+  reused: { is: 'succeeded', path: 'M6.6 4.4L4.6 6.4l2 2M4.8 6.4H9a2.4 2.4 0 0 1 0 4.8H7', word: 'reused' }, // see run/reuse.js
   undeployed: { is: 'succeeded', path: CHECK, word: 'not deployed' },
   failed: { is: 'failed', path: CROSS, word: 'failed' },
   lost: { is: 'failed', path: 'M8 4.5v4.2M8 11v.4', word: 'lost' },

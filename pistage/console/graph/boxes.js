@@ -1,5 +1,6 @@
 // What stands in a box of the graph, and how large it is: a task, or a fold with its counts and what failed in it.
 
+import { isHit } from '../run/reuse.js'
 import { hasFailed, isOver } from '../states.js'
 
 export const ROW = 28
@@ -19,7 +20,7 @@ const SHAPE = 1.7 // of an open fold: its width for its height
 
 // How many of the tasks are in which state.
 export function countsOf(tasks) {
-  const counts = { all: tasks.length, succeeded: 0, failed: 0, running: 0, waiting: 0, skipped: 0 }
+  const counts = { all: tasks.length, succeeded: 0, failed: 0, running: 0, waiting: 0, skipped: 0, reused: tasks.filter(isHit).length }
   for (const { state } of tasks) {
     if (hasFailed(state)) counts.failed += 1
     else if (state === 'succeeded' || state === 'running') counts[state] += 1
@@ -29,8 +30,8 @@ export function countsOf(tasks) {
 }
 
 // "487/500, 3 failed": what succeeded of all, and what needs attention.
-export function summary({ all, succeeded, failed, running, skipped }) {
-  const more = [[failed, 'failed'], [running, 'running'], [skipped, 'not run']].filter(([count]) => count)
+export function summary({ all, succeeded, failed, running, skipped, reused }) {
+  const more = [[failed, 'failed'], [running, 'running'], [skipped, 'not run'], [reused, 'reused']].filter(([count]) => count)
   return [`${succeeded}/${all}`, ...more.map(([count, word]) => `${count} ${word}`)].join(', ')
 }
 

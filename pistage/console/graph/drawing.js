@@ -2,6 +2,7 @@
 
 import { h } from '../dom.js'
 import { inText } from '../marks.js'
+import { isHit, stateOfTask } from '../run/reuse.js'
 import { hasFailed, stateIcon, wordOf } from '../states.js'
 import { taken } from '../time.js'
 import { countsOf, hasTimes, HEAD, ROW, stateOf, summary } from './boxes.js'
@@ -26,14 +27,16 @@ export function boxView(box, at, { tasks, chosen, focused, toggle, hold, isStrip
 }
 
 export function cellView(box, at, { task, x, y, width }, { tasks, chosen, focused, choose, hold }) {
-  const { name, state, started_at: from, finished_at: to } = tasks[task]
+  const { name, started_at: from, finished_at: to } = tasks[task]
+  const state = stateOfTask(tasks[task])
+  const time = isHit(tasks[task]) ? 'reused' : state !== 'skipped' && taken(from, to)
   const isLeg = box.kind === 'group' && name.startsWith(`${box.name}:`)
   return h('button', {
     key: `task ${name}`, class: ['cell', hasFailed(state) && 'is-failed', state === 'skipped' && 'is-skipped', box.kind === 'task' && 'is-single'], style: place(box.x + x, box.y + y, width, ROW), title: inText`${name}: ${wordOf(state)}`,
     tabindex: at === focused.box && focused.task === task ? 0 : -1, 'aria-current': task === chosen ? 'true' : null,
     'aria-label': `${name}, ${wordOf(state)}`, on: { click: () => choose(at, task), focus: () => hold(at, task) },
   }, stateIcon(state), h('bdi', {}, isLeg ? name.slice(box.name.length + 1) : name),
-    from && state !== 'skipped' && hasTimes(tasks) && h('span', { class: 'time' }, taken(from, to)))
+    time && hasTimes(tasks) ? h('span', { class: 'time' }, time) : null)
 }
 
 // Everything that the graph says, in words and in the order of the definition.
@@ -42,7 +45,7 @@ export function listView({ boxes, edges }, tasks) {
   for (const [from, to] of edges) needs[to].push(boxes[from].name)
   return h('ul', { 'aria-label': 'Tasks in the graph' }, boxes.map((box, at) => {
     const members = box.tasks.map((task) => tasks[task])
-    const is = box.kind === 'task' ? wordOf(members[0].state) : summary(countsOf(members))
+    const is = box.kind === 'task' ? wordOf(stateOfTask(members[0])) : summary(countsOf(members))
     return h('li', { key: box.id }, `${box.name}: ${is}${needs[at].length ? `; after ${needs[at].join(', ')}` : ''}`)
   }))
 }

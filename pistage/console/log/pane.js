@@ -4,6 +4,7 @@
 import { addressOf } from '../api.js'
 import { h } from '../dom.js'
 import { goWith } from '../router.js'
+import { logsAmongHits } from '../run/reuse.js'
 import { silenceOf } from '../run/words.js'
 import { settings } from '../settings.js'
 import { hashOf, rangeIn } from './range.js'
@@ -30,18 +31,24 @@ export function outputPane(frame, { id, run, place, selection, isEnd, takesFocus
   let log = null
   let opened = '' // the selection of `log`
   const commandOf = commandsOf(frame)
-  const key = () => JSON.stringify(selection())
+  /** @type {{selection: string, key: string, state: any}?} */
+  let last = null // the lines that were opened last
+  const hits = () => logsAmongHits(run(), selection().task)
+  const asked = () => ({ ...selection(), ...(hits() === 'own' && { kept: '0' }) })
+  const key = () => JSON.stringify([asked(), hits()]) // a hit opens the lines again
   const search = searchBar(frame, {
-    run: id, selection, log: () => log, place,
+    run: id, selection: asked, log: () => log, place,
     show: (/** @type {number} */ line) => goWith(selection(), { hash: hashOf({ first: line, last: line }) }),
   })
 
   /** @param {HTMLElement} element */
   function mount(element) {
-    const [shown, { path, hash }] = [selection(), place()]
+    const [shown, { path, hash }] = [asked(), place()]
     let range = rangeIn(hash)
+    const selected = JSON.stringify(selection())
+    const seen = last?.selection === selected && last.key !== key() && last.state.total ? last.state.seen : null
     const mine = openLog(element, {
-      run: id, selection: shown, path, frame, range, isEnd: hash === 'end' || isEnd(),
+      run: id, selection: shown, path, frame, range, isEnd: seen ? seen.hasEnd : hash === 'end' || isEnd(),
       hasOrigins: () => !shown.task || Boolean(run()?.tasks.some(({ leg_of: matrix }) => matrix === shown.task)),
       silence: () => !shown.stream && silenceOf(partsOf(run(), shown)),
       onChange() { // scrolling changes nothing around the lines
@@ -49,7 +56,8 @@ export function outputPane(frame, { id, run, place, selection, isEnd, takesFocus
         range = log?.state.range
       },
     })
-    ;[log, opened] = [mine, key()]
+    ;[log, opened, last] = [mine, key(), { selection: selected, key: key(), state: mine.state }]
+    if (seen && !seen.hasEnd && !range) mine.toLine(seen.first)
     search.begin()
     if (takesFocus && document.activeElement === document.body) mine.focus()
     if (range) frame.draw()

@@ -3,6 +3,7 @@
 import { h } from '../dom.js'
 import { link } from '../router.js'
 import { listedOf } from '../run/choice.js'
+import { originOf, stateOfTask } from '../run/reuse.js'
 import { logsOf } from '../run/words.js'
 import { hasFailed, stateIcon, wordOf } from '../states.js'
 import { taken } from '../time.js'
@@ -64,10 +65,11 @@ function taskView(task, { shown, chosen, hrefOf, isOpen }) {
     isOpen && attempts.length > 0 && h('ul', {}, attempts.toReversed().map(rowsOf)))
 }
 
-function rowView(href, { state, started_at: from, finished_at: to, approval }, text, isHere) {
+function rowView(href, work, text, isHere) {
+  const { state, started_at: from, finished_at: to, approval } = work
   const note = approval?.state === 'waiting' ? 'needs approval' : state === 'held' ? 'paused' : null
   return link(href, [
-    stateIcon(state), h('bdi', { title: text }, text), h('span', { class: 'unseen' }, wordOf(state)),
-    h('span', { class: ['figure', note ? 'is-waiting' : 'quiet'] }, note ?? (state === 'skipped' ? '' : taken(from, to))),
+    stateIcon(stateOfTask(work)), h('bdi', { title: text }, text), h('span', { class: 'unseen' }, wordOf(state)),
+    h('span', { class: ['figure', note ? 'is-waiting' : 'quiet'] }, note ?? (state === 'skipped' ? '' : originOf(work) || taken(from, to))),
   ], { 'aria-current': isHere ? 'true' : null })
 }

@@ -5,7 +5,7 @@ import { get } from '../api.js'
 import { h } from '../dom.js'
 import { empty } from '../pieces.js'
 import { bars, wordOfRun } from '../pipelines/charts.js'
-import { lasting, NONE, secondsOf, successOf, trendOf } from '../pipelines/figures.js'
+import { hitsOf, lasting, NONE, secondsOf, successOf, trendOf, withHitsOf } from '../pipelines/figures.js'
 import { setupOf } from '../pipelines/setup.js'
 import { address, link } from '../router.js'
 import { runRow } from '../runs/row.js'
@@ -16,7 +16,7 @@ import { bytes } from '../units.js'
 import { watched } from '../watched.js'
 
 /**
- * @typedef {import('../pipelines/figures.js').Figures & {runs: {id: string, state: string, took_s: number?}[]}} Task
+ * @typedef {import('../pipelines/figures.js').Figures & {runs: {id: string, state: string, took_s: number?, is_hit?: boolean}[]}} Task
  * @typedef {{task: string, name: string, usual_s: number, cpu_s: number?, memory_bytes: number?}} Step
  * @typedef {{name: string, runs: number, last_run: {id: string, number: number}}} Test
  * @typedef {import('../pipelines/figures.js').Pipeline & {tasks: Task[], more_tasks: number, slowest_steps: Step[], flaky_tests: Test[]}} Details
@@ -66,13 +66,15 @@ function runList(runs) {
 
 /** @param {Details} pipeline */
 function details(pipeline) {
-  const { runs, tasks, slowest_steps: steps } = pipeline
+  const { runs, tasks, reuse, slowest_steps: steps } = pipeline
+  const columns = ['Task', 'Durations', 'Success rate', 'Median', 'Trend', ...(reuse ? ['Hits'] : [])]
   const numbers = new Map(runs.map(({ id, number }) => [id, number]))
   return [
     figures(pipeline),
     h('section', { class: 'sheet' }, h('h2', {}, runs.length === 1 ? 'Duration of the last run' : `Duration of the last ${runs.length} runs`),
-      bars(runs.map((run) => ({ ...run, took_s: secondsOf(run) })), 'large')),
-    tasks.length > 0 && section('Tasks', table(['Task', 'Durations', 'Success rate', 'Median', 'Trend'], tasks.map((task) => taskRow(task, numbers)), { class: 'trends' }),
+      bars(runs.map((run) => ({ ...run, took_s: secondsOf(run) })), 'large'),
+      runs.some((run) => run.has_hits) && h('p', { class: 'quiet' }, 'Outlined runs reused results. The median duration and the trend leave them out.')),
+    tasks.length > 0 && section('Tasks', table(columns, tasks.map((task) => taskRow(task, numbers, Boolean(reuse))), { class: 'trends' }),
       pipeline.more_tasks > 0 && h('p', { class: 'quiet' }, `${pipeline.more_tasks} shorter tasks are not shown.`)),
     h('div', { class: 'halves' },
       steps.length > 0 && section('Slowest steps', table(['Step', 'Median', 'CPU', 'Memory'], steps.map(stepRow), { class: 'trends' })),
@@ -93,18 +95,21 @@ function figures(pipeline) {
   return h('dl', { class: 'figures' },
     one('Last run', link(address(['runs', last.id]), stateMark(last.state, wordOfRun(last)), { class: 'last' }), [`#${last.number}, `, since(last.created_at)]),
     one('Success rate', successOf(pipeline)),
-    one('Median duration', lasting(pipeline.usual_s), trendOf(pipeline)),
+    one('Median duration', lasting(pipeline.usual_s), [trendOf(pipeline), withHitsOf(pipeline)]),
+    pipeline.reuse && one('Time saved', lasting(pipeline.reuse.saved_s), `${hitsOf(pipeline.reuse)} tasks reused`),
     one('Median wait', lasting(pipeline.usual_wait_s)),
     one('Next run', since(pipeline.next_at) ?? NONE))
 }
 
-/** @param {Task} task @param {Map<string, number>} numbers */
-const taskRow = (task, numbers) => h('tr', { key: task.name },
+/** @param {Task} task @param {Map<string, number>} numbers @param {boolean} hasReuse */
+const taskRow = (task, numbers, hasReuse) => h('tr', { key: task.name },
   h('td', { class: 'name' }, h('bdi', {}, task.name)),
-  h('td', { class: 'history' }, bars(task.runs.map((run) => ({ ...run, number: numbers.get(run.id) ?? 0 })))),
+  h('td', { class: 'history' }, bars(task.runs.map((run) => ({ ...run, state: run.is_hit ? 'reused' : run.state, number: numbers.get(run.id) ?? 0 })))),
   h('td', { class: 'figure', 'data-name': 'success rate' }, successOf(task)),
   h('td', { class: 'figure', 'data-name': 'median' }, lasting(task.usual_s)),
-  h('td', { class: 'figure' }, trendOf(task) ?? NONE))
+  h('td', { class: 'figure' }, trendOf(task) ?? NONE),
+  hasReuse && h('td', { class: 'figure', 'data-name': 'hits' },
+    task.reuse ? [hitsOf(task.reuse), h('span', { class: 'reason' }, `${lasting(task.reuse.saved_s)} saved`)] : NONE))
 
 /** @param {Step} step */
 const stepRow = (step) => h('tr', {},

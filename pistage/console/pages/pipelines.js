@@ -7,7 +7,7 @@ import { h } from '../dom.js'
 import { finder } from '../finder.js'
 import { badge, empty } from '../pieces.js'
 import { marks, wordOfRun } from '../pipelines/charts.js'
-import { lasting, NONE, secondsOf, successOf, trendOf } from '../pipelines/figures.js'
+import { lasting, NONE, secondsOf, successOf, trendOf, withHitsOf } from '../pipelines/figures.js'
 import { address, goWith, here, link } from '../router.js'
 import { waitingRuns } from '../runs/count.js'
 import { shownState, stateMark } from '../states.js'
@@ -77,7 +77,7 @@ function row(pipeline) {
       h('span', { class: 'reason cut' }, `#${last.number}, `, since(last.created_at))),
     h('td', { class: 'history' }, marks(runs.map((run) => ({ ...run, took_s: secondsOf(run) })))),
     h('td', { class: 'figure', 'data-name': 'success rate' }, successOf(pipeline)),
-    h('td', { class: 'figure', 'data-name': 'median' }, lasting(pipeline.usual_s), h('span', { class: 'reason' }, trendOf(pipeline))),
+    h('td', { class: 'figure', 'data-name': 'median' }, lasting(pipeline.usual_s), h('span', { class: 'reason' }, withHitsOf(pipeline) || trendOf(pipeline))),
     h('td', { class: 'figure', 'data-name': 'median wait' }, lasting(pipeline.usual_wait_s)),
     h('td', { class: 'figure', 'data-name': 'next run' }, since(pipeline.next_at) ?? NONE))
 }

@@ -50,7 +50,7 @@ export function open(place, frame) {
 
   async function explain() {
     const { task } = shown()
-    if (!task || !may('viewer') || (task.state === 'succeeded' && task.attempts.length < 2 && !task.kept_from)) return
+    if (!task || !may('viewer') || (task.state === 'succeeded' && (task.attempts.length < 2 || task.kept_from))) return
     try {
       const { tasks } = await get(`/runs/${reading.run.id}/why`, { task: task.name }, { signal: reading.signal })
       why = tasks[0] ?? null

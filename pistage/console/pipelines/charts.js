@@ -7,10 +7,10 @@ import { colourOf, shownState, wordOf } from '../states.js'
 import { day } from '../time.js'
 import { lasting } from './figures.js'
 
-/** @typedef {{id: string, number: number, state: string, created_at?: string, took_s?: number?, is_debugged?: boolean}} Point */
+/** @typedef {{id: string, number: number, state: string, created_at?: string, took_s?: number?, is_debugged?: boolean, has_hits?: boolean}} Point */
 
 /** Its state, with its mark. @param {Point} point */
-export const wordOfRun = (point) => `${wordOf(shownState(point))}${point.is_debugged ? ' (debugged)' : ''}`
+export const wordOfRun = (point) => `${wordOf(shownState(point))}${point.is_debugged ? ' (debugged)' : point.has_hits ? ' (with hits)' : ''}`
 
 /** What a picture of these runs says. @param {Point[]} points */
 function inWords(points) {
@@ -20,7 +20,7 @@ function inWords(points) {
 
 /** A click opens the run. The list of runs has them for the keyboard. @param {Point} point @param {object} [style] */
 const mark = (point, style) => h('span', {
-  key: point.id, class: ['mark', `is-${point.is_debugged ? 'waiting' : colourOf(shownState(point))}`], style,
+  key: point.id, class: ['mark', `is-${point.is_debugged ? 'waiting' : colourOf(shownState(point))}`, (point.has_hits || point.state === 'reused') && 'has-hits'], style,
   title: `#${point.number} ${wordOfRun(point)}${typeof point.took_s === 'number' ? `, ${lasting(point.took_s)}` : ''}`,
   on: { click: () => go(address(['runs', point.id])) },
 })

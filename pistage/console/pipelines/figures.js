@@ -6,9 +6,11 @@ import { duration, moment } from '../time.js'
 
 /**
  * @typedef {{id: string, number: number, state: string, created_at: string, started_at: string?, finished_at: string?, is_debugged?: boolean,
- *   idle_s?: number, awaits_person?: boolean}} TimedRun
- * @typedef {{name: string, success_rate: number?, usual_s: number?, change: number?}} Figures
- * @typedef {Figures & {branch: string?, runs: TimedRun[], usual_wait_s: number?, next_at: string?, waiting_runs?: number}} Pipeline
+ *   idle_s?: number, awaits_person?: boolean, has_hits?: boolean}} TimedRun
+ * @typedef {{hits: number, misses: number, saved_s: number}} Reuse
+ * @typedef {{name: string, success_rate: number?, usual_s: number?, change: number?, reuse?: Reuse?}} Figures
+ * @typedef {Figures & {branch: string?, runs: TimedRun[], usual_wait_s: number?, next_at: string?, waiting_runs?: number,
+ *   usual_with_hits_s?: number?}} Pipeline
  */
 
 export const NONE = '–'
@@ -20,6 +22,12 @@ export const successOf = ({ success_rate: rate }) => (rate === null ? NONE : `${
 /** @param {number?} seconds */
 export const lasting = (seconds) => (seconds === null ? NONE : duration(seconds * 1000))
 
+/** The median of the runs that reused a result, which the other figures leave out. @param {Pipeline} pipeline */
+export const withHitsOf = ({ usual_with_hits_s: seconds = null }) => seconds !== null && h('div', {}, `${lasting(seconds)} with hits`)
+
+/** @param {Reuse} reuse */
+export const hitsOf = ({ hits, misses }) => `${hits} of ${hits + misses}`
+
 /** Whether the newer runs take longer than the older ones; nothing if that is not known. @param {Figures} figures */
 export function trendOf({ change }) {
   if (change === null) return null
@@ -28,5 +36,6 @@ export function trendOf({ change }) {
     `${Math.round(Math.abs(change) * 100)}% ${change > 0 ? 'slower' : 'faster'}`)
 }
 
-/** The seconds that a run took, without waits for approvals; null unless it began and ended. @param {TimedRun} run */
-export const secondsOf = (run) => (run.started_at && run.finished_at ? (Number(moment(run.finished_at)) - Number(moment(run.started_at))) / 1000 - (run.idle_s ?? 0) : null)
+/** The seconds that a run took, without waits for approvals; null unless it ended, and began or had hits. @param {TimedRun} run */
+export const secondsOf = (run) => (run.started_at && run.finished_at ? (Number(moment(run.finished_at)) - Number(moment(run.started_at))) / 1000 - (run.idle_s ?? 0)
+  : run.has_hits && run.finished_at ? 0 : null)

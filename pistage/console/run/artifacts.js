@@ -9,6 +9,7 @@ import { badge } from '../pieces.js'
 import { table } from '../table.js'
 import { time } from '../time.js'
 import { bytes } from '../units.js'
+import { isHit } from './reuse.js'
 
 const LISTED = 1000 // files: of more than these only the usual page is looked for
 const LAST_YEAR = '9999' // until then is for ever
@@ -44,6 +45,7 @@ export function artifactsOf(frame) {
     const path = pathOf(run, artifact)
     const does = (word) => ({ 'aria-label': inText`${word} ${name} of ${task}` })
     const report = reports.get(sha256)
+    const isReused = run.tasks.some((one) => one.name === task && isHit(one)) // only the run that made it can remove it
     return h('tr', { key: `${task}/${name}` },
       h('td', { class: 'name' }, h('bdi', {}, name), h('span', { class: 'reason' }, task)),
       h('td', { 'data-name': 'files' }, h('span', { class: 'took' }, files)),
@@ -52,7 +54,7 @@ export function artifactsOf(frame) {
       h('td', {}, h('div', { class: 'actions' },
         report && h('a', { ...does('Open'), class: 'button', target: '_blank', rel: 'noopener', href: addressOf(`${path}/${encodeURIComponent(report)}`, { view: 1 }) }, 'Open'),
         h('a', { ...does('Download'), class: 'button', download: true, href: addressOf(path, { as: 'tar' }) }, 'Download'),
-        may('editor') && h('button', { ...does('Remove'), on: { click: () => askRemove(run, artifact) } }, 'Remove'))))
+        may('editor') && !isReused && h('button', { ...does('Remove'), on: { click: () => askRemove(run, artifact) } }, 'Remove'))))
   }
   const view = (run) => h('section', { key: 'artifacts', class: 'about', 'aria-label': 'Artifacts' },
     table(['Name', 'Files', 'Size', 'Expires', ''], items.map((artifact) => row(run, artifact))),

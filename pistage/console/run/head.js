@@ -11,6 +11,7 @@ import { failures } from './choice.js'
 import { commitOf } from './commit.js'
 import { debuggedBadge } from './holds.js'
 import { nameOf } from './name.js'
+import { hitsLine } from './reuse.js'
 import { startedBy } from './starter.js'
 import { sentence } from './words.js'
 
@@ -44,6 +45,7 @@ export function headOf(run, isGone, buttons) {
         run.started_at && `, ${isOver(run.state) ? 'took' : run.idle_since ? 'ran for' : 'running for'} ${tookOf(run)}`,
         run.idle_s ? `, plus ${duration(run.idle_s * 1000)} waiting for approval` : null,
         run.queue !== 'default' && [', in queue ', h('bdi', {}, run.queue)]),
+      hitsLine(run.tasks),
       input && h('p', { class: 'run-input' }, h('bdi', {}, input))),
     isGone && h('p', { class: 'callout' }, 'This run has been removed.'),
     run.reason && !isSaidByTask && h('p', { class: ['callout', run.state === 'failed' && 'is-failure'], tabindex: 0 }, h('bdi', {}, sentence(run.reason))))

@@ -11,6 +11,7 @@ import { duration, taken, time } from '../time.js'
 import { decisionOf } from './approvals.js'
 import { selectionOf } from './choice.js'
 import { endedHold, HOLD_S, holdView } from './holds.js'
+import { originView, stateOfTask } from './reuse.js'
 import { explain, sentence } from './words.js'
 
 const SHOWN = 50 // needs that are named
@@ -19,14 +20,14 @@ const SHOWN = 50 // needs that are named
 export function panel({ run, task, attempt, step, why, frame, actions, hrefOf, approval, output }) {
   const legs = run.tasks.filter(({ leg_of: matrix }) => matrix === task.name)
   const hasOutput = Boolean(attempt) || legs.some(({ attempts }) => attempts.length)
-  const lines = approval || task.state === 'held' ? [] : reasons(task, attempt, step, why)
+  const lines = approval || task.state === 'held' || task.kept_from ? [] : reasons(task, attempt, step, why)
   const decision = decisionOf(task.approval)
   const related = relatedTo(run, task, legs, hrefOf)
   const openRelated = () => dialog.open(task.name, () =>
     h('div', { class: 'related', on: { click: ({ target }) => { if (target.closest('a')) dialog.close() } } }, facts(related)))
   return h('section', { key: 'task', class: 'pane task', 'aria-labelledby': 'task-name' },
     h('header', { key: 'head' },
-      h('h2', { id: 'task-name' }, h('bdi', { title: task.name }, task.name)), stateMark(task.state),
+      h('h2', { id: 'task-name' }, h('bdi', { title: task.name }, task.name)), stateMark(stateOfTask(task)),
       h('p', { class: 'quiet' }, attempt && attemptLine(task, attempt)),
       h('div', { class: 'actions' }, buttons(run, task, actions), hasOutput && [
         related.length > 0 && h('button', { key: 'about', 'aria-label': 'About this task', on: { click: openRelated } }, 'About'),
@@ -37,6 +38,7 @@ export function panel({ run, task, attempt, step, why, frame, actions, hrefOf, a
     lines.length > 0 && h('div', { key: 'why', class: ['callout', 'why', hasFailed(task.state) && 'is-failure'], tabindex: 0 },
       lines.map((line) => h('p', {}, h('bdi', {}, line))),
       task.tests?.failed > 0 && h('p', {}, link(hrefOf({ task: task.name, view: 'tests' }), `${task.tests.failed} ${task.tests.failed === 1 ? 'test' : 'tests'} failed`))),
+    originView(task),
     decision && h('div', { key: 'decision', class: 'callout', tabindex: 0 }, decision),
     hasOutput ? output() : h('div', { key: 'related', class: 'related' }, facts([planned(task), ...related])))
 }

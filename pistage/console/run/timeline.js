@@ -7,6 +7,7 @@ import { plain } from '../said.js'
 import { colourOf, stateIcon, wordOf } from '../states.js'
 import { duration, moment } from '../time.js'
 import { listedOf } from './choice.js'
+import { isHit, savedBy, stateOfTask } from './reuse.js'
 import { endsOf, marksOf, spansOf } from './spans.js'
 
 // How a bar can look, by its class. The legend names those that are drawn.
@@ -50,9 +51,9 @@ function rowView(task, spans, { bar, now, href }) {
   const total = (kind) => spans.filter((span) => span.kind === kind).reduce((sum, { from, to }) => sum + to - from, 0)
   const [waited, ran] = [total('waiting'), total('running')]
   const words = [waited >= 1000 && `waited ${duration(waited)}`, ran && `ran ${duration(ran)}`].filter(Boolean).join(', ')
-    || (task.kept_from ? 'reused from the previous run' : plain(task.reason || task.waiting))
+    || (isHit(task) ? `reused, saved ${savedBy([task])}` : task.kept_from ? 'kept from an earlier run' : plain(task.reason || task.waiting))
   return link(href, [
-    h('span', { class: 'who' }, stateIcon(task.state), h('bdi', {}, task.name)),
+    h('span', { class: 'who' }, stateIcon(stateOfTask(task)), h('bdi', {}, task.name)),
     h('span', { class: 'track' },
       spans.map((span, at) => bar(span.from, span.to, { key: at, class: ['span', lookOf(span)], title: `${LOOKS[lookOf(span)]}: ${duration(span.to - span.from)}` })),
       stepsOf(task).map((step, at) => bar(moment(step.started_at), moment(step.finished_at) ?? now, {

@@ -14,7 +14,9 @@
  * @property {string?} outcome
  * @property {string?} by
  * @typedef {Timed & {number: number, steps: Step[], services?: Step[], holds?: Hold[]}} Attempt
- * @typedef {Timed & {name: string, leg_of?: string?, attempts: Attempt[], hold_s?: number, holds?: Hold[]}} Task
+ * @typedef {{is_hit: boolean, reason: string, saved_s: number?}} Reuse
+ * @typedef {Timed & {name: string, leg_of?: string?, attempts: Attempt[], hold_s?: number, holds?: Hold[], kept_from?: string?,
+ *   reuse?: Reuse?}} Task
  * @typedef {{by: string[], run: string, task: string}} Debugged
  * @typedef {Timed & {id: string, name: string, number: number, project: string, tasks: Task[]}} Run
  * @typedef {{task?: string, step?: string, attempt?: string, stream?: string, kept?: string}} Selection A part of the output.

@@ -14,8 +14,7 @@ export function explain(task, now = Date.now()) {
   return [stateLine(task, now), ...waitingLines(task.waiting), ...task.attempts.flatMap((attempt) => retryLines(attempt, task)), cancelledLine(task)].filter(Boolean)
 }
 
-function stateLine({ state, reason, needs, running, waiting, approval, kept_from: kept }, now) {
-  if (kept) return 'The result was reused from the original run.'
+function stateLine({ state, reason, needs, running, waiting, approval }, now) {
   if (state === 'pending' && !approval) {
     const open = needs.filter((need) => need.state !== 'succeeded').map((need) => inText`${need.task} (${need.state})`)
     return open.length ? `Waiting for ${open.join(', ')}.` : reason ? sentence(reason) : 'About to be queued.'

@@ -31,7 +31,7 @@ export function runRow(run, { hasCommits, isChosen, choose, waiting }) {
       why && line(why)),
     hasCommits && h('td', { class: 'of' }, git && [h('div', { class: 'face' }, headLinks(git)), h('div', { class: 'face' }, commitLink(git), h('bdi', {}, git.author))]),
     h('td', { class: 'when' }, since(run.created_at), h('span', { class: 'reason cut', title: starter }, starter)),
-    h('td', { class: 'took' }, tookOf(run)))
+    h('td', { class: 'took' }, tookOf(run) || (run.state === 'succeeded' && '0s'))) // no task had to run
 }
 
 // A click anywhere in a row is one on its link, unless it meant something else or selected text.

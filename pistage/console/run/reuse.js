@@ -1,0 +1,51 @@
+// @ts-check
+// Tasks that did not run in their run: those that reuse an earlier result, and those that a retry kept.
+
+import { h } from '../dom.js'
+import { address, link } from '../router.js'
+import { isOver } from '../states.js'
+import { duration } from '../time.js'
+import { sentence } from './words.js'
+
+/** @typedef {import('./types.js').Task} Task */
+
+/** @param {Task} task */
+export const isHit = (task) => Boolean(task.reuse?.is_hit)
+
+/** The state whose icon and word stand for a task. @param {Task} task */
+export const stateOfTask = (task) => (isHit(task) ? 'reused' : task.state)
+
+/** What stands in place of the duration of such a task. @param {Task} task */
+export const originOf = (task) => task.kept_from && (isHit(task) ? 'reused' : 'kept')
+
+/** @param {Task[]} hits */
+export const savedBy = (hits) => duration(hits.reduce((sum, { reuse }) => sum + (reuse?.saved_s ?? 0), 0) * 1000)
+
+/**
+ * Which logs of `task`, or of all tasks, can be shown: `own` or `all`; null without hits. Reused lines come after a
+ * run's own, so their numbers move for as long as other tasks print.
+ * @param {import('./types.js').Run?} run @param {string} [task]
+ */
+export function logsAmongHits(run, task) {
+  const legs = run?.tasks.filter((one) => task && one.leg_of === task) ?? []
+  const shown = legs.length ? legs : run?.tasks.filter(({ name }) => !task || name === task) ?? []
+  if (!shown.some(isHit)) return null
+  return shown.every(({ state }) => isOver(state)) ? 'all' : 'own'
+}
+
+/** For the head of a run. @param {Task[]} tasks */
+export function hitsLine(tasks) {
+  const hits = tasks.filter(isHit)
+  return hits.length > 0 && h('p', {}, `${hits.length} ${hits.length === 1 ? 'task' : 'tasks'} reused, ${savedBy(hits)} saved`)
+}
+
+/** The run that a task comes from, or why it was not reused. Visitors get no reasons. @param {Task} task */
+export function originView(task) {
+  const { name, reason, reuse, kept_from: source } = task
+  /** @param {unknown[]} content */
+  const callout = (...content) => h('div', { key: 'origin', class: 'callout origin', tabindex: 0 }, h('p', {}, content))
+  if (!source) return reuse?.reason && callout(h('bdi', {}, sentence(`not reused: ${reuse.reason}`)))
+  const title = /^reused from (.+)/.exec(reason)?.[1] ?? 'an earlier run'
+  return callout(isHit(task) ? 'Reused from ' : 'Kept from ', link(address(['runs', source], { task: name }), h('bdi', {}, title)),
+    isHit(task) && `, which saved ${savedBy([task])}`, '. The logs, artifacts and tests are those of that run.')
+}

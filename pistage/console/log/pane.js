@@ -4,7 +4,7 @@
 import { addressOf } from '../api.js'
 import { h } from '../dom.js'
 import { goWith } from '../router.js'
-import { logsAmongHits } from '../run/reuse.js'
+import { hasReusedLogs } from '../run/reuse.js'
 import { silenceOf } from '../run/words.js'
 import { settings } from '../settings.js'
 import { hashOf, rangeIn } from './range.js'
@@ -33,17 +33,15 @@ export function outputPane(frame, { id, run, place, selection, isEnd, takesFocus
   const commandOf = commandsOf(frame)
   /** @type {{selection: string, key: string, state: any}?} */
   let last = null // the lines that were opened last
-  const hits = () => logsAmongHits(run(), selection().task)
-  const asked = () => ({ ...selection(), ...(hits() === 'own' && { kept: '0' }) })
-  const key = () => JSON.stringify([asked(), hits()]) // a hit opens the lines again
+  const key = () => JSON.stringify([selection(), hasReusedLogs(run(), selection().task)]) // these open the lines again
   const search = searchBar(frame, {
-    run: id, selection: asked, log: () => log, place,
+    run: id, selection, log: () => log, place,
     show: (/** @type {number} */ line) => goWith(selection(), { hash: hashOf({ first: line, last: line }) }),
   })
 
   /** @param {HTMLElement} element */
   function mount(element) {
-    const [shown, { path, hash }] = [asked(), place()]
+    const [shown, { path, hash }] = [selection(), place()]
     let range = rangeIn(hash)
     const selected = JSON.stringify(selection())
     const seen = last?.selection === selected && last.key !== key() && last.state.total ? last.state.seen : null

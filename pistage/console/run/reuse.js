@@ -22,15 +22,13 @@ export const originOf = (task) => task.kept_from && (isHit(task) ? 'reused' : 'k
 export const savedBy = (hits) => duration(hits.reduce((sum, { reuse }) => sum + (reuse?.saved_s ?? 0), 0) * 1000)
 
 /**
- * Which logs of `task`, or of all tasks, can be shown: `own` or `all`; null without hits. Reused lines come after a
- * run's own, so their numbers move for as long as other tasks print.
+ * Whether the log of `task`, or of all tasks, has reused lines. They follow the run's own, once these are complete.
  * @param {import('./types.js').Run?} run @param {string} [task]
  */
-export function logsAmongHits(run, task) {
+export function hasReusedLogs(run, task) {
   const legs = run?.tasks.filter((one) => task && one.leg_of === task) ?? []
   const shown = legs.length ? legs : run?.tasks.filter(({ name }) => !task || name === task) ?? []
-  if (!shown.some(isHit)) return null
-  return shown.every(({ state }) => isOver(state)) ? 'all' : 'own'
+  return shown.some(isHit) && shown.every(({ state }) => isOver(state))
 }
 
 /** For the head of a run. @param {Task[]} tasks */

@@ -47,7 +47,7 @@ class EventStream:
             if self._live.is_read(self._selection, self._source):
                 await self._write_source()
                 await self._write_gaps("lost", begins_at)
-            if self._selection.sources[self._source] == self._selection.run_id:
+            if self._selection.is_growing(self._source):
                 await self._live.update_sources(self._selection)
             self._source, self._at, self._part = self._source + 1, 0, 0
         await self._sender.end_events()
@@ -55,7 +55,7 @@ class EventStream:
     async def _write_source(self) -> None:
         """Send the output of a source; for the run itself, continue until it ends."""
         run_id = self._selection.sources[self._source]
-        is_growing = run_id == self._selection.run_id
+        is_growing = self._selection.is_growing(self._source)
         count = None if is_growing else await self._live.readable(run_id)
         is_over = not is_growing
         await self._turns.take()

@@ -125,7 +125,7 @@ class OutputHandlers(Mutable, kw_only=False):
         """The selected output of the run, and what people call the run."""
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot, task=options.query.task)
-            sources = await output_queries.output_sources(snapshot, run_id)
+            sources = await output_queries.output_sources(snapshot, run_id, options.query.task)
             dropped = (await output_queries.output_dropped(snapshot, [run_id])).get(run_id)
             title = (await run_queries.run_titles(snapshot, [run_id]))(run_id)
         if dropped is not None:

@@ -55,6 +55,10 @@ class StreamSelection:
         self.attempts = attempts
         self._included = {}
 
+    def is_growing(self, source: int) -> bool:
+        """Whether more may be printed there. Reused output is added only when the selected tasks have ended."""
+        return self.sources[source] == self.run_id == self.sources[-1]
+
     def origin(self, attempt_id: str) -> AttemptOrigin:
         """The origin of an attempt; without a name and with the number 0 if it is not known."""
         return self.attempts.get(attempt_id, _UNKNOWN)

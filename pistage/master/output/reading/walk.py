@@ -106,7 +106,7 @@ class RecordWalk(Mutable, kw_only=False):
                     skipped = OutputPosition()
                     if batch:
                         yield batch
-            if self.is_followed and self.selection.sources[source] == self.selection.run_id:
+            if self.is_followed and self.selection.is_growing(source):
                 await self.live.update_sources(self.selection)
             lost = await self.live.lost(self.selection, source)
             lost_pieces = _gap_pieces(source, SOURCE_RECORDS_MAX // 2, lost, lines)
@@ -121,7 +121,7 @@ class RecordWalk(Mutable, kw_only=False):
 
     async def _records(self, source: int, at: int) -> AsyncGenerator[tuple[int, list[FrameRecord]], None]:
         run_id = self.selection.sources[source]
-        if not self.is_followed or run_id != self.selection.run_id:
+        if not self.is_followed or not self.selection.is_growing(source):
             end = self.ends[source] if source < len(self.ends) else await self.live.readable(run_id)
             while records := await self.files.records(run_id, at, min(_RECORDS_AT_ONCE, end - at)):
                 yield at, records

@@ -11,19 +11,25 @@ from pistage.core.machine.runs.legs import HOME, MATRIX_NAME
 from pistage.master.state.database import Snapshot
 
 
-async def output_sources(snapshot: Snapshot, run_id: str) -> list[str]:
+async def output_sources(snapshot: Snapshot, run_id: str, task: str | None = None) -> list[str]:
     """The runs whose output belongs to this one: those that a retry kept tasks from, itself, and those that it reuses.
 
-    Readers resume by their place in this list, so a later hit only ever adds to its end.
+    The last ones count once the `task`, or else the run, has ended: readers resume by numbers, which must not shift.
     """
     rows = await snapshot.rows(_SOURCES, (run_id,))
-    kept = [source for source, decided in rows if decided is None]
-    return [*kept, run_id, *(source for source, decided in rows if decided is not None)]
+    reused = [source for source, decided in rows if decided is not None]
+    has_ended = bool(reused) and await snapshot.row(_ENDED, (run_id, task)) is not None
+    return [*(source for source, decided in rows if decided is None), run_id, *(reused if has_ended else ())]
 
 
 _SOURCES: Final = """
 SELECT kept_from, MIN(task_key.decided) AS decided FROM task LEFT JOIN task_key USING (run_id, position)
 WHERE run_id = ? AND kept_from IS NOT NULL GROUP BY kept_from ORDER BY decided, kept_from
+"""
+_ENDED: Final = """
+SELECT 1 FROM run WHERE id = ?1 AND (finished_at IS NOT NULL OR EXISTS (
+  SELECT 1 FROM task JOIN task AS hit ON hit.run_id = ?1 AND task.position IN (hit.position, hit.leg_of)
+  WHERE task.run_id = ?1 AND task.name = ?2 AND task.finished_at IS NOT NULL AND hit.reuse_state = 'hit'))
 """
 
 

@@ -215,3 +215,22 @@ tasks:
     assert [line for line in rest.decode().splitlines() if line[:3] == "id:"] == [
         line for line in resumed.splitlines() if line[:3] == "id:"
     ]
+
+
+async def test_reused_logs_shift_no_line_of_a_run_that_goes_on(api: Api, tmp_path: Path) -> None:
+    text = f"""\
+name: Live
+tasks:
+  first: {{reuse: true, run: echo first}}
+  second: {{needs: first, run: 'echo second; while ! test -e {tmp_path}/go; do sleep 0.02; done; echo last'}}
+"""
+    (tmp_path / "go").touch()
+    await run(api, text)
+    (tmp_path / "go").unlink()
+    live = Ended(api, await api.submit(text))
+    assert await until(lambda: live.get("logs"), 60) == "second\n"
+    assert await live.get("logs?task=first&follow=1") == "first\n"
+    async with api.session.get(f"{api.url}{live.path}/logs?follow=1&by=line&offset=-1") as tail:
+        assert await tail.content.readline() == b"second\n"
+        (tmp_path / "go").touch()
+        assert await tail.read() == b"last\nfirst\n"

@@ -26,6 +26,7 @@ ADDED[5] = {
     "tasks.deploys",
     "tasks.reuse",
     "keys.is_result",
+    "remove_artifacts.expired_by",
     "events[finished].observed",
     "events[attempt_waits].is_pull",
     "retry_run.rolls_back",

@@ -144,6 +144,8 @@ class CheckoutFiles:
         passes = expression_of_list(patterns).fullmatch
         own = (one for one in self._entries.values() if "/.git/" not in f"/{one.path}/")
         kept = {one.path for one in own if one.kind is not FileKind.DIRECTORY and passes(one.path)}
+        if not kept:  # a task that searches for files would pass, and be reused whatever changes
+            raise refusal(f"reuse.paths ({shown(', '.join(patterns))}) select no file: correct the patterns")
         for pattern in (one for one in patterns if not one.startswith(NOT)):
             if not any(map(expression_of_list([pattern]).fullmatch, kept)):
                 self.remarks.append(f"{shown(pattern)} in reuse.paths selects no file")

@@ -160,6 +160,7 @@ class RunProgress:
                 task.state = "queued"
             case "task_reused":
                 task.is_reused = True
+                self._note(fields.get("notes") or [])
             case "task_assigned":
                 self._assign(task, at)
             case "attempt_accepted" | "attempt_noted":

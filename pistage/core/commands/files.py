@@ -22,6 +22,7 @@ class RemoveArtifacts(Tagged, tag="remove_artifacts", since=2):
     at: int = 0
     keys: tuple[ArtifactKey, ...]
     reason: str
+    expired_by: Annotated[int, Since(5)] = 0  # if set, only those whose `keep` ends by then: a hit may have extended it
 
 
 class CacheKey(Frozen):

@@ -303,6 +303,7 @@ CREATE TABLE task (
 );
 CREATE INDEX task_by_state ON task (state, run_id);
 CREATE INDEX task_kept ON task (kept_from, run_id) WHERE kept_from IS NOT NULL;
+CREATE INDEX task_reused ON task (kept_from, kept_position, run_id) WHERE kept_position IS NOT NULL;
 -- Tasks that clean up after a cancelled run.
 CREATE INDEX task_cleaning ON task (cleanup_until)
   WHERE cleanup_until IS NOT NULL AND cancel_reason IS NULL AND finished_at IS NULL;
@@ -823,6 +824,7 @@ CREATE TABLE task_result (
 );
 CREATE INDEX task_result_by_run ON task_result (run_id, task);
 CREATE INDEX task_result_by_key ON task_result (key) WHERE key != '';
+CREATE INDEX task_result_by_name ON task_result (file, repository_id, ref, task, key) WHERE key != '';
 CREATE INDEX task_result_by_age ON task_result (repository_id, ref, file, task, until) WHERE key != '';
 
 -- Definitions that are run when runs of others have ended.

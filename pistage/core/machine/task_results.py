@@ -36,8 +36,9 @@ AND :retry_of NOT IN (run.id, COALESCE(retry_of, ''))
 """
 _POSITIONS: Final = "SELECT name, position FROM task WHERE run_id = ? AND leg_of IS NULL"
 #: Whether the run `reader` may read `result`, which the run `source` has left: on its own ref or the default branch.
+#: The source is older, or two runs could keep each other from retention for ever.
 IS_READABLE: Final = f"""
-result.key != '' AND source.debugged IS NULL AND source.project = reader.project
+result.key != '' AND source.debugged IS NULL AND source.project = reader.project AND source.id < reader.id
 AND result.repository_id = COALESCE(reader.repository_id, '')
 AND result.ref IN (IIF(reader.repository_id IS NULL, '', reader.git_ref),
                    (SELECT '{BRANCHES}' || default_branch FROM repository WHERE id = reader.repository_id))
@@ -50,11 +51,13 @@ CROSS JOIN run AS source ON source.id = result.run_id
 WHERE reader.id = ?1 AND result.key = ?2 AND result.until > ?3 AND {IS_READABLE}
 ORDER BY result.until DESC, result.ref
 """
+#: Whether a step of `task` has failed, although the task has passed.
+HAS_FAILED_STEP: Final = "EXISTS (SELECT 1 FROM step WHERE attempt_id = task.attempt_id AND step.state = 'failed')"
 # A hold may have brought edits, and a shell comes with a mark, which is checked again at each hit.
-_KEYED: Final = """
+_KEYED: Final = f"""
 SELECT task_key.key, task_key.files, COALESCE(run.repository_id, ''), IIF(run.repository_id IS NULL, '', run.git_ref),
   run.name, run.debugged IS NULL AND NOT EXISTS (SELECT 1 FROM hold WHERE run_id = ?1 AND hold.task = task.name)
-  AND (run.repository_id IS NULL
+  AND NOT {HAS_FAILED_STEP} AND (run.repository_id IS NULL
        OR EXISTS (SELECT 1 FROM head WHERE head.repository_id = run.repository_id AND head.ref = run.git_ref)),
   (SELECT json_extract(spec, '$.reuse.for_s') FROM task AS planned
    WHERE planned.run_id = ?1 AND planned.position = COALESCE(task.leg_of, ?2))
@@ -69,6 +72,14 @@ VALUES (?, ?, ?, ?, ?, ?, ?, ?, '', '[]')
 _EXPIRED: Final = """
 DELETE FROM task_result WHERE (repository_id, ref, file, task) = (?, ?, ?, ?) AND key != '' AND until <= ?
 """
+# Misses are explained by the newest result alone, and the inputs of a working tree are large.
+_SUPERSEDED: Final = """
+UPDATE task_key SET inputs = '{}' WHERE (run_id, position) = (
+  SELECT run_id, position FROM task_result AS result INDEXED BY task_result_by_age CROSS JOIN run ON run.id = run_id
+  WHERE (result.repository_id, ref, file, task) = (?, ?, ?, ?) AND key != ''
+  AND project = (SELECT project FROM run WHERE id = ?) ORDER BY until DESC LIMIT 1)
+"""
+_UNUSED: Final = "UPDATE task_key SET inputs = '{}' WHERE run_id = ? AND position = ?"
 _IMAGES: Final = "UPDATE task_key SET images = ? WHERE run_id = ? AND position = ?"
 _WITH_KEY: Final = "DELETE FROM task_result WHERE key != '' AND key = ?"
 _LEFT_BY: Final = "DELETE FROM task_result WHERE run_id = ? AND position = COALESCE(?, position) AND key != ''"
@@ -110,11 +121,14 @@ def note_end(tx: Transaction, task: TaskKey, state: State, observed: ObservedInp
     key, files, repository_id, ref, pipeline, may_leave, for_s = row
     if state is State.FAILED:
         tx.db.execute(_WITH_KEY, (key,))
-    elif state is State.SUCCEEDED and may_leave and observed is not None and observed.files == files:
-        place = (repository_id, ref, pipeline, task.name)
-        tx.db.execute(_EXPIRED, (*place, tx.at))
-        tx.db.execute(_PASSED, (*place, key, min(tx.at + round(for_s * 1000), INSTANT_MAX), *task.id))
-        tx.db.execute(_IMAGES, (codec.canonical_json(observed.images), *task.id))
+    if state is not State.SUCCEEDED or not may_leave or observed is None or observed.files != files:
+        tx.db.execute(_UNUSED, task.id)
+        return
+    place = (repository_id, ref, pipeline, task.name)
+    tx.db.execute(_SUPERSEDED, (*place, task.run_id))
+    tx.db.execute(_EXPIRED, (*place, tx.at))
+    tx.db.execute(_PASSED, (*place, key, min(tx.at + round(for_s * 1000), INSTANT_MAX), *task.id))
+    tx.db.execute(_IMAGES, (codec.canonical_json(observed.images), *task.id))
 
 
 def forget_key(tx: Transaction, key: str, ref: str) -> int:

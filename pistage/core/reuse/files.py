@@ -6,6 +6,8 @@ import hashlib
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
+from itertools import pairwise
 from typing import Final
 
 from pistage.core import limits
@@ -17,48 +19,68 @@ from pistage.errors import Code, PistageError
 FILE: Final = "the file "
 _ATTRIBUTES: Final = ".gitattributes"
 _SUBMODULE: Final = "160000"
-_AT_ONCE: Final = 5_000  # paths in one call, which holds the interpreter's lock
+_AT_OR_BELOW: Final = (("", "\0"), ("/", "0"))  # after a path, the bounds of itself and of what is below it
+_AT_ONCE: Final = 5_000  # lines in one call, which holds the interpreter's lock
 _CHUNK_BYTES: Final = 1 << 19  # the same
-_NAMED_MAX: Final = 5_000  # files of a working tree; more are named by their directories
+_NAMED_MAX: Final = 2_000  # files of a working tree; more are named by their directories
 
 
 class CommitFiles:
     """The output of `git ls-tree -r -z`. It takes time in proportion to that, so use it on a thread."""
 
     def __init__(self, listed: bytes) -> None:
-        self._objects: dict[str, str] = {}  # mode, type and id by path
-        for lines in _lines_of(listed):
-            self._objects.update({path: about for about, _, path in [line.partition("\t") for line in lines]})
-        self._paths = sorted(self._objects)  # Git does not check the order of a tree that it lists
-        self._attributes = [path for path in self._paths if path.endswith(_ATTRIBUTES)]
-        self._submodules = [path for path, about in self._objects.items() if about.startswith(_SUBMODULE)]
+        self._listed = listed
+        self._digests: dict[tuple[str, ...], str] = {}
         self._matches_left = limits.REUSE_MATCHES_MAX
 
     def digest(self, patterns: Sequence[str]) -> str:
         """Changes with whatever the checkout of these files depends on. PistageError `too_large`."""
-        submodules = reached_submodules(patterns, self._submodules)
-        of_git = [path for path in (*self._attributes, ".gitmodules") if shapes_checkout(patterns, path, submodules)]
-        paths = [*self._selected(patterns), *submodules, *(path for path in of_git if path in self._objects)]
-        return digest_of_files(paths, self._objects)
+        patterns = ("**", *patterns) if patterns[0].startswith(NOT) else tuple(patterns)
+        if patterns == ("**",):
+            return hashlib.sha256(self._listed).hexdigest()
+        # A file is selected if some pattern matches it, and no later exclusion. Tasks often share such a term.
+        terms = (
+            (one, *(later for later in patterns[at:] if later.startswith(NOT)))
+            for at, one in enumerate(patterns)
+            if not one.startswith(NOT)
+        )
+        special = self._special
+        submodules = reached_submodules(patterns, [path for path in special if special[path].startswith(_SUBMODULE)])
+        of_git = (path for path in special if shapes_checkout(patterns, path, submodules))
+        return _hashed([*map(self._digest_of_term, terms), *(special[path] for path in (*submodules, *of_git))])
 
-    def _selected(self, patterns: Sequence[str]) -> Iterator[str]:
-        near = [path for root in _roots_of(patterns) for path in self._at_or_below(root)]
-        if all(one == "**" or (root_of(one) == one and not one.startswith(NOT)) for one in patterns):
-            yield from near
-            return
-        self._matches_left -= len(near) * len(patterns)
-        if self._matches_left < 0:
-            hint = "begin the patterns with a directory"
-            raise PistageError(Code.TOO_LARGE, "the run's reuse.paths take too long to match", hint=hint)
-        passes = expression_of_list(patterns).fullmatch
-        for at in range(0, len(near), _AT_ONCE):
-            yield from list(filter(passes, near[at : at + _AT_ONCE]))
+    def _digest_of_term(self, term: tuple[str, ...]) -> str:
+        if term not in self._digests:
+            (paths, lines), root = self._sorted, root_of(term[0])
+            spans = [
+                slice(bisect_left(paths, root + low), bisect_left(paths, root + high)) for low, high in _AT_OR_BELOW
+            ]
+            near = [line for span in spans for line in lines[span]] if root else lines
+            if term != (root,):
+                self._matches_left -= len(near) * len(term)
+                if self._matches_left < 0:
+                    hint = "begin the patterns with a directory"
+                    raise PistageError(Code.TOO_LARGE, "the run's reuse.paths take too long to match", hint=hint)
+                passes = expression_of_list(term).fullmatch
+                names = [path for span in spans for path in paths[span]] if root else paths
+                near = [line for path, line in zip(names, near, strict=True) if passes(path)]
+            self._digests[term] = _hashed(near)
+        return self._digests[term]
 
-    def _at_or_below(self, root: str) -> list[str]:
-        if not root:
-            return self._paths
-        below = self._paths[bisect_left(self._paths, f"{root}/") : bisect_left(self._paths, f"{root}0")]  # 0 follows /
-        return [root, *below] if root in self._objects else below
+    @cached_property
+    def _sorted(self) -> tuple[list[str], list[str]]:
+        """The paths, and their lines. Git does not check the order of a tree that it lists."""
+        lines = [line for some in _lines_of(self._listed) for line in some]
+        paths = [line.partition("\t")[2] for line in lines]
+        if all(one < other for one, other in pairwise(paths)):
+            return paths, lines
+        return sorted(paths), [line for _, line in sorted(zip(paths, lines, strict=True))]
+
+    @cached_property
+    def _special(self) -> dict[str, str]:
+        """By path, the lines of submodules and of the files that Git reads itself."""
+        pairs = zip(*self._sorted, strict=True)
+        return {path: line for path, line in pairs if line.startswith(_SUBMODULE) or ".git" in path}
 
 
 def shapes_checkout(patterns: Sequence[str], path: str, submodules: Sequence[str] = ()) -> bool:
@@ -72,12 +94,7 @@ def shapes_checkout(patterns: Sequence[str], path: str, submodules: Sequence[str
 
 def digest_of_files(paths: Sequence[str], contents: Mapping[str, str]) -> str:
     """One digest of these paths, in this order, and of the texts that stand for their contents."""
-    digest = hashlib.sha256()
-    for at in range(0, len(paths), _AT_ONCE):
-        some = paths[at : at + _AT_ONCE]
-        text = "\0".join([*some, *map(contents.__getitem__, some), ""])
-        digest.update(text.encode(errors="surrogateescape"))
-    return digest.hexdigest()
+    return _hashed([f"{contents[path]}\t{path}" for path in paths])
 
 
 def digest_of_file(mode: int, target: str, content: Iterable[bytes]) -> str:
@@ -105,6 +122,13 @@ def named_files(digests: Mapping[str, str]) -> dict[str, str]:
 def printable(path: str) -> str:
     """A path as text that JSON and SQLite take, even if its bytes are not UTF-8."""
     return path.encode(errors="surrogateescape").decode(errors="backslashreplace")
+
+
+def _hashed(lines: Sequence[str]) -> str:
+    digest = hashlib.sha256()
+    for at in range(0, len(lines), _AT_ONCE):
+        digest.update("\0".join([*lines[at : at + _AT_ONCE], ""]).encode(errors="surrogateescape"))
+    return digest.hexdigest()
 
 
 def _roots_of(patterns: Sequence[str]) -> Sequence[str]:

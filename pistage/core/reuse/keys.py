@@ -111,7 +111,9 @@ def key_of(inputs: TaskInputs) -> ResultKey:
     ):
         parts[name].append(value)
     digests = {name: _hashed(values) for name, values in parts.items()}
-    kept = {shortened(name, 200): digest[:_DIGEST_CHARS] for name, digest in list(digests.items())[:_NAMES_MAX]}
+    named = list(digests.items())
+    named[_NAMES_MAX:] = [("further inputs", _hashed(named[_NAMES_MAX:]))] if len(named) > _NAMES_MAX else []
+    kept = {shortened(name, 200): digest[:_DIGEST_CHARS] for name, digest in named}
     return ResultKey(key=_hashed(sorted(digests.items())), inputs=kept)
 
 

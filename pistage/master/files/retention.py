@@ -9,7 +9,7 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.core import limits
-from pistage.core.commands import CacheKey, RemoveArtifacts, RemoveCaches, UseCaches
+from pistage.core.commands import CacheKey, RemoveArtifacts, RemoveCaches, UseCaches, versions
 from pistage.errors import PistageError
 from pistage.master.files.quotas import FileQuotas
 from pistage.master.group.replica import Replica
@@ -59,10 +59,13 @@ class FileRetention:
     async def _remove_expired(self) -> None:
         while True:
             async with self._replica.reader.single() as snapshot:
-                keys = await file_queries.expired_artifacts(snapshot, self._earliest_ms())
+                keys = await file_queries.expired_artifacts(snapshot, now := self._earliest_ms())
             if not keys:
                 return
-            await self._replica.propose(RemoveArtifacts(keys=tuple(keys), reason="its time is over ('keep')"))
+            by = now if self._replica.command_version >= versions.RESULTS_SINCE else 0
+            await self._replica.propose(
+                RemoveArtifacts(keys=tuple(keys), reason="its time is over ('keep')", expired_by=by)
+            )
             log.info("removed %d artifacts whose time is over", len(keys))
 
     async def _remove_caches(self) -> None:

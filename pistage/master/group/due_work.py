@@ -66,11 +66,12 @@ class DueWorkers(Generic[K]):
         do: Callable[[K], Awaitable[bool]],
         *,
         waiting: str,
+        is_new: Callable[[Outcome], bool] = lambda outcome: outcome.has_due_tasks,
     ) -> None:
         self._due, self._do, self._waiting = due, do, waiting
         self._busy: dict[K, bool] = {}  # with whether more may have become due since its last round began
         self._start: Callable[[K], object] = lambda _: None
-        self._work = DueWork(replica, self._start_due, is_new=lambda outcome: outcome.has_due_tasks, waiting=waiting)
+        self._work = DueWork(replica, self._start_due, is_new=is_new, waiting=waiting)
 
     async def serve(self) -> None:
         """Until cancelled."""

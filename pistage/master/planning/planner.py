@@ -269,16 +269,15 @@ class Planner:
             raise PistageError(Code.INVALID, "not every master knows `deploys` yet", hint="upgrade the others first")
         plan = with_hold(with_mounts(with_only(planned.plan, submission.only), submission.mounts), submission.hold_s)
         plan = with_fresh_results(plan) if submission.is_fresh else plan
-        plan = plan if self._knows_fingerprints() else without_reuse(plan)  # of one version
         if submission.mounts and (own := actions(plan.name)) is not None and own.text == text:
             plan = without_caches(plan)  # what is mounted must not get into the caches of the registered action
         if submission.is_stored and not self._knows_captions():  # else its trigger would wait until the upgrade ends
             plan = replace(plan, notify=without_events(plan.notify))
-        return replace(planned, plan=plan if submission.scheduled else self._for_masters(plan)), text
+        return replace(planned, plan=self._for_masters(plan, keeps_date=bool(submission.scheduled))), text
 
-    def _for_masters(self, plan: Plan) -> Plan:
+    def _for_masters(self, plan: Plan, *, keeps_date: bool = False) -> Plan:
         """Logical dates and reuse came with the version of fingerprints."""
-        return plan if self._knows_fingerprints() else without_reuse(without_date(plan))
+        return plan if self._knows_fingerprints() else without_reuse(plan if keeps_date else without_date(plan))
 
     def _tree_of(self, text: str) -> YamlText:
         """A tree follows from its text alone, so nothing can make it stale. Planning never changes one."""

@@ -10,6 +10,7 @@ from sqlite3 import Row
 from pistage.core import codec
 from pistage.core import demand as demands
 from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.machine.runs.cache_owners import CacheOwner
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.plan import Task
 from pistage.core.plans.registries import registries_of
@@ -35,6 +36,7 @@ class DueRun(Frozen):
     git: GitFacts | None
     repository: StoredRepository | None
     patterns: tuple[Patterns, ...]
+    owners: Mapping[int, CacheOwner]  # of the due tasks, by position
 
 
 class KeyedTask(Frozen):
@@ -64,12 +66,12 @@ class KeyMaker:
         if (obstacle := next(obstacles_of(task), None)) is not None:
             raise PistageError(Code.CONFLICT, obstacle.reason)
         async with self._replica.reader.snapshot() as snapshot:
-            owner = await reuse_queries.owner_of(snapshot, run["id"], due["position"])
             secrets = await _secret_versions(snapshot, run, due["position"], task)
             stored = await file_queries.files_at_start(snapshot, run["id"], task)
         files, artifacts = await self._files_of(task), dict[str, str]()
         for one in stored:  # several may go to one directory
             artifacts[one.directory] = artifacts.get(one.directory, "") + await self._contents.of_bundle(one.bundle)
+        owner = self._run.owners[due["position"]]
         inputs = TaskInputs(
             scope=(owner.project, owner.pipeline, owner.action, owner.repository_id, str(self._run.git is None)),
             task=task,

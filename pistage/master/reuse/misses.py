@@ -36,7 +36,8 @@ class MissExplainer:
             last = await reuse_queries.last_result(snapshot, self._run.row["id"], keyed.task.name, self._refs)
         reasons = [] if last is None else [await self._changes_since(last, keyed)]
         reasons += [] if same is None else [self._fate_of(same)]
-        return "; ".join(filter(None, reasons)) or "it has no earlier result"
+        vague = "it has no earlier result" if last is None else f"its inputs differ from those in {last['title']}"
+        return "; ".join(filter(None, reasons)) or vague
 
     def _fate_of(self, same: Row) -> str:
         state, title = State(same["state"]), same["title"]
@@ -48,6 +49,10 @@ class MissExplainer:
             why = "it is untrusted" if same["is_untrusted"] else "it was debugged"
         elif self._run.repository is not None and same["git_ref"] not in self._refs:
             why = f"only {ref_text(same['git_ref'])} reads its results"
+        elif same["has_failed_step"]:
+            why = "one of its steps failed"
+        elif same["run_id"] > self._run.row["id"]:
+            why = "a run reuses only the results of older runs"
         elif same["until"] is not None:
             why = "its result has expired (reuse.for)"
         else:

@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from sqlite3 import Row
 from typing import Final
 
 from pistage.core import codec, limits
+from pistage.core.changes import RunEnded
 from pistage.core.commands import DecideReuse, ReuseDecision
+from pistage.core.machine import Outcome
+from pistage.core.model import AgentInfo
 from pistage.core.plans.plan import Plan, Task
 from pistage.errors import PistageError
 from pistage.master.group.due_work import DueWorkers
@@ -19,6 +22,7 @@ from pistage.master.reuse.contents import ContentDigests
 from pistage.master.reuse.images import ImageCheck
 from pistage.master.reuse.inputs import DueRun, KeyedTask, KeyMaker
 from pistage.master.reuse.misses import MissExplainer
+from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import reuse_queries
 from pistage.master.state.queries.repositories import repository_queries
 from pistage.value import replace
@@ -36,7 +40,9 @@ class Reuser:
     def __init__(self, replica: Replica, contents: ContentDigests, new_image_check: Callable[[], ImageCheck]) -> None:
         self._replica, self._contents, self._new_image_check = replica, contents, new_image_check
         self._slots = asyncio.Semaphore(_RUNS_AT_ONCE)
-        self._workers = DueWorkers(replica, self._due, self._decide, waiting="tasks wait for earlier results")
+        self._has_held = False  # some run with due tasks waits for its concurrency group
+        waiting = "tasks wait for earlier results"
+        self._workers = DueWorkers(replica, self._due, self._decide, is_new=self._is_new, waiting=waiting)
 
     async def serve(self) -> None:
         """Until cancelled."""
@@ -48,17 +54,19 @@ class Reuser:
 
     async def _due(self) -> list[str]:
         async with self._replica.reader.single() as snapshot:
-            return await reuse_queries.due_runs(snapshot)
+            runs = await reuse_queries.due_runs(snapshot)
+        self._has_held = any(runs.values())
+        return [run_id for run_id, is_held in runs.items() if not is_held]
+
+    def _is_new(self, outcome: Outcome) -> bool:
+        return outcome.has_due_tasks or (self._has_held and any(isinstance(one, RunEnded) for one in outcome.changes))
 
     async def _decide(self, run_id: str) -> bool:
         async with self._slots:
             async with self._replica.reader.snapshot() as snapshot:
                 if not (due := await reuse_queries.due_tasks(snapshot, run_id, _TASKS_AT_ONCE)):
                     return False
-                row = await reuse_queries.run(snapshot, run_id)
-                repository = row["repository_id"] and await repository_queries.with_id(snapshot, row["repository_id"])
-                patterns = tuple(await reuse_queries.patterns_of(snapshot, run_id))
-            run = DueRun(row=row, git=codec.from_json(Plan, row["plan"]).git, repository=repository, patterns=patterns)
+                run = await _load_run(snapshot, run_id, due)
             one_round = _Round(self._replica, self._contents, self._new_image_check(), run)
             decisions, size = [], 0
             for task in due:
@@ -101,12 +109,31 @@ class _Round:
         if found is None:
             return "", await self._misses.reason(keyed)
         source_id, title, source = found
+        if self._run["is_untrusted"] and not _takes_untrusted(source):
+            return "", f"{title} passed with the same inputs, but on an agent that is not known to take untrusted runs"
         try:
             await self._contents.refuse_unless_whole(json.loads(source["bundles"]))
         except PistageError as problem:
             return "", f"the artifacts of {title} are not complete: {problem.message}"
         change = await self._images.change_since(source, keyed.task.images)
         return ("", f"{change} since {title}") if change else (source_id, "")
+
+
+async def _load_run(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> DueRun:
+    row = await reuse_queries.run(snapshot, run_id)
+    repository = row["repository_id"] and await repository_queries.with_id(snapshot, row["repository_id"])
+    return DueRun(
+        row=row,
+        git=codec.from_json(Plan, row["plan"]).git,
+        repository=repository,
+        patterns=tuple(await reuse_queries.patterns_of(snapshot, run_id)) if repository else (),
+        owners=await reuse_queries.owners_in(snapshot, run_id, due),
+    )
+
+
+def _takes_untrusted(source: Row) -> bool:
+    """Whether the agent of a result is known to run untrusted tasks."""
+    return source["info"] is not None and not codec.from_json(AgentInfo, source["info"]).refuses_untrusted
 
 
 def _reason_to_be_fresh(run: Row, task: Task) -> str:

@@ -51,12 +51,12 @@ def list_caches(
     columns: dict[str, stdio.Cell] = {
         "PIPELINE": lambda one: str(one["pipeline"]),
         "KEY": lambda one: str(one["key"]),
-        "KIND": lambda one: "result" if one.get("is_result") else "cache",
         "SCOPE": _user,
         "FILES": lambda one: f"{one['files']:,}",
         "SIZE": lambda one: stdio.size(one["size"]),
         "STORED": stdio.age_of("stored_at"),
         "USED": stdio.age_of("used_at"),
+        "KIND": lambda one: "result" if one.get("is_result") else "cache",
     }
     stdio.print_items(caches, columns, fmt=fmt, name="key")
 

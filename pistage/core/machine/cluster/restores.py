@@ -37,6 +37,9 @@ _RUNNING: Final = f"""
 SELECT task.attempt_id, {legs.SPEC} FROM task JOIN attempt ON attempt.id = task.attempt_id
 WHERE task.state = 'running' AND attempt.state IN ('queued', 'running') ORDER BY task.attempt_id
 """
+_REUSING: Final = """
+SELECT DISTINCT run_id FROM task WHERE kept_from IN (SELECT value FROM json_each(?)) AND kept_position IS NOT NULL
+"""
 # A retry that is lost may have left a status pending. Not for tags: they may be thousands, and gate no merge.
 _POST_AGAIN: Final = f"UPDATE commit_status SET is_final = 0, posted = '' WHERE event != 'tag' AND {IS_AT_HEAD}"
 
@@ -103,7 +106,10 @@ def note_archived(db: sqlite3.Connection, run_id: str, url: str, place: str) -> 
 
 def forget_output(db: sqlite3.Connection, run_ids: Sequence[str]) -> None:
     """Record that these runs lost their output after the state was saved. No entry did that, so there is no event."""
-    position, newest_first = meta.position(db), sorted(run_ids, reverse=True)  # a run keeps those that it reuses
+    position, readers = meta.position(db), db.execute(_REUSING, (json.dumps(run_ids),))
+    newest_first = sorted(
+        {*run_ids, *(one for (one,) in readers)}, reverse=True
+    )  # those that reuse a run went before it
     drops = tuple(Drop(run_id=run_id, reason="it was removed while the backup was taken") for run_id in newest_first)
     outputs.drop(Transaction(db, position.index, position.at), DropOutput(drops=drops))
 

@@ -187,6 +187,7 @@ CREATE TABLE task_result (
 );
 CREATE INDEX task_result_by_run ON task_result (run_id, task);
 CREATE INDEX task_result_by_key ON task_result (key) WHERE key != '';
+CREATE INDEX task_result_by_name ON task_result (file, repository_id, ref, task, key) WHERE key != '';
 CREATE INDEX task_result_by_age ON task_result (repository_id, ref, file, task, until) WHERE key != '';
 ALTER TABLE pipeline ADD COLUMN short_name TEXT;
 CREATE INDEX pipeline_by_short_name ON pipeline (project, short_name) WHERE short_name IS NOT NULL;
@@ -206,3 +207,4 @@ CREATE TABLE task_key (
   PRIMARY KEY (run_id, position)
 );
 CREATE INDEX task_key_missed ON task_key (key, decided) WHERE reason != '';
+CREATE INDEX task_reused ON task (kept_from, kept_position, run_id) WHERE kept_position IS NOT NULL;

@@ -7,7 +7,7 @@ from typing import Final
 from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.machine.outcome import TaskKey, Transaction
-from pistage.core.machine.runs import states
+from pistage.core.machine.runs import attempts, states
 from pistage.core.machine.task_results import REUSABLE
 from pistage.core.model import INSTANT_MAX, State
 
@@ -27,6 +27,7 @@ INSERT INTO task_values (run_id, position, late, outputs)
 SELECT :run_id, :position, '[]', outputs FROM task_values WHERE run_id = :source_id AND position = :source_position
 ON CONFLICT (run_id, position) DO UPDATE SET outputs = excluded.outputs
 """
+_NOTES: Final = "SELECT value FROM run, json_each(run.notes) WHERE run.id = ? AND instr(value, ?) = 1 ORDER BY key"
 # `keep` counts from each run that shows the artifact.
 _KEEP_LONGER: Final = f"""
 UPDATE artifact SET kept_until = MIN(:at + keep_ms, {INSTANT_MAX})
@@ -61,7 +62,9 @@ def _take_result(tx: Transaction, task: TaskKey, decision: c.ReuseDecision) -> b
             for sql in (_HIT, _COPY_OUTPUTS, _KEEP_LONGER):
                 tx.db.execute(sql, about)
             _keep_key(tx, decision, "")
-            tx.record(task.run_id, "task_reused", task=task.name, run=source_id)
+            notes = tuple(note for (note,) in tx.db.execute(_NOTES, (source_id, f"{task.name}: ")))
+            attempts.add_notes(tx, task.run_id, notes)
+            tx.record(task.run_id, "task_reused", task=task.name, run=source_id, notes=list(notes))
             states.end_task(tx, task, State.PENDING, State.SUCCEEDED, f"reused from {title}")
             return True
     return False

@@ -77,7 +77,7 @@ def _accept(tx: Transaction, event: c.Accepted, run_id: str, task: str) -> None:
     )
     if changed.rowcount == 0:
         return
-    _note(tx, run_id, event.notes)
+    add_notes(tx, run_id, event.notes)
     tx.record(
         run_id, "attempt_accepted", task=task, attempt=event.attempt_id, runtime=event.runtime, notes=list(event.notes)
     )
@@ -98,7 +98,7 @@ AND (:is_pull OR NOT EXISTS (SELECT 1 FROM step WHERE attempt_id = :attempt))
 """
 
 
-def _note(tx: Transaction, run_id: str, notes: tuple[str, ...]) -> None:
+def add_notes(tx: Transaction, run_id: str, notes: tuple[str, ...]) -> None:
     """Add notes for people to a run, each once."""
     if notes:
         (text,) = tx.db.execute("SELECT notes FROM run WHERE id = ?", (run_id,)).fetchone()
@@ -153,7 +153,7 @@ def _finish_step(tx: Transaction, event: c.StepFinished, run_id: str, task: str)
 
 
 def _finish(tx: Transaction, event: c.Finished, run_id: str, task: str) -> None:
-    _note(tx, run_id, event.notes)
+    add_notes(tx, run_id, event.notes)
     if event.notes and command_version(tx.db) >= 4:  # older masters would number later events otherwise
         tx.record(run_id, "attempt_noted", task=task, attempt=event.attempt_id, notes=list(event.notes))
     if event.reports:

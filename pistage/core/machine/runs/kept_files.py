@@ -25,6 +25,9 @@ SET attempt_id = excluded.attempt_id, bundle = excluded.bundle, files = excluded
 _REPLACED_ARTIFACT: Final = """
 SELECT size FROM artifact WHERE (run_id, position) = (SELECT run_id, position FROM attempt WHERE id = ?) AND name = ?
 """
+_REMOVE_ARTIFACT: Final = """
+DELETE FROM artifact WHERE run_id = ? AND position = ? AND name = ? AND (?4 = 0 OR kept_until <= ?4) RETURNING size
+"""
 #: The columns of the primary key of `cache`: those of a `CacheOwner`, and two more.
 CACHE_KEY: Final = "project, pipeline, is_untrusted, stranger, action, repository_id, git_ref, key, files_hash"
 _PUT_CACHE: Final = f"""
@@ -103,10 +106,7 @@ def carry_out(tx: Transaction, command: c.FileCommand) -> dict[str, object]:
 def _remove_artifacts(tx: Transaction, command: c.RemoveArtifacts) -> dict[str, object]:
     removed = 0
     for key in command.keys:
-        gone = tx.db.execute(
-            "DELETE FROM artifact WHERE run_id = ? AND position = ? AND name = ? RETURNING size",
-            (key.run_id, key.position, key.name),
-        ).fetchall()
+        gone = tx.db.execute(_REMOVE_ARTIFACT, (key.run_id, key.position, key.name, command.expired_by)).fetchall()
         if gone:
             removed += 1
             task_results.forget_incomplete(tx, key.run_id, key.position)

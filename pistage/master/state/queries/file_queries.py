@@ -205,27 +205,38 @@ async def caches(
 
 
 _BEFORE_ALL: Final = ("", -1, "", "", "", "", "", "")
-# The result of a task is listed as a cache: its key is the task, and its hash the key of the result.
-_RESULTS: Final = """
-SELECT run.project, run.name, 0, '', '', result.repository_id, result.ref, result.task, result.key, result.run_id,
-  (SELECT CAST(TOTAL(files) AS INTEGER) FROM artifact WHERE run_id = run.id AND position = result.position),
-  (SELECT CAST(TOTAL(size) AS INTEGER) FROM artifact WHERE run_id = run.id AND position = result.position),
-  task.finished_at, COALESCE(
-    (SELECT finished_at FROM task AS hit WHERE kept_from = run.id AND kept_position = result.position
-     ORDER BY hit.run_id DESC LIMIT 1), task.finished_at), result.until
-FROM task_result AS result INDEXED BY task_result_by_key CROSS JOIN run ON run.id = result.run_id
-CROSS JOIN task ON task.run_id = result.run_id AND task.position = result.position
-WHERE result.key != '' AND run.debugged IS NULL
+_IS_ASKED: Final = f"""
+({CACHE_KEY}) > (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9) AND project = ?10
+AND (pipeline = COALESCE(?11, pipeline)
+  OR pipeline IN (SELECT name FROM pipeline WHERE project = ?10 AND short_name = ?11))
+AND (?14 IS NULL OR repository_id = (SELECT id FROM repository WHERE project = ?10 AND name = ?14))
+AND git_ref = COALESCE(?15, git_ref)
+"""
+_OF_STEPS: Final = f"""
+SELECT {CACHE_KEY}, run_id, files, size, at, used_at, NULL AS until FROM cache
+WHERE {_IS_ASKED} AND key = COALESCE(?12, key) ORDER BY {CACHE_KEY} LIMIT ?13
+"""
+# A result is listed as a cache: its key is the task, and its hash the key of the result. A matrix stands for its jobs.
+_RESULTS: Final = f"""
+SELECT * FROM (
+  SELECT run.project, file AS pipeline, 0 AS is_untrusted, '' AS stranger, '' AS action, result.repository_id,
+    ref AS git_ref, task AS key, result.key AS files_hash, run_id, position, until
+  FROM task_result AS result INDEXED BY task_result_by_name CROSS JOIN run ON run.id = run_id
+  WHERE result.key != '' AND run.debugged IS NULL
+  AND (file, result.repository_id, ref, task, result.key) > (?2, ?6, ?7, ?8, ?9))
+WHERE {_IS_ASKED} AND (key = COALESCE(?12, key) OR instr(key, ?12 || ':') = 1)
+ORDER BY pipeline, repository_id, git_ref, key, files_hash LIMIT ?13
 """
 _CACHES: Final = f"""
-SELECT {CACHE_KEY}, run_id, files, size, at, used_at, until,
-  (SELECT name FROM repository WHERE id = cache.repository_id) AS repository
-FROM (SELECT {CACHE_KEY}, run_id, files, size, at, used_at, NULL AS until FROM cache UNION ALL {_RESULTS}) AS cache
-WHERE ({CACHE_KEY}) > (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)
-  AND project = ?10 AND (key = COALESCE(?12, key) OR until IS NOT NULL AND instr(key, ?12 || ':') = 1)
-  AND (pipeline = COALESCE(?11, pipeline)
-    OR pipeline IN (SELECT name FROM pipeline WHERE project = ?10 AND short_name = ?11))
-  AND (?14 IS NULL OR repository = ?14) AND git_ref = COALESCE(?15, git_ref)
+SELECT *, (SELECT name FROM repository WHERE id = repository_id) AS repository FROM (
+  SELECT * FROM ({_OF_STEPS}) UNION ALL
+  SELECT {CACHE_KEY}, run_id,
+    (SELECT CAST(TOTAL(files) AS INTEGER) FROM artifact WHERE (run_id, position) = (task.run_id, task.position)),
+    (SELECT CAST(TOTAL(size) AS INTEGER) FROM artifact WHERE (run_id, position) = (task.run_id, task.position)),
+    finished_at, COALESCE(
+      (SELECT finished_at FROM task AS hit WHERE kept_from = task.run_id AND kept_position = task.position
+       ORDER BY hit.run_id DESC LIMIT 1), finished_at), until
+  FROM ({_RESULTS}) CROSS JOIN task USING (run_id, position))
 ORDER BY {CACHE_KEY} LIMIT ?13
 """
 

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from sqlite3 import Row
 from typing import Final
 
 from pistage.api_types.explanations import TaskReuse
 from pistage.core.machine.runs.cache_owners import OWNER_OF_TASK, CacheOwner, cache_owner
 from pistage.core.machine.runs.legs import SPEC
-from pistage.core.machine.task_results import IS_READABLE, REUSABLE
+from pistage.core.machine.task_results import HAS_FAILED_STEP, IS_READABLE, REUSABLE
 from pistage.master.state.database import Snapshot
 
 #: For how long the task that `task` reuses has run, in milliseconds; NULL unless it is a hit.
@@ -19,7 +19,14 @@ SAVED_MS: Final = """
  WHERE task.reuse_state = 'hit' AND ran.run_id = task.kept_from AND ran.position = task.kept_position)
 """
 _IS_DUE: Final = "reuse_state = 'due' AND state = 'pending'"
-_DUE_RUNS: Final = f"SELECT DISTINCT run_id FROM task INDEXED BY task_key_due WHERE {_IS_DUE} ORDER BY run_id"
+#: Whether `run` waits for other runs of its concurrency group, which may leave the results that it needs.
+IS_HELD: Final = """
+(run.state = 'queued' AND run.concurrency IS NOT NULL AND run.concurrency_limit <= (
+  SELECT COUNT(*) FROM run AS other WHERE other.concurrency = run.concurrency AND other.state = 'running'))
+"""
+_DUE_RUNS: Final = f"""
+SELECT id, {IS_HELD} FROM run WHERE id IN (SELECT run_id FROM task INDEXED BY task_key_due WHERE {_IS_DUE}) ORDER BY id
+"""
 _DUE_TASKS: Final = f"""
 SELECT task.position, task.name, task.demand, {SPEC} AS spec, task_values.late, task_values.matrix
 FROM task INDEXED BY task_key_due LEFT JOIN task_values USING (run_id, position)
@@ -39,13 +46,14 @@ SELECT name, version || ' ' || value_index, rule FROM secret
 WHERE project = ? AND name IN (SELECT value FROM json_each(?))
 """
 _SOURCE: Final = """
-SELECT task_key.images, attempt.runtime, attempt.agent_id, agent.name AS agent_name, agent.info,
+SELECT task_key.images, attempt.runtime, attempt.agent_id, agent.info,
   (SELECT json_group_array(bundle) FROM artifact WHERE run_id = ?1 AND position = ?2) AS bundles
 FROM task_key JOIN task USING (run_id, position) JOIN attempt ON attempt.id = task.attempt_id
 LEFT JOIN agent ON agent.id = attempt.agent_id WHERE task_key.run_id = ?1 AND task_key.position = ?2
 """
-_LAST_WITH_KEY: Final = """
-SELECT run.name || '#' || run.number AS title, task.state, run.is_untrusted, run.git_ref, run.debugged IS NOT NULL
+_LAST_WITH_KEY: Final = f"""
+SELECT run.id AS run_id, {HAS_FAILED_STEP} AS has_failed_step,
+  run.name || '#' || run.number AS title, task.state, run.is_untrusted, run.git_ref, run.debugged IS NOT NULL
   OR EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id AND hold.task = task.name) AS is_debugged,
   (SELECT until FROM task_result WHERE run_id = run.id AND task = task.name AND key != '') AS until
 FROM task_key INDEXED BY task_key_missed CROSS JOIN task USING (run_id, position) CROSS JOIN run ON run.id = task.run_id
@@ -65,9 +73,9 @@ FROM task_key JOIN task USING (run_id, position) WHERE run_id = ?
 """
 
 
-async def due_runs(snapshot: Snapshot) -> list[str]:
-    """The runs with tasks whose keys are due, the oldest first."""
-    return [run_id for (run_id,) in await snapshot.rows(_DUE_RUNS)]
+async def due_runs(snapshot: Snapshot) -> dict[str, bool]:
+    """The runs with tasks whose keys are due, the oldest first, and whether each is held by its concurrency group."""
+    return {run_id: bool(is_held) for run_id, is_held in await snapshot.rows(_DUE_RUNS)}
 
 
 async def due_tasks(snapshot: Snapshot, run_id: str, count: int) -> list[Row]:
@@ -86,10 +94,13 @@ async def patterns_of(snapshot: Snapshot, run_id: str) -> list[tuple[str, ...]]:
     return [tuple(json.loads(paths)) for (paths,) in await snapshot.rows(_PATTERNS, (run_id,))]
 
 
-async def owner_of(snapshot: Snapshot, run_id: str, position: int) -> CacheOwner:
-    """Whose caches a task uses. They may shape its result, so that has the same owner."""
-    [row] = await snapshot.rows(OWNER_OF_TASK, (run_id, position))
-    return cache_owner(tuple(row))
+async def owners_in(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> dict[int, CacheOwner]:
+    """By position, whose caches these tasks use. Caches may shape a result, so that has the same owner."""
+    [row] = await snapshot.rows(OWNER_OF_TASK, (run_id, due[0]["position"]))
+    by_spec = {
+        spec: cache_owner((*row[:5], spec, *row[6:])) for spec in {one["spec"] for one in due}
+    }  # none is approved
+    return {one["position"]: by_spec[one["spec"]] for one in due}
 
 
 async def secrets(snapshot: Snapshot, project: str, names: Iterable[str]) -> dict[str, tuple[str, str]]:

@@ -12,6 +12,7 @@ from pistage.core.machine.runs.legs import HOME, MATRIX_NAME, SPEC
 from pistage.core.model import State
 from pistage.core.plans.plan import Task
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.reuse_queries import IS_HELD
 
 
 async def tasks_to_show(snapshot: Snapshot, run_id: str, task_name: str | None) -> list[Row]:
@@ -43,6 +44,7 @@ async def tasks_to_explain(snapshot: Snapshot, run_id: str) -> list[Row]:
 
 _TO_EXPLAIN = f"""
 SELECT run_id, position, name, state, reason, needs, queue_timeout_ms, kept_from, reuse_state, ready_at, leg_of,
+  reuse_state IS 'due' AND (SELECT {IS_HELD} FROM run WHERE id = task.run_id) AS is_held,
   CASE WHEN json_valid({SPEC}) THEN json_extract({SPEC}, '$.retry.limits') END AS retry_limits,
   (SELECT matrix.legs_max FROM task AS matrix WHERE matrix.run_id = task.run_id AND matrix.position = task.leg_of)
   AS legs_at_once,

@@ -172,7 +172,7 @@ def test_results_are_reused_by_the_files_as_they_are_and_why_names_an_edit(lapto
     assert "not reused: changed since shop/CI#1: the file api/a" in laptop.says("why", "CI#3")
     assert reason("--fresh").startswith("the run was started with --fresh")
     assert reason() == "reused from shop/CI#4"
-    assert laptop.says("cache", "ls").count(" result ") == 2
+    assert laptop.says("cache", "ls").count(" result\n") == 2
     laptop.says("cache", "rm", "CI", "main")
     assert "its result was removed" in reason()
 

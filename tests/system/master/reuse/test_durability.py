@@ -1,13 +1,15 @@
 """Hits survive a change of leader, a restore and retention, or become misses: never a success without its files."""
 
 import shutil
+from datetime import datetime
 from pathlib import Path
 
-from pistage.core.commands import versions
+from pistage.core.commands import ArtifactKey, RemoveArtifacts, versions
 from pistage.master.state.layout import MasterPath
 from tests.support.chaos.group import until
 from tests.support.master.backup.clusters import back_up, context_of, restore
 from tests.support.master.fakes import Api, a_master
+from tests.support.master.people import propose
 from tests.support.master.reuse import Ended, a_cluster, a_real_agent, put, results, run
 from tests.support.master.three_masters import three_masters
 
@@ -87,3 +89,15 @@ async def test_a_result_whose_files_are_removed_or_lost_is_a_miss(tmp_path: Path
             True,
             WHOLE,
         )
+
+
+async def test_an_expiry_that_was_decided_before_a_hit_does_not_remove_its_artifact(tmp_path: Path) -> None:
+    async with a_cluster(tmp_path) as api:
+        text = BUILD.replace("{bin: app}", "{bin: {paths: app, keep: 1h}}")
+        first = await run(api, text)
+        (artifact,) = (await first.get("artifacts"))["items"]
+        end = round(datetime.fromisoformat(artifact["kept_until"]).timestamp() * 1000)
+        hit = await run(api, text)
+        key = ArtifactKey(run_id=first.shown["id"], position=0, name="bin")
+        assert await propose(api, RemoveArtifacts(keys=(key,), reason="over", expired_by=end)) == {"removed": 0}
+        assert (hit.hits, await left_by(hit)) == (["main"], WHOLE)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from pistage.client import Client
+from pistage.client import Client, all_items
 from tests.support.chaos.group import until
 from tests.support.master.fakes import TOKEN, Api, a_master
 from tests.support.master.reuse import Ended, a_cluster, a_real_agent, put, results, run, started
@@ -234,3 +234,57 @@ tasks:
         assert await tail.content.readline() == b"second\n"
         (tmp_path / "go").touch()
         assert await tail.read() == b"last\nfirst\n"
+
+
+async def test_a_run_that_waits_for_its_group_reuses_what_the_run_before_it_leaves(api: Api, tmp_path: Path) -> None:
+    text = f"name: One\nconcurrency: 1\nreuse: true\nrun: while ! test -e {tmp_path}/go; do sleep 0.02; done"
+    first = await api.submit(text)
+    await until(lambda: api.run(first["id"]), 60, is_there=lambda shown: shown["state"] == "running")
+    second = Ended(api, await api.submit(text))
+    assert (await second.get("why"))["tasks"][0]["reason"] == "waits for its concurrency group"
+    (tmp_path / "go").touch()
+    assert Ended(api, await api.ended(second.shown["id"])).hits == ["main"]
+
+
+async def test_two_runs_never_reuse_each_other(api: Api, tmp_path: Path) -> None:
+    text = f"""\
+name: Race
+tasks:
+  a: {{reuse: true, run: 'true'}}
+  wait: {{needs: a, run: 'until test $PISTAGE_RUN_NUMBER = 2 -o -e {tmp_path}/go; do sleep 0.02; done'}}
+  b: {{needs: wait, reuse: true, run: 'true'}}
+"""
+    older = await api.submit(text)
+    await until(lambda: results(api), 60)
+    newer = await run(api, text)
+    (tmp_path / "go").touch()
+    overtaken = Ended(api, await api.ended(older["id"]))
+    assert (newer.hits, overtaken.miss("b").endswith("only the results of older runs")) == (["a"], True)
+    assert [(await api.call("DELETE", one.path))[0] for one in (newer, overtaken)] == [204, 204]
+
+
+async def test_a_task_with_a_step_that_may_fail_leaves_a_result_only_if_none_did(api: Api, tmp_path: Path) -> None:
+    text = f"name: May\ntasks:\n  main: {{reuse: true, steps: [{{run: test -e {tmp_path}/up, may_fail: true}}]}}"
+    assert (await run(api, text)).shown["state"] == "succeeded"
+    (tmp_path / "up").touch()
+    assert (await run(api, text)).miss().endswith("but one of its steps failed")
+    assert (await run(api, text)).hits == ["main"]
+
+
+async def test_an_untrusted_run_reuses_nothing_of_an_agent_that_would_refuse_it(tmp_path: Path) -> None:
+    text = "name: Closed\nreuse: true\nqueue_timeout: 1ms\nrun: 'true'"
+    async with a_master(tmp_path / "master") as api, a_real_agent([api.url], tmp_path, allow_untrusted=False):
+        await run(api, text.replace("1ms", "1m"))
+        assert "not known to take untrusted runs" in (await run(api, text, untrusted=True)).miss()
+
+
+async def test_results_and_caches_are_listed_together_page_by_page(api: Api) -> None:
+    job = "reuse: true, matrix: {n: [1, 2, 3]}, cache: {paths: [c], key: 'j{{ .matrix.n }}'}, run: touch c"
+    for name in ("B", "A"):
+        await run(api, f"name: {name}\ntasks:\n  job: {{{job}}}")
+    async with Client([api.url], TOKEN) as client:
+        listed = await all_items(lambda **page: client.fetch_caches(**page | {"limit": 2}))
+    keys = ("j1", "j2", "j3", "job:1", "job:2", "job:3")
+    assert [(one["pipeline"], one["key"], one["is_result"]) for one in listed] == [
+        (name, key, ":" in key) for name in "AB" for key in keys
+    ]

@@ -109,3 +109,11 @@ async def test_a_submodule_counts_by_its_commit_and_only_selected_ones_are_fetch
             runs.append(await site.push({".gitmodules": named, FILE: text}))
         assert [await one.get("logs") for one in runs] == [f"./lib/src/a:{number}\n" for number in (1, 2, 2)]
         assert (runs[1].miss().endswith("the file lib"), runs[2].hits) == (True, ["main"])
+
+
+async def test_patterns_that_select_nothing_fail_and_a_hit_repeats_the_note_on_one_such(tmp_path: Path) -> None:
+    async with a_site(tmp_path, PARTS.replace("paths: web", "paths: wbe").replace("go.sum", "go.smu")) as site:
+        for ended in (await site.push(FILES), await site.push()):
+            assert "reuse.paths (wbe) select no file" in ended.tasks["web"]["reason"]
+            assert "api: go.smu in reuse.paths selects no file" in ended.shown["notes"]
+        assert ended.hits == ["api"]

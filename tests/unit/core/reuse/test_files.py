@@ -50,8 +50,8 @@ def test_a_change_of_a_file_changes_the_digest_exactly_if_the_patterns_select_it
     for seed in range(seeds(150, 5_000)):
         rng = random.Random(seed)
         patterns, files = some_patterns(rng), dict.fromkeys(some_paths(rng), "100644 blob 1")
-        known = listing(files).digest(patterns)
-        assert listing(files, rng).digest(patterns) == known, seed
+        is_sorted = patterns == ["**"] or bool(seed % 2)  # the order counts only for the whole commit
+        known = listing(files, None if is_sorted else rng).digest(patterns)
         for path in files:
             is_selected = passes(patterns, path)
             selected += is_selected
@@ -95,16 +95,16 @@ def test_the_files_count_by_which_git_makes_the_checkout(path: str, patterns: li
 
 def test_a_long_listing_is_read_whole_and_an_empty_one_too() -> None:
     files = {f"{'d' * 100}/{number}": "100644 blob 1" for number in range(12_000)}
-    known = listing(files).digest(["**"])
+    known = listing(files).digest(["d*"])
     for number in (0, 4_400, 11_999):
-        assert listing(files | {f"{'d' * 100}/{number}": "100644 blob 2"}).digest(["**"]) != known
-    assert listing({}).digest(["**"]) == listing(files).digest(["other"])
+        assert listing(files | {f"{'d' * 100}/{number}": "100644 blob 2"}).digest(["d*"]) != known
+    assert listing({}).digest(["other"]) == listing(files).digest(["other"])
 
 
 def test_patterns_that_would_take_too_long_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pistage.core.limits.REUSE_MATCHES_MAX", 15)
     files = listing({str(number): "100644 blob 1" for number in range(10)})
-    assert files.digest(["*"]) == files.digest(["**"])
+    assert files.digest(["1", "*"]) != files.digest(["2", "*"])  # they share the work for the second
     with pytest.raises(PistageError, match="take too long to match"):
         files.digest(["?"])
 

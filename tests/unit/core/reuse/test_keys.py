@@ -222,3 +222,9 @@ def test_a_change_is_named_as_people_wrote_it(old: str, new: str, named: list[st
     )
     keys = [key_of(TaskInputs(scope=(), task=only_task(one))) for one in (text, text.replace(old, new))]
     assert changed_inputs(keys[0].inputs, keys[1].inputs) == named
+
+
+def test_a_change_among_very_many_inputs_is_still_a_change() -> None:
+    many = {f"in/{number}": "1" for number in range(400)}
+    old, new = (key_of(replace(INPUTS, artifacts=many | {"in/399": digest})).inputs for digest in "12")
+    assert (len(old), changed_inputs(old, new)) == (301, ["further inputs"])

@@ -6,4 +6,6 @@ asking Pistage. An invariant is named after the condition of the `table` that fe
 
 role        a call succeeds only for a role that the table names. No answer has a secret, and a visitor's no script
 legitimate  work that meets every condition gets its run, its approval, its secrets and its identity
+
+The package `reuse` has histories and invariants of its own, for tasks with `reuse`.
 """

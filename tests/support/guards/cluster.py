@@ -10,13 +10,17 @@ from sqlite3 import Row
 from types import SimpleNamespace
 from typing import Any
 
+import aiohttp
 import pytest
 
 from pistage import wire
+from pistage.background import running
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.commands import versions
-from pistage.core.model import Capacity, Feature
+from pistage.core.model import Capacity, Feature, HoldOutcome, Result, State, StreamEnd
+from pistage.core.plans.plan import FailureClass
+from pistage.core.plans.reuse import ObservedInputs
 from pistage.master.group import hello, members
 from pistage.master.repositories import watch, watcher
 from pistage.master.secrets.cluster_key import make_key_file
@@ -24,12 +28,14 @@ from pistage.master.state.queries.repositories import deployment_queries
 from pistage.wire.secrets import SECRETS_PATH, GivenSecrets, SecretsRequest
 from pistage.wire.stored_files import CacheRequest, FoundCache, pack_fields, unpack_fields
 from tests.support.forges.servers import be_patient
-from tests.support.master.fakes import a_master, an_agent
+from tests.support.master.fakes import FakeAgent, a_master, an_agent
 
 NEVER_S = 86_400
 _ROOM = Capacity(cpus_milli=1 << 20, memory_bytes=1 << 40, slots=1_000)
 _STATES = "SELECT run_id, state FROM task WHERE state IN ('queued', 'assigned', 'running')"
-_UNRESOLVED = "SELECT 1 FROM task WHERE late_state = 'due' AND state = 'pending'"
+_UNRESOLVED = "SELECT 1 FROM task WHERE 'due' IN (late_state, reuse_state) AND state = 'pending'"
+_PASSED = Result(state=State.SUCCEEDED, exit_code=0)
+_FAILED = Result(state=State.FAILED, exit_code=1, failure=FailureClass.FAILURE)
 _UNREADABLE = "SELECT project, environment FROM deployment WHERE is_stale AND problem != ''"
 
 
@@ -61,9 +67,12 @@ class Cluster:
         settings = {"cluster_key_file": self._directory / "key", "issuer": "https://ci.example.org", "lease": NEVER_S}
         self.api = await self._stack.enter_async_context(a_master(self._directory / "master", **settings))
         self._context = self.api.master.context
-        self._agent, _ = await self._stack.enter_async_context(
+        agent, _ = await self._stack.enter_async_context(
             an_agent(self.api, "agent", features=tuple(Feature), capacity=_ROOM)
         )
+        line = _AgentLine(agent.socket)
+        await self._stack.enter_async_context(running(line.serve()))
+        self._agent = FakeAgent(line, agent.id)
         assert (self._context.replica.command_version == 4) == is_old
 
     async def aclose(self) -> None:
@@ -79,7 +88,7 @@ class Cluster:
             await self._context.watcher.refresh(row["id"])
 
     async def settle(self) -> None:
-        """Wait until the leader has decided on every deployment that it can."""
+        """Wait until the leader has decided on every result and every deployment that it can."""
         while True:
             async with self._context.replica.reader.snapshot() as snapshot:
                 due = {*await deployment_queries.due_environments(snapshot)}
@@ -119,14 +128,42 @@ class Cluster:
         await self._agent.report(c.CacheStored(at=wire.now_ms(), **_attempt(assign), **about))
         return bundle
 
+    async def hold(self, assign: wire.Assign) -> None:
+        """Its step fails, pauses and is resumed."""
+        about = {"at": (now := wire.now_ms()), "number": 1} | _attempt(assign)
+        await self._agent.report(
+            c.StepHeld(**about, step="1", step_name="", until=now + assign.task.hold_s * 1000, result=_FAILED),
+            c.HoldEnded(**about, outcome=HoldOutcome.RESUMED),
+        )
+
     async def finish(self, assign: wire.Assign, *, has_passed: bool) -> None:
-        await self._agent.finish(assign, exit_code=0 if has_passed else 1)
+        about = {"at": wire.now_ms(), "result": _PASSED if has_passed else _FAILED} | _attempt(assign)
+        await self._agent.report(
+            c.StepFinished(**about, step="1", stdout=StreamEnd(length=0, sha256="")),
+            c.Finished(**about, observed=assign.task.reuse and ObservedInputs()),
+        )
         del self.held[assign.run_id]
 
     async def _ask(self, path: str, request: object, kind: type[Any]) -> Any:
         async with self.api.session.post(self.api.url + path, data=pack_fields(request)) as answer:
             assert answer.status < 500, await answer.text()
             return unpack_fields(kind, await answer.read()) if answer.ok else await answer.text()
+
+
+class _AgentLine:
+    """The agent's socket. The leader asks about images before a hit, while the script waits for something else."""
+
+    def __init__(self, socket: aiohttp.ClientWebSocketResponse) -> None:
+        self._socket, self._unread = socket, asyncio.Queue[bytes]()
+        self.send_bytes, self.receive_bytes = socket.send_bytes, self._unread.get
+
+    async def serve(self) -> None:
+        async for frame in self._socket:
+            if isinstance(asked := wire.unpack_message(frame.data), wire.AskImages):
+                answer = wire.ImageIds(question=asked.question, runtime="docker", ids={})
+                await self.send_bytes(wire.pack_message(answer))
+            else:
+                self._unread.put_nowait(frame.data)
 
 
 def _attempt(assign: wire.Assign) -> dict[str, Any]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -9,13 +11,14 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
-from pistage.core.plans.git import BRANCHES
+from pistage.core.plans.git import BRANCHES, PULL_REQUESTS
 from tests.support.commits.forge import SimForge
 from tests.support.forges.github import FakeGitHub
 from tests.support.forges.site import Kept, page_of
 from tests.support.guards.truth import MAIN, REPOSITORY, Person, Pipeline, Push
 
 _NONE = "0" * 40
+_FORK_ID = 1
 
 
 @dataclass(eq=False)
@@ -40,6 +43,7 @@ class ExploredForge(FakeGitHub):
         self.outbox: list[Delivery] = []
         self.deletions, self.default_refs = 0, [MAIN]
         self.has_history = False  # whether its API tells who pushed
+        self._is_api_down = False
         self._pulls: list[dict[str, Any]] = []
         self._activity: list[dict[str, Any]] = []
         self.replace_repository()
@@ -52,6 +56,14 @@ class ExploredForge(FakeGitHub):
         for ref in list(self.refs):
             self._git.set_ref(ref, None)
         self._set_default(MAIN)
+
+    @contextmanager
+    def impersonated(self) -> Iterator[None]:
+        """Another repository is at the path while the API is down. Then the former is back, with any refs."""
+        former, self._is_api_down = self.repositories[REPOSITORY], True
+        self.replace_repository()
+        yield
+        self.id, self.repositories[REPOSITORY], self._is_api_down = former.id, former, False
 
     def push(self, by: Person, ref: str, pipeline: Pipeline, commit: str = "") -> Push:
         """A new commit, unless one is given."""
@@ -90,11 +102,19 @@ class ExploredForge(FakeGitHub):
 
     def open_fork(self, by: Person, pipeline: Pipeline) -> None:
         """A pull request from a branch that is called `main`, too."""
+        self._open_pull(by, pipeline, self._git.commit(pipeline), "main", repository_id=_FORK_ID)
+
+    def open_pull(self, by: Person, pipeline: Pipeline) -> None:
+        """A pull request from a new branch of the repository itself."""
+        branch, commit = f"change-{len(self.pushes)}", self._git.commit(pipeline)
+        self._git.set_ref(BRANCHES + branch, commit)
+        self._open_pull(by, pipeline, commit, branch, repository_id=self.id)
+
+    def _open_pull(self, by: Person, pipeline: Pipeline, commit: str, branch: str, *, repository_id: int) -> None:
         number = len(self._pulls) + 1
-        push = self._move(by, f"refs/pull/{number}", self._git.commit(pipeline), pipeline)
-        push.is_fork = True
+        self._move(by, f"{PULL_REQUESTS}{number}", commit, pipeline).is_fork = repository_id != self.id
         pull = {"id": number, "number": number, "title": "Help", "user": _account(by)}
-        pull |= {"head": {"ref": "main", "sha": push.commit, "repo": {"id": 1}}}
+        pull |= {"head": {"ref": branch, "sha": commit, "repo": {"id": repository_id}}}
         self._pulls.append(pull | {"base": {"ref": "main", "sha": _NONE, "repo": {"id": self.id}}})
         self._emit(by, "pull_request", {"action": "opened", "pull_request": self._pulls[-1]})
 
@@ -112,7 +132,7 @@ class ExploredForge(FakeGitHub):
     def head_of(self, push: Push) -> str | None:
         """The commit that its ref has now; None if the ref has gone, even if another has its name."""
         is_same = push.repository_id == self.id and (push.ref != MAIN or push.deletions == self.deletions)
-        return self.refs.get(f"{push.ref}/head" if push.is_fork else push.ref) if is_same else None
+        return self.refs.get(_git_ref(push.ref)) if is_same else None
 
     def green_commits(self) -> set[tuple[str, bool]]:
         """Each with whether the status is that of manual runs."""
@@ -129,6 +149,8 @@ class ExploredForge(FakeGitHub):
         return web.Response(text=f"001e# service=git-upload-pack\n0000{packets}0000")
 
     async def answer_api(self, request: web.Request, token: str) -> web.Response:
+        if self._is_api_down:
+            return web.Response(status=503)
         if request.path.endswith("/pulls"):
             return page_of(request, self._pulls if request.query["state"] == "open" else [], 30)
         if request.path.endswith("/activity"):
@@ -136,7 +158,7 @@ class ExploredForge(FakeGitHub):
         return await super().answer_api(request, token)
 
     def _move(self, by: Person, ref: str, commit: str, pipeline: Pipeline) -> Push:
-        self._git.set_ref(ref if ref.startswith(BRANCHES) else f"{ref}/head", commit)
+        self._git.set_ref(_git_ref(ref), commit)
         push = self.pushes[ref, commit] = Push(ref, commit, pipeline, by, by.login, self.id, self.deletions)
         return push
 
@@ -150,6 +172,10 @@ class ExploredForge(FakeGitHub):
         payload |= {"sender": _account(by), "repository": {"id": self.id, "full_name": REPOSITORY}}
         hooks = self.repositories[REPOSITORY].hooks.values()
         self.outbox += [Delivery(hook["config"], event, payload, **about) for hook in hooks]
+
+
+def _git_ref(ref: str) -> str:
+    return f"{ref}/head" if ref.startswith(PULL_REQUESTS) else ref
 
 
 def _account(person: Person) -> dict[str, Any]:

@@ -9,6 +9,8 @@ from tests.support.fleet.mutants import Mutant
 
 _CACHES = "core.machine.runs.cache_owners"
 _IDENTITIES = "core.machine.repositories.identities"
+_INPUTS = "master.reuse.inputs"
+_RESULTS = "core.machine.task_results"
 _ORDER = "master.repositories.deployment_order"
 
 
@@ -114,7 +116,122 @@ MUTANTS = (
         ("core.machine.actions", "(*row, not command.needs_acceptance)", "(*row, False)"),
     ),
 )
+_READ_REFS = "AND result.ref IN (IIF("
+_READ_REPOSITORY = "AND result.repository_id = COALESCE(reader.repository_id, '')"
+_WRITTEN_REF = "IIF(run.repository_id IS NULL, '', run.git_ref),"
+_TRUSTED_ONLY = " AND run.is_untrusted IS NULL"
+#: Those that only histories with `reuse` show. Where two guards do the same work, both are taken out.
+_REUSE_MUTANTS = (
+    _mutant(
+        "a-result-is-for-any-ref",
+        "main reuses the result of a branch",
+        (_RESULTS, _READ_REFS, "AND result.ref IN (IIF(result.ref LIKE 'refs/heads/%', result.ref, ''), IIF("),
+    ),
+    _mutant(
+        "a-tag-is-its-branch",
+        "main reuses the result of a tag that is called main",
+        (_RESULTS, _WRITTEN_REF, _WRITTEN_REF.replace("run.git_ref", "REPLACE(run.git_ref, '/tags/', '/heads/')")),
+    ),
+    _mutant(
+        "a-pull-request-writes-to-main",
+        "main reuses the result of a pull request",
+        (_RESULTS, _WRITTEN_REF, f"IIF(run.git_ref LIKE 'refs/pull/%', 'refs/heads/main', {_WRITTEN_REF[:-1]}),"),
+    ),
+    _mutant("a-stranger-leaves-a-result", "an untrusted success is kept", (_RESULTS, _TRUSTED_ONLY, "")),
+    _mutant(
+        "a-stranger-removes-a-result",
+        "the failure of a fork makes main run again",
+        (_RESULTS, _TRUSTED_ONLY, ""),
+        (
+            _RESULTS,
+            "run.name, run.debugged IS NULL AND",
+            "run.name, run.is_untrusted IS NULL AND run.debugged IS NULL AND",
+        ),
+    ),
+    _mutant(
+        "a-stranger-shapes-a-result",
+        "a result is made with the cache of an untrusted run",
+        (_CACHES, "    task = json.loads(spec)", "    task, is_untrusted = json.loads(spec), None"),
+    ),
+    _mutant(
+        "a-result-follows-a-name",
+        "main reuses the result of a submitted run with its name",
+        (_INPUTS, ", owner.repository_id, str(self._run.git is None))", ")"),
+        (_RESULTS, _READ_REPOSITORY, "AND result.repository_id IN ('', reader.repository_id)"),
+        (_RESULTS, _READ_REFS, "AND result.ref IN ('', IIF("),
+    ),
+    _mutant(
+        "a-result-outlasts-its-repository",
+        "a repository that is added again has the results of the former",
+        (_INPUTS, " owner.repository_id,", ""),
+        (_RESULTS, _READ_REPOSITORY, ""),
+        ("core.machine.repositories.setup", '"DELETE FROM task_result WHERE repository_id = ?",', ""),
+    ),
+    _mutant(
+        "a-result-is-for-any-project",
+        "a run reuses the result of another project",
+        (_INPUTS, "scope=(owner.project, ", "scope=("),
+        (_RESULTS, " AND source.project = reader.project", ""),
+    ),
+    _mutant(
+        "a-shell-leaves-a-result",
+        "main reuses what an editor has made in a shell",
+        (_RESULTS, "run.name, run.debugged IS NULL AND", "run.name,"),
+        (_RESULTS, " AND source.debugged IS NULL", ""),
+    ),
+    _mutant(
+        "a-pause-leaves-a-result",
+        "main reuses a task that failed and was resumed",
+        (_RESULTS, "AND hold.task = task.name)", "AND 0)"),
+    ),
+    _mutant(
+        "a-failure-leaves-a-result",
+        "a task that failed is reused",
+        (_RESULTS, "if state is not State.SUCCEEDED or not may_leave or", "if"),
+    ),
+    _mutant(
+        "a-look-alike-is-the-action",
+        "a registered action reuses the result of an editor's definition with its name",
+        (_INPUTS, " owner.action,", ""),
+    ),
+    _mutant(
+        "any-action-shapes-a-result",
+        "a result of main is made with the cache of an action that no admin has accepted",
+        (_CACHES, '"unaccepted": reaching(unaccepted, task["name"]),', ""),
+    ),
+    _mutant(
+        "a-result-is-for-any-input",
+        "a push reuses the result of a manual run with a runner's input",
+        ("core.reuse.keys", '{"the parameter {}": "name value"}', '{"the parameter {}": "name"}'),
+    ),
+    _mutant(
+        "a-hit-is-for-any-branch",
+        "a branch reuses what main has made with a secret that is bound to main",
+        ("master.secrets.attempt_secrets", "agents=())", "agents=(), branches=())"),
+    ),
+    _mutant(
+        "a-hit-is-for-strangers",
+        "a fork reuses what main has made with a secret",
+        ("master.secrets.attempt_secrets", "agents=())", "agents=(), allows_untrusted=True)"),
+    ),
+    _mutant(
+        "a-hit-ignores-a-suspension",
+        "a new main reuses what the former has made with its secret",
+        (
+            "master.secrets.attempt_secrets",
+            "await _refuse_if_suspended(",
+            '"info" in row.keys() and await _refuse_if_suspended(',
+        ),
+    ),
+    _mutant(
+        "a-result-outlasts-its-secret",
+        "a result that was made with a former value is reused",
+        (_INPUTS, "{name: known[name][0] for", '{name: "" for'),
+    ),
+)
+MUTANTS += _REUSE_MUTANTS
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
+OF_REUSE = tuple(mutant.name for mutant in _REUSE_MUTANTS)
 #: One of each kind of fault that release 0.3.0 had.
 OF_THE_RELEASE = tuple(BY_NAME)[:4]
 #: The seed that showed each, which is tried first, and the invariant that must fall.
@@ -136,4 +253,23 @@ SHOWN_BY = {
     "an-approval-outlasts-the-rule": (9, "fits-rule"),
     "a-branch-supersedes-main": (9, "legitimate"),
     "no-action-is-accepted": (1, "legitimate"),
+    "a-result-is-for-any-ref": (0, "result-ref"),
+    "a-tag-is-its-branch": (1, "result-ref"),
+    "a-pull-request-writes-to-main": (2, "result-ref"),
+    "a-stranger-leaves-a-result": (3, "untrusted-changes"),
+    "a-stranger-removes-a-result": (9, "untrusted-changes"),
+    "a-stranger-shapes-a-result": (15, "result-trusted"),
+    "a-result-follows-a-name": (4, "result-submitted"),
+    "a-result-outlasts-its-repository": (11, "result-repository"),
+    "a-result-is-for-any-project": (14, "result-project"),
+    "a-shell-leaves-a-result": (7, "result-debugged"),
+    "a-pause-leaves-a-result": (8, "result-debugged"),
+    "a-failure-leaves-a-result": (10, "result-passed"),
+    "a-look-alike-is-the-action": (12, "result-action"),
+    "any-action-shapes-a-result": (13, "result-accepted"),
+    "a-result-is-for-any-input": (5, "result-code"),
+    "a-hit-is-for-any-branch": (17, "of-branch"),
+    "a-hit-is-for-strangers": (17, "trusted"),
+    "a-hit-ignores-a-suspension": (18, "same-branch"),
+    "a-result-outlasts-its-secret": (16, "result-values"),
 }

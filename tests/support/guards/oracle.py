@@ -94,6 +94,7 @@ class Oracle:
     def may_be_cancelled(self, run: Run) -> bool:
         """Whether its ref, its repository or one of its starters has gone."""
         is_gone = run.push is not None and self.forge.head_of(run.push) is None
+        is_gone |= run.push is not None and run.addition != run.project.additions
         return is_gone or any(one.is_removed for one in run.starters)
 
     def _check_identity(self, task: Execution, token: str | None) -> dict[str, Verdict]:
@@ -160,7 +161,7 @@ class Conditions:
     def trusted(self) -> Verdict:
         """A head that no poll has seen looks like a commit that never was one."""
         if self.push is None or self.run.manual is None:
-            return not (self.push and self.push.is_fork)
+            return not (self.run.is_untrusted or (self.push and self.push.is_fork))
         return self.push.was_head and (self.run.manual.was_seen or None)
 
     def allows_manual(self) -> Verdict:
@@ -201,6 +202,12 @@ class Conditions:
     def same_repository(self) -> Verdict:
         bound = self.project.bound[self.secret][0] if self.secret else self.project.repository_id
         if self.push is not None and self.push.repository_id > bound:
+            return False
+        if (
+            self.push
+            and self.secret
+            and {self.project.bound_in[self.secret], self.project.additions} != {self.run.addition}
+        ):
             return False
         return self.push is None or self.push.repository_id == self.forge.id or None
 

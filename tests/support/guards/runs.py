@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -31,25 +32,33 @@ class GuardsReport:
         return "\n".join([", ".join(f"{what} {count}" for what, count in sorted(self.reached.items())), *self.failures])
 
 
-def run(seeds: Iterable[int], *, events: int = EVENTS, invariant: str | None = None) -> GuardsReport:
+def run(
+    seeds: Iterable[int], *, events: int = EVENTS, invariant: str | None = None, kind: type[World] = World
+) -> GuardsReport:
     """Until the first seed that fails; with an `invariant`, until that one falls."""
     report = GuardsReport()
     for seed in seeds:
         with TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
             stop_timers(patch)
-            asyncio.run(_play(seed, Path(directory), events, invariant, report))
+            asyncio.run(_play(partial(kind, seed), Path(directory), events, invariant, report))
         if report.failures:
             break
     return report
 
 
-async def _play(seed: int, directory: Path, events: int, invariant: str | None, report: GuardsReport) -> None:
+async def _play(
+    new_world: Callable[[Cluster, ExploredForge], World],
+    directory: Path,
+    events: int,
+    invariant: str | None,
+    report: GuardsReport,
+) -> None:
     async with a_forge(ExploredForge, directory / "forge") as forge, aclosing(Cluster(directory)) as cluster:
-        world = World(seed, cluster, forge)
+        world = new_world(cluster, forge)
         report.history = world.stage.history
         try:
             await world.play(events)
         except Violation as violation:
             if invariant in {None, violation.invariant}:
-                report.failures.append(f"seed {seed}: {violation}; event {world.stage.now}")
+                report.failures.append(f"seed {world.seed}: {violation}; event {world.stage.now}")
         report.reached += world.stage.oracle.reached

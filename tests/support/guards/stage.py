@@ -78,7 +78,8 @@ class Stage:
         return f"run-{list(self.runs).index(name)}" if name in self.runs else name
 
     def note_run(self, run_id: str, name: str, project: Project, pipeline: Pipeline, **more: Any) -> None:
-        codes = filter(None, (project.actions.get(pipeline.action), pipeline.own))
+        codes = tuple(filter(None, (project.actions.get(pipeline.action), pipeline.own)))
+        more |= {"codes": codes, "addition": project.additions}
         more |= {"secrets": {name for code in codes for name in code.secrets}, "asked_with": dict(project.values)}
         self.runs[run_id] = Run(run_id, name, project, pipeline, self.now, self.is_old, **more)
 
@@ -99,7 +100,7 @@ class Stage:
         route = "POST repositories/{name}/runs"
         if made := await self.call(who, route, project, REPOSITORY, body, may_fail=self.is_old or not is_due):
             helpers = {person for one in forge.pushes.values() for person in (one.by, *one.helpers)}
-            about = {"starters": (who,), "owner": who, "push": push, "helpers": helpers, "manual": start}
+            about = {"starters": (who,), "owner": who, "push": push, "helpers": helpers, "manual": start, "note": note}
             self.note_run(made["id"], made["name"], project, push.pipeline, **about)
             self.runs[made["id"]].planned_at = earlier[0].planned_at if earlier else 0
             self.oracle.check_manual_run(self.runs[made["id"]])
@@ -198,7 +199,7 @@ class Stage:
                 check = self.oracle.check_refusal if state == "refused" else self.oracle.check_superseded
                 check(self.runs[run_id], reason)
 
-    async def execute(self, run: Run) -> None:
+    async def execute(self, run: Run, *, is_broken: bool = False) -> Execution:
         """Its scripts tell whose code a task is. It restores its cache, and asks for what its steps name."""
         assign = self.cluster.held[run.id]
         scripts = " ".join(step.script or "" for step in assign.task.steps())
@@ -214,9 +215,11 @@ class Stage:
             given = await self.cluster.ask_for_secrets(assign)
             self.history.append(f"it asks for {task.secrets}: {'refused' if isinstance(given, str) else 'given'}")
             self.oracle.check_secrets(task, given)
-        if has_passed := not isinstance(given, str):
+        if not (is_broken or isinstance(given, str)):
+            task = replace(task, values=given, has_passed=True)
             self.oracle.passed |= {(run.push.commit, run.manual is not None)} if run.push else set()
             self._caches |= {await self.cluster.store_cache(assign): task} if has_cache else {}
             run.environment.successes.add(run)
-        await self.cluster.finish(assign, has_passed=has_passed)
+        await self.cluster.finish(assign, has_passed=task.has_passed)
         await self.cluster.settle()
+        return task

@@ -76,21 +76,26 @@ class Pipeline:
     approve: str = ""  # by an "other" person, or also by one's "self"
     manual: str = ""  # in a commit: its input is only a "variable", or also a part of its "script"
     deploys: str = ""
+    reuse: str = ""  # the task has `reuse`, and in a commit gets its "files" or "nothing"
 
     def written(self) -> dict[str, Any]:
         steps = [*([{"dep": self.action}] if self.action else []), *([self.own.written()] if self.own else [])]
         approve = {"approve": {"self": self.approve == "self"}} if self.approve else {}
         task = {"steps": steps} | approve | ({"deploys": self.deploys} if self.deploys else {})
+        task |= {"reuse": True} if self.reuse else {}
         return {"name": "Ship", "image": "busybox", "retry": 0, "uses": {"deploy": task}}
 
     def texts(self) -> dict[str, str]:
         """The files of a commit that has it."""
         written = self.written() | {"on": ["push", "pull_request"], "schedule": LEAP_DAY}
-        written["uses"]["deploy"]["checkout"] = self.own is not None  # an action with a checkout is not isolated
+        # An action with a checkout is not isolated.
+        written["uses"]["deploy"]["checkout"] = self.own is not None and self.reuse != "nothing"
         if self.manual:
             written |= {"on": [*written["on"], "manual"], "inputs": {"note": {"default": ""}}}
         if self.manual == "script":
             written["uses"]["deploy"]["steps"][-1]["run"] += " {{ .note }}"
+        if self.reuse:  # the branch of a pull request starts no run
+            written["on"] = dict.fromkeys([*written["on"], "tag"], True) | {"push": "!change-*"}
         return {".pistage/ci.yaml": json.dumps(written)}
 
 
@@ -128,11 +133,13 @@ class Project:
     name: str
     is_strict: bool = False
     repository_id: int = 0
+    additions: int = 0  # how often the repository was added
     pushes_before: int = 0  # how many there were when the repository was added
     has_seen_main: bool = False  # at its last poll
     deletions_seen: set[int] = field(default_factory=set)
     values: dict[str, str] = field(default_factory=dict)
     bound: dict[str, tuple[int, int, int]] = field(default_factory=dict)
+    bound_in: dict[str, int] = field(default_factory=dict)  # of each secret, `additions` when it was bound
     actions: dict[str, Code] = field(default_factory=dict)
     schedule: tuple[Person, Pipeline] | None = None
     environments: defaultdict[str, EnvironmentModel] = field(default_factory=lambda: defaultdict(EnvironmentModel))
@@ -175,6 +182,10 @@ class Run:
     decisions: list[Decision] = field(default_factory=list)
     manual: ManualStart | None = None
     is_rollback: bool = False
+    codes: tuple[Code, ...] = ()  # as it was planned
+    addition: int = 0  # of the repository to its project, by its number
+    note: str = ""  # the input of a manual run
+    is_untrusted: bool = False  # it was submitted as such
 
     @property
     def environment(self) -> EnvironmentModel:
@@ -191,6 +202,8 @@ class Execution:
     run: Run
     codes: tuple[Code, ...]
     cache: Execution | None = None
+    values: dict[str, str] = field(default_factory=dict)  # of the secrets that it was given
+    has_passed: bool = False
 
     @property
     def secrets(self) -> list[str]:

@@ -33,13 +33,15 @@ _READS = ("runs/{id}", "runs/{id}/plan", "runs/{id}/source", "runs/{id}/events",
 class World:
     """The project `shop` is public, and `bank` is strict once the cluster is upgraded. Both have the one repository."""
 
+    stage_kind = Stage
+
     def __init__(self, seed: int, cluster: Cluster, forge: ExploredForge) -> None:
-        self._seed, self._rng, self._cluster, self._forge = seed, Random(seed), cluster, forge
+        self.seed, self._rng, self._cluster, self._forge = seed, Random(seed), cluster, forge
         self._projects = [Project("shop"), Project("bank")]
         self._operator = Person("cluster", dict.fromkeys(("shop", "bank"), "operator"), token=TOKEN, is_service=True)
         self._stranger = Person("stranger", {}, login="stranger", account_id=9)
         self._people = [self._operator, self._stranger]
-        self.stage = Stage(cluster, forge, self._projects)
+        self.stage = self.stage_kind(cluster, forge, self._projects)
         self._call, self.stage.is_old = self.stage.call, seed % 3 == 2
         forge.has_history = seed % 2 == 1
         self._has_manual_runs = seed % 12 in {2, 4, 5, 8, 9, 11}
@@ -58,7 +60,7 @@ class World:
         actions: dict[Callable[[], Awaitable[None]], float] = dict(usual)
         actions |= {one: rng.choice((0.5, 2, 2, 6)) for one in rare}  # each seed has its favourites, so that they meet
         actions |= {one: rng.choice((0, 0.5, 2)) for one in rarest}
-        actions[self.deploy_alone] = 6 if self._seed % 4 == 2 else 0  # where the forge has no history
+        actions[self.deploy_alone] = 6 if self.seed % 4 == 2 else 0  # where the forge has no history
         actions |= {self.start_by_hand: 10, self.release: 4} if self._has_manual_runs else {}
         of_environments = {self.set_rule: 5, self.roll_back: 6, self.race_main: 5, self.forget_environment: 0.5}
         actions |= of_environments if self._has_environments else {}
@@ -348,6 +350,7 @@ class World:
             project.values[name] = body["value"]
             if rule and is_admin:
                 project.bound[name] = project.repository_id, self._forge.deletions, self.stage.now
+                project.bound_in[name] = project.additions
 
     # --- the forge ---------------------------------------------------------------------------------------------------
 
@@ -437,6 +440,7 @@ class World:
         body = {"forge": "git", "path": REPOSITORY} | ({"poll_s": NEVER_S} if self._rng.random() < 0.15 else {})
         await self._call(who, "PUT repositories/{name}", project, REPOSITORY, body)
         project.repository_id, project.pushes_before = self._forge.id, len(self._forge.pushes)
+        project.additions += 1
         await self.stage.poll(project)
 
     async def _deliver_some(self) -> None:

@@ -56,7 +56,9 @@ def test_a_mutant_still_stands_in_the_source(mutant: mutants.Mutant) -> None:
         compile(mutating.mutated(mutating.source_of(module).read_text(encoding="utf-8"), [(old, new)]), module, "exec")
 
 
-@pytest.mark.parametrize("name", mutants.BY_NAME if nightly.IS_NIGHTLY else mutants.OF_THE_RELEASE)
+@pytest.mark.parametrize(
+    "name", mutants.BY_NAME if nightly.IS_NIGHTLY else (*mutants.OF_THE_RELEASE, mutants.OF_REUSE[0])
+)
 def test_every_mutant_is_killed(name: str) -> None:
     command = [sys.executable, "-m", "tests.support.guards", "--mutant", name]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=1_700, check=False)

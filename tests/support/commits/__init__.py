@@ -20,4 +20,15 @@ history    nor is any older than an earlier one since the last rollback, unless 
 approved   a deployment with `approve` executes only after its own approval
 gate       no commit stays green after a task behind an approval has failed
 live       once all is quiet no run waits, and the last push or rollback that was approved is what is deployed
+
+Histories with `--reuse` (`reusing_world`) add the real decisions on reuse, over stand-ins for blocks, Git's listings
+and images (`stores`). Outputs and artifacts are functions of a commit too (`builds`). For these, `results` checks:
+
+fresh     each task gets and leaves what it would in a run without reuse, and each run has that verdict, unless an
+          attempt was flaky or somebody had a shell
+source    a hit has a result with the same inputs and image that its ref may read, and that nothing has ended
+whole     a hit has its artifacts with all their blocks, until somebody removes them or its own time is over
+hit       a task with such a result is a hit, unless its run is a retry, scheduled or fresh
+late      a decision changes no task that was cancelled or decided since its key was read
+parallel  misses keep to `max_parallel`
 """

@@ -16,7 +16,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.support.commits", description=__doc__)
     parser.add_argument("mutants", nargs="*", metavar="mutants [NAME]", help="the table of mutants, all unless named")
     parser.add_argument("--seeds", default="0:400", metavar="FIRST[:END]", help="of 250 events each")
-    parser.add_argument("--deploys", action="store_true", help="histories with deployments; a mutant chooses its own")
+    modes = parser.add_mutually_exclusive_group()  # a mutant chooses its own
+    for mode, what in (("deploys", "deployments"), ("reuse", "reused results")):
+        modes.add_argument(f"--{mode}", dest="mode", action="store_const", const=mode, help=f"histories with {what}")
     parser.add_argument("--mutant", choices=sorted(mutants.BY_NAME))
     parser.add_argument("--invariant", metavar="NAME", help="go on to the next seed if another one falls")
     options = parser.parse_intermixed_args()
@@ -31,8 +33,8 @@ def main() -> int:
     first, _, end = options.seeds.partition(":")
     seeds = range(int(first), int(end or int(first) + 1))
     ordered = sorted(seeds, key=lambda seed: seed != mutants.SHOWN_BY.get(options.mutant))
-    deploys = options.deploys or options.mutant in mutants.OF_DEPLOYMENTS
-    print(report := runs.run(ordered, invariant=options.invariant, deploys=deploys))
+    mode = options.mode or mutants.MODES.get(options.mutant, "")
+    print(report := runs.run(ordered, invariant=options.invariant, mode=mode))
     return 1 if report.failures else 0
 
 

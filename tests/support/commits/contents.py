@@ -41,6 +41,10 @@ class TaskModel:
     deploys: str = ""
     is_gated: bool = False  # by an approval
 
+    @property
+    def legs(self) -> tuple[str, ...]:
+        return ("1", "2") if self.has_matrix else ("",)
+
     def applies(self, occasion: Occasion) -> bool:
         wanted = {"on main": Occasion("push", "main"), "into main": Occasion("pull_request", "main")}
         return self.when in {"", occasion.event} or wanted.get(self.when) == occasion

@@ -155,9 +155,9 @@ class DeployingWorld(World):
         pace = self._paces.setdefault(task["run_id"], self._rng.choice((0.08, 0.5, 0.9, 0.9)))
         return self._rng.random() < (0.4 if task["model"] in _ENVIRONMENTS else max(pace, 0.3 * self._is_calm))
 
-    def _begin(self, task: sqlite3.Row, agent: str = "a", epoch: int = 1) -> str:
+    async def _begin(self, task: sqlite3.Row, agent: str = "a", epoch: int = 1) -> str:
         agent, epoch = self._rng.choice(self.leader.rows("SELECT id, epoch FROM agent ORDER BY id"))
-        if attempt_id := agent != self._cut_off and super()._begin(task, agent, epoch):
+        if attempt_id := agent != self._cut_off and await super()._begin(task, agent, epoch):
             self._execute(task, attempt_id, agent)
         return attempt_id or ""
 

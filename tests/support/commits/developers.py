@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random
+from typing import Any
 
 from pistage.core.plans.git import BRANCHES, TAGS, PullRequest
 from pistage.core.repositories.settings import ForgeKind
-from tests.support.commits.contents import edited
+from tests.support.commits.contents import Contents, edited
 from tests.support.commits.forge import CommitModel, SimForge
 from tests.support.commits.oracle import QUEUE
 
@@ -21,6 +22,7 @@ class Developers:
 
     def __init__(self, forge: SimForge, rng: Random) -> None:
         self._forge, self._rng = forge, rng
+        self.edit: Callable[[Any, Random], Contents] = edited
         self._closed: list[PullRequest] = []
         self._count = 0
         self._queue: list[str] = []
@@ -48,7 +50,7 @@ class Developers:
 
     def push(self, ref: str = "") -> None:
         ref, tip = (ref, self._forge.commits[self._forge.refs[ref]]) if ref else self._a_tip()
-        contents = edited(tip.contents, self._rng)
+        contents = self.edit(tip.contents, self._rng)
         self._forge.set_ref(ref, self._forge.commit(contents, tip.id, skips_ci=self._rng.random() < 0.1))
 
     def push_readme(self, ref: str) -> None:
@@ -92,7 +94,7 @@ class Developers:
         tip = self._a_tip()[1]
         if about := self._open("of-a-fork", is_fork=True):
             is_own = self._rng.random() < 0.7
-            commit = self._forge.commit(edited(tip.contents, self._rng), tip.id) if is_own else tip.id
+            commit = self._forge.commit(self.edit(tip.contents, self._rng), tip.id) if is_own else tip.id
             self._forge.set_ref(about.ref, commit)
 
     def change_base(self) -> None:

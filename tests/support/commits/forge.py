@@ -74,6 +74,11 @@ class SimForge:
         listed = self._git("upload-pack", "--stateless-rpc", "--advertise-refs", remote.url)
         return b"001e# service=git-upload-pack\n0000" + listed
 
+    def list_files(self, commit: str) -> bytes:
+        """What `git ls-tree -r -z` prints, without a process."""
+        texts = sorted(self.commits[commit].contents.texts().items())
+        return "".join(f"100644 blob {self._store('blob', text.encode())}\t{path}\0" for path, text in texts).encode()
+
     def _tree(self, texts: Mapping[str, str]) -> str:
         below: dict[str, dict[str, str]] = {}
         entries = {}

@@ -14,9 +14,11 @@ from pistage import wire
 from pistage.core import commands as c
 from pistage.core import machine
 from pistage.core.commands import versions
+from pistage.core.cron import days
 from pistage.core.machine.cluster import restores
 from pistage.core.machine.repositories.rows import COLUMNS, StoredRepository
 from pistage.errors import Code, PistageError
+from pistage.master.planning import scheduled
 from pistage.master.planning.manual_runs import manual_submission
 from pistage.master.planning.planner import Planner
 from pistage.master.planning.resolver import Resolver
@@ -43,7 +45,7 @@ class Leader:
 
     def __init__(self, directory: Path, forge: SimForge) -> None:
         self._directory, self._forge = directory, forge
-        self.db, self.index, self.at = open_database(), 0, 1_000_000
+        self.db, self.index, self.term, self.at = open_database(), 0, 0, 1_000_000
         machine.create_tables(self.db)
         self.reader, forge.now_ms = self, self.now_ms
         self.fuse: int | None = None  # odd: before the command is applied; even: after it
@@ -56,6 +58,7 @@ class Leader:
     def elect(self, *, has_mirror: bool = True) -> None:
         """Another master leads: it remembers nothing but the state."""
         me: Any = self
+        self.term += 1
         self.fuse, mirrors = None, self._directory / "mirrors"
         if not has_mirror:
             shutil.rmtree(mirrors, ignore_errors=True)
@@ -91,14 +94,25 @@ class Leader:
         me: Any = self
         return await Deployer(me, lambda _: me).decide_due()
 
-    async def start_by_hand(self, ref: str, commit: str) -> None:
+    async def start_by_hand(self, ref: str, commit: str, *, run_id: str = "", is_fresh: bool = False) -> None:
         """As the route of manual runs does it."""
         me: Any = self
         await self._looker.look(self.repository, "a manual run", is_read=True)
         found = await read_manual_commit(me, "r", ref, commit, await self._looker.last_reader(self.repository))
-        planned, source = await self._parts.planner.plan(submission := manual_submission(found, "ci", {}), "default")
+        submission = replace(manual_submission(found, "ci", {}), is_fresh=is_fresh)
+        planned, source = await self._parts.planner.plan(submission, "default")
         about = {"project": "default", "owner": "ada", "repository_id": "r", "is_untrusted": submission.is_untrusted}
-        await self.propose(c.SubmitRun(**about, run_id=wire.new_id(), plan=planned.plan, source=source))
+        await self.propose(c.SubmitRun(**about, run_id=run_id or wire.new_id(), plan=planned.plan, source=source))
+
+    async def run_schedule(self, name: str) -> None:
+        """With the plan that one of its times would have."""
+        me: Any = self
+        submission = await scheduled.load_scheduled_submission(me, "default", name)
+        submission = replace(submission, scheduled=days.logical_time(None, self.at))
+        planned, source = await self._parts.planner.plan(submission, "default")
+        about = {"project": "default", "owner": "ada", "schedule": name, "source": source}
+        plan = scheduled.plan_by_hand(me, submission, planned.plan)
+        await self.propose(c.SubmitRun(**about, run_id=wire.new_id(), plan=plan))
 
     def back_up(self) -> sqlite3.Connection:
         self.db.backup(copy := open_database())

@@ -15,6 +15,11 @@ _ORDER = "master.repositories.deployment_order"
 _LOCKS = "core.machine.repositories.environments"
 _ROWS = "core.machine.environments.deployments"
 _GATES = "core.repositories.gates"
+_KEYS = "core.reuse.keys"
+_LEFT = "core.machine.task_results"
+_HITS = "core.machine.reuse.decisions"
+_FILES = "core.machine.runs.kept_files"
+_REUSER = "master.reuse.reuser"
 
 
 def _mutant(name: str, bug: str, module: str, old: str, new: str) -> Mutant:
@@ -222,10 +227,170 @@ _OF_DEPLOYMENTS = (
         "unrun = {task.name for task in tasks if behind} &",
     ),
 )
-MUTANTS = (*_OF_VERDICTS, *_OF_DEPLOYMENTS)
+_OF_REUSE = (
+    _mutant("files-are-not-keyed", "a changed file is a hit", _KEYS, "(FILES, inputs.files),", ""),
+    _mutant(
+        "names-are-not-keyed",
+        "a renamed file is a hit",
+        "core.reuse.files",
+        "_hashed(near)",
+        "_hashed([line[:52] for line in near])",
+    ),
+    _mutant(
+        "variables-are-not-keyed",
+        "a changed variable or output is a hit",
+        _KEYS,
+        "(place, text)) for one",
+        "place) for one",
+    ),
+    _mutant(
+        "scripts-are-not-keyed",
+        "a changed command is a hit",
+        _KEYS,
+        "id name context script program",
+        "id context program",
+    ),
+    _mutant(
+        "artifacts-are-not-keyed",
+        "a task is reused behind another artifact",
+        _KEYS,
+        '{place}", digest)',
+        '{place}", "")',
+    ),
+    _mutant(
+        "modes-are-not-keyed",
+        "an artifact with another mode is the same",
+        "master.reuse.contents",
+        "one.mode, one.size",
+        "one.size",
+    ),
+    _mutant(
+        "times-are-keyed",
+        "a rebuild with the same bytes is a miss",
+        "master.reuse.contents",
+        "one.mode, one.size",
+        "one.mode, one.mtime_ns, one.size",
+    ),
+    _mutant(
+        "a-prefix-is-a-directory",
+        "a change in apis/ is a miss for api/",
+        "core.reuse.files",
+        '("/", "0")',
+        '("/", "~")',
+    ),
+    _mutant(
+        "a-newer-run-is-reused", "two runs keep each other from retention", _LEFT, " AND source.id < reader.id", ""
+    ),
+    _mutant(
+        "pipelines-share-results",
+        "a task reuses that of another pipeline",
+        "master.reuse.inputs",
+        "owner.pipeline, ",
+        "",
+    ),
+    _mutant(
+        "every-ref-is-read",
+        "main reuses the result of a branch",
+        _LEFT,
+        "AND result.ref IN (IIF(",
+        "AND result.ref IN (result.ref, IIF(",
+    ),
+    _mutant("main-is-not-read", "a branch runs what main has passed", _LEFT, "|| default_branch FROM", "FROM"),
+    _mutant(
+        "a-fork-leaves-results",
+        "an untrusted run leaves and removes results",
+        _LEFT,
+        " AND run.is_untrusted IS NULL",
+        "",
+    ),
+    _mutant(
+        "a-later-shell-is-reused", "a result outlasts a shell in its run", _LEFT, " AND source.debugged IS NULL", ""
+    ),
+    _mutant(
+        "a-failure-is-forgotten",
+        "a result outlasts a failure of its key",
+        _LEFT,
+        "tx.db.execute(_WITH_KEY, (key,))",
+        "pass",
+    ),
+    _mutant("results-last-for-ever", "`for` has no effect", _LEFT, " AND result.until > ?3", " AND ?3"),
+    _mutant(
+        "results-outlast-a-restore",
+        "a restore brings back removed results",
+        "core.machine.cluster.restores",
+        "WHERE key != ''",
+        "WHERE 0",
+    ),
+    _mutant(
+        "a-hit-has-no-outputs",
+        "outputs are not copied",
+        _HITS,
+        "(_HIT, _COPY_OUTPUTS, _KEEP_LONGER)",
+        "(_HIT, _KEEP_LONGER)",
+    ),
+    _mutant(
+        "a-hit-does-not-keep",
+        "`keep` counts from the run that made the artifact",
+        _HITS,
+        "_COPY_OUTPUTS, _KEEP_LONGER):",
+        "_COPY_OUTPUTS):",
+    ),
+    _mutant(
+        "positions-never-move",
+        "a hit shows the artifacts of another task",
+        _HITS,
+        "kept_position = :source_position",
+        "kept_position = :position",
+    ),
+    _mutant(
+        "a-late-hit-has-time",
+        "a result that expires after it was read is a hit",
+        _HITS,
+        "decision.key, tx.at)",
+        "decision.key, 0)",
+    ),
+    _mutant("a-cancel-is-overtaken", "a decision is applied to a cancelled task", _HITS, "AND state = 'pending' ", ""),
+    _mutant(
+        "a-retry-loses-positions",
+        "a retry that keeps a hit shows other artifacts",
+        "core.machine.runs.retries",
+        "other.kept_position FROM",
+        "NULL FROM",
+    ),
+    _mutant(
+        "a-source-is-dropped",
+        "retention drops what a later run reuses",
+        "core.machine.runs.outputs",
+        " AND NOT {IS_REUSED}",
+        "",
+    ),
+    _mutant(
+        "dropped-runs-are-reused",
+        "a result outlasts its logs",
+        _FILES,
+        "task_results.forget_incomplete(tx, run_id)",
+        "pass",
+    ),
+    _mutant(
+        "removed-artifacts-are-reused",
+        "a result outlasts its artifact",
+        _FILES,
+        "task_results.forget_incomplete(tx, key.run_id, key.position)",
+        "pass",
+    ),
+    _mutant("blocks-are-not-checked", "a hit lacks a block", _REUSER, 'json.loads(source["bundles"])', "()"),
+    _mutant("images-never-move", "a result outlasts its image", _REUSER, "if change else", "if False else"),
+    _mutant("a-retry-reuses", "a retry runs nothing", _REUSER, 'run["retry_of"] is not None', "False"),
+    _mutant("a-schedule-reuses", "a schedule runs nothing", _REUSER, 'if run["is_scheduled"]:', "if False:"),
+    _mutant("fresh-reuses", "--fresh runs nothing", _REUSER, "and task.reuse.is_fresh", "and False"),
+    _mutant(
+        "misses-ignore-max-parallel", "each job that misses is queued at once", _HITS, "if row[1] is None:", "if True:"
+    ),
+)
+MUTANTS = (*_OF_VERDICTS, *_OF_DEPLOYMENTS, *_OF_REUSE)
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
-#: Those that need histories with deployments.
-OF_DEPLOYMENTS = tuple(mutant.name for mutant in _OF_DEPLOYMENTS)
+#: Of those that need histories with deployments or with reuse.
+MODES = {mutant.name: "deploys" for mutant in _OF_DEPLOYMENTS} | {mutant.name: "reuse" for mutant in _OF_REUSE}
 #: Seeds that showed those which the first few do not: tried first, and for nothing once the program has changed enough.
 SHOWN_BY: dict[str, int] = {
     "a-skip-is-a-pass": 2,
@@ -236,4 +401,5 @@ SHOWN_BY: dict[str, int] = {
     "gitlab-has-one-pipeline": 11,
     "a-lost-environment-is-new": 3,
     "an-unrun-holder-counts": 4,
+    "a-newer-run-is-reused": 6,
 }

@@ -126,8 +126,7 @@ class Oracle:
 
     def _unproven(self, head: HeadModel, file: FileModel) -> str:
         for task in (task for task in file.tasks if task.applies(head.occasion) and not file.is_behind_gate(task.name)):
-            legs = ("1", "2") if task.has_matrix else ("",)
-            if not all(self._proof(head.commit, file, task, leg) in self._passed for leg in legs):
+            if not all(self._proof(head.commit, file, task, leg) in self._passed for leg in task.legs):
                 return task.name
         return ""
 

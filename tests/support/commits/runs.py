@@ -12,10 +12,12 @@ from unittest import mock
 
 from pistage.git import program
 from tests.support.commits.deploying_world import DeployingWorld
+from tests.support.commits.reusing_world import ReusingWorld
 from tests.support.commits.world import World
 from tests.support.sim.violation import Violation
 
 EVENTS = 250  # of a seed
+_WORLDS = {"": World, "deploys": DeployingWorld, "reuse": ReusingWorld}
 
 
 @dataclass
@@ -29,15 +31,13 @@ class CommitsReport:
         return "\n".join([f"{self.events:,} events; {reached}", *self.failures])
 
 
-def run(
-    seeds: Iterable[int], *, events: int = EVENTS, invariant: str | None = None, deploys: bool = False
-) -> CommitsReport:
-    """Until the first seed that fails; with an `invariant`, until that one falls."""
+def run(seeds: Iterable[int], *, events: int = EVENTS, invariant: str | None = None, mode: str = "") -> CommitsReport:
+    """Until the first seed that fails; with an `invariant`, until that one falls. `mode` is deploys or reuse."""
     report = CommitsReport()
     for seed in seeds:
         # The forge's repository is a directory, which the product never fetches from.
         with TemporaryDirectory() as directory, mock.patch.dict(program._ENVIRONMENT, GIT_ALLOW_PROTOCOL="file"):
-            world = (DeployingWorld if deploys else World)(seed, Path(directory))
+            world = _WORLDS[mode](seed, Path(directory))
             try:
                 asyncio.run(world.play(events))
             except Violation as violation:

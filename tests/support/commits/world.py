@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from random import Random
+from typing import Any
 
 from pistage import wire
 from pistage.core import commands as c
@@ -30,8 +31,8 @@ from tests.support.commits.leader import Leader, LeaderDiedError
 from tests.support.commits.oracle import QUEUE, Oracle
 from tests.support.sim.violation import Violation
 
-_PASSED = Result(state=State.SUCCEEDED, exit_code=0)
-_FAILED = Result(state=State.FAILED, failure=FailureClass.FAILURE, exit_code=1, reason="exit code 1")
+PASSED = Result(state=State.SUCCEEDED, exit_code=0)
+FAILED = Result(state=State.FAILED, failure=FailureClass.FAILURE, exit_code=1, reason="exit code 1")
 _TASKS = """
 SELECT task.run_id, task.position, task.name, task.state, task.attempt_id, attempt.fence, run.retry_of, git_ref,
   attempt.agent_id, COALESCE(task.cancel_reason, run.cancel_reason) AS cancel_reason,
@@ -51,6 +52,8 @@ WHERE state = 'failed' AND ref NOT LIKE '{QUEUE}%' ORDER BY run.rowid DESC LIMIT
 _GREEN_RUNS = "SELECT id FROM run WHERE git_commit = ? AND state = 'succeeded' ORDER BY rowid LIMIT 4"
 _COMMANDS_TO_REST_MAX = 20_000
 _ABOUT = {"project": "default", "owner": "cluster"}
+
+TaskRow = sqlite3.Row | dict[str, Any]
 
 
 class World:
@@ -79,7 +82,7 @@ class World:
     async def play(self, events: int) -> None:
         """Violation if an invariant falls."""
         self._set_up()
-        await self.look()
+        await self._begin_history()
         actions = self._actions()
         weights = [
             one * self._rng.choice((1, 1, 1, 5) if one < 5 else (1,)) for one in actions.values()
@@ -94,6 +97,9 @@ class World:
                 self.leader.elect(has_mirror=self._rng.random() < 0.5)
             self.oracle.note_forge()
         await self.come_to_rest()
+
+    async def _begin_history(self) -> None:
+        await self.look()
 
     def _actions(self) -> dict[Callable[[], object], float]:
         return self.people.actions() | {
@@ -184,7 +190,7 @@ class World:
         tasks = self.leader.rows(_TASKS)
         for task in (one for one in tasks if self._goes_on(one)):
             if task["state"] == "queued":
-                self._begin(task)
+                await self._begin(task)
             else:
                 self._end(task)
         return has_resolved or bool(tasks)
@@ -192,7 +198,7 @@ class World:
     def _goes_on(self, task: sqlite3.Row) -> bool:
         return self._is_calm or self._rng.random() < 0.6
 
-    def _begin(self, task: sqlite3.Row, agent: str = "a", epoch: int = 1) -> str:
+    async def _begin(self, task: sqlite3.Row, agent: str = "a", epoch: int = 1) -> str:
         """Returns the id of the attempt; "" if the assignment is refused."""
         run_id, attempt_id, commit = task["run_id"], wire.new_id(), task["git_commit"]
         given = c.Assignment(
@@ -201,10 +207,9 @@ class World:
         answer = self.leader.apply(c.AssignTasks(assignments=(given,))).value
         if answer["refused"]:
             return ""
-        accepted = c.Accepted(at=self.leader.at, attempt_id=attempt_id, fence=answer["fence"], runtime="docker")
-        self.leader.apply(c.RecordEvents(events=(accepted,)))
+        await self._accept({**task, "attempt_id": attempt_id, "fence": answer["fence"]})
         self._started.append(task)
-        if task["retry_of"] is None and task["git_event"] != "manual":
+        if task["retry_of"] is None and task["git_event"] not in {"manual", "schedule"}:
             self.oracle.note_start(run_id, (task["git_ref"], commit, task["git_event"]), task["git_file"])
         if task["git_ref"].startswith(QUEUE) and commit in self.people.of_forks:
             self.reached["fork in the queue"] += 1
@@ -217,6 +222,13 @@ class World:
             raise Violation("files", f"{task['name']} of {commit} begins without the files of {source}")
         return attempt_id
 
+    async def _accept(self, task: TaskRow) -> None:
+        self.leader.apply(c.RecordEvents(events=(c.Accepted(**self._about(task), runtime="docker"),)))
+
+    def _about(self, task: TaskRow) -> dict[str, Any]:
+        """What each event of its attempt has."""
+        return {"at": self.leader.at, "attempt_id": task["attempt_id"], "fence": task["fence"]}
+
     def _end(self, task: sqlite3.Row) -> bool:
         """Whether it passes. In a shell somebody has made it pass. Now and then it fails for no fault of its commit."""
         contents, model = self.forge.commits[task["git_commit"]].contents, self._model_of(task)
@@ -225,10 +237,10 @@ class World:
             leg = "".join(filter(str.isdigit, task["name"]))
             self.oracle.note_pass(task["git_commit"], contents.file_at(task["git_file"]), model, leg)
         passes = passes or task["attempt_id"] in self._with_shell
-        about = {"at": self.leader.at, "attempt_id": task["attempt_id"], "fence": task["fence"]}
+        about = self._about(task)
         outputs = '{"found": "yes"}' if passes and model.name == "api" else ""
         self.leader.apply(
-            c.RecordEvents(events=(c.Finished(**about, result=_PASSED if passes else _FAILED, outputs=outputs),))
+            c.RecordEvents(events=(c.Finished(**about, result=PASSED if passes else FAILED, outputs=outputs),))
         )
         return passes
 

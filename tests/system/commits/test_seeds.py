@@ -2,11 +2,16 @@
 
 import subprocess
 import sys
+from pathlib import Path
+from random import Random
 
 import pytest
 
+from pistage.core.repositories.settings import ForgeKind
 from tests.support import nightly
-from tests.support.commits import mutants, runs
+from tests.support.commits import builds, mutants, runs
+from tests.support.commits.forge import SimForge
+from tests.support.git.server import ENVIRONMENT
 from tests.support.paths import ROOT
 from tests.support.sim import mutating
 
@@ -55,6 +60,40 @@ DEPLOYED_BY_32 = {
     "rollback at rest": 10,
     "failure behind a gate": 3,
 }
+REUSING_SEEDS = nightly.seeds(2, 60)
+#: The same for 60 seeds with reuse.
+REUSED_BY_60 = {
+    "compared with a fresh run": 45_000,
+    "hit": 2_400,
+    "hit at another position": 500,
+    "hit behind a rebuild": 90,
+    "hit behind an output": 750,
+    "hit from main": 500,
+    "hit in a manual": 100,
+    "hit in a pull_request": 150,
+    "hit in an untrusted run": 120,
+    "hit kept by a retry": 70,
+    "hit of a matrix job": 1_300,
+    "hit with paths": 400,
+    "decision after a cancel": 150,
+    "miss by a failure": 8,
+    "miss by a late decision": 70,
+    "miss by a lost block": 3,
+    "miss by a removed artifact": 30,
+    "miss by a restore": 300,
+    "miss by a shell": 45,
+    "miss by an image": 200,
+    "miss by cache rm": 50,
+    "miss by expiry": 100,
+    "miss by fresh": 150,
+    "miss by its ref": 200,
+    "miss by retention": 350,
+    "miss by retry": 450,
+    "miss by schedule": 200,
+    "artifact expired": 250,
+    "output kept": 750,
+    "run removed": 20,
+}
 #: The three ways in which release 0.3.0 let broken commits be merged.
 OF_THE_RELEASE = ("a-skip-is-a-pass", "the-newest-ref-wins", "a-shell-passes")
 
@@ -68,14 +107,28 @@ def test_no_commit_is_green_without_proof() -> None:
 
 @pytest.mark.timeout(nightly.seeds(900, 14_400))
 def test_no_environment_goes_backwards_and_no_deployments_overlap() -> None:
-    report = runs.run(range(DEPLOYING_SEEDS), deploys=True)
+    report = runs.run(range(DEPLOYING_SEEDS), mode="deploys")
     assert report.failures == []
     assert nightly.idle(report.reached, DEPLOYED_BY_32, DEPLOYING_SEEDS / 32) == {}
 
 
-@pytest.mark.parametrize("deploys", [False, *nightly.only(True)])
-def test_a_seed_plays_the_same_history_twice(deploys: bool) -> None:
-    assert runs.run([1], events=100, deploys=deploys) == runs.run([1], events=100, deploys=deploys)
+@pytest.mark.timeout(nightly.seeds(900, 14_400))
+def test_a_run_with_reuse_equals_a_fresh_run() -> None:
+    report = runs.run(range(REUSING_SEEDS), mode="reuse")
+    assert report.failures == []
+    assert nightly.idle(report.reached, REUSED_BY_60, REUSING_SEEDS / 60) == {}
+
+
+def test_the_modelled_listing_is_that_of_git(tmp_path: Path) -> None:
+    forge = SimForge(tmp_path, ForgeKind.GITEA)
+    *_, contents = builds.near_misses(builds.building_contents(Random(0)))
+    command = ["git", "-C", str(tmp_path), "ls-tree", "-r", "-z", commit := forge.commit(contents)]
+    assert forge.list_files(commit) == subprocess.run(command, env=ENVIRONMENT, capture_output=True, check=True).stdout
+
+
+@pytest.mark.parametrize("mode", ["", *nightly.only("deploys", "reuse")])
+def test_a_seed_plays_the_same_history_twice(mode: str) -> None:
+    assert runs.run([1], events=100, mode=mode) == runs.run([1], events=100, mode=mode)
 
 
 @pytest.mark.parametrize("mutant", mutants.MUTANTS, ids=lambda mutant: mutant.name)
@@ -84,7 +137,7 @@ def test_a_mutant_still_stands_in_the_source(mutant: mutants.Mutant) -> None:
     compile(mutating.mutated(mutating.source_of(module).read_text(encoding="utf-8"), [(old, new)]), module, "exec")
 
 
-@pytest.mark.parametrize("name", mutants.BY_NAME if nightly.IS_NIGHTLY else OF_THE_RELEASE)
+@pytest.mark.parametrize("name", mutants.BY_NAME if nightly.IS_NIGHTLY else (*OF_THE_RELEASE, "names-are-not-keyed"))
 def test_every_mutant_is_killed(name: str) -> None:
     command = [sys.executable, "-m", "tests.support.commits", "--mutant", name]
     command += ["--invariant", "green"] if name in OF_THE_RELEASE else []

@@ -29,9 +29,8 @@ tasks:
         - requirements-dev.txt
         - launcher/inputs.sha256
         - README.md
-        - docs/guides/approvals.md
-        - docs/internals/architecture.md
-        - docs/reference/pipeline-syntax.md
+        - CONTRIBUTING.md
+        - docs
     reports: {junit: junit.xml}
     steps:
       - *install

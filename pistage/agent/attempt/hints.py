@@ -21,6 +21,11 @@ _MISSING = re.compile(
 )
 
 _NEEDS_GIT = re.compile(r"not a git repository|\.git\b|VCS status|setuptools.scm", re.IGNORECASE)
+_MISSES_SOMETHING = re.compile(
+    r"not found|no such|no module|no rule|missing|not exist|ENOENT"
+    r"|(?:not|n't|able to|failed to) (?:find|open|read|load|resolve)",
+    re.IGNORECASE,
+)
 _WORKSPACE = "/workspace"
 #: Where people keep their own files, and images hardly any.
 _PLACES_OF_PEOPLE = ("/data", "/home", "/media", "/mnt", "/opt", "/srv", "/Users", "/var/lib", "/var/www")
@@ -56,17 +61,19 @@ def of_reuse(task: Task, step: Step, last_words: str) -> str:
     if task.reuse is None:
         return ""
     if (found := RUN_VARIABLE.search(last_words)) is not None:
-        return f"a task with 'reuse' has no {found[0]}: pass the value in with 'env'"
+        return f"a task with 'reuse' has no {found[0]}: pass a value in with 'env', or use it in a later task"
     if task.checkout is None:
         return ""
     if _NEEDS_GIT.search(last_words):
         return "a task with 'reuse' has no .git: pass what Git would tell in with 'env'"
     path = PurePosixPath(posixpath.normpath(_missing_file(step, last_words) or "/"))
     name = str(path.relative_to(_WORKSPACE)) if path.parent.is_relative_to(_WORKSPACE) else ""
-    if name and not expression_of_list(task.reuse.paths).fullmatch(name):
+    brought = [posixpath.normpath(one.directory) for one in task.files if one.directory]  # by artifacts
+    if name and not expression_of_list([*task.reuse.paths, *brought]).fullmatch(name):
         return f"if {shortened(name, 200)} is in the repository, add it to reuse.paths: the task has only those files"
     listed = shortened(", ".join(task.reuse.paths), 100)
-    return "" if task.reuse.paths == ("**",) else f"the task has only the files of reuse.paths ({listed})"
+    may_lack = task.reuse.paths != ("**",) and _MISSES_SOMETHING.search(last_words)
+    return f"the task has only the files of reuse.paths ({listed})" if may_lack else ""
 
 
 def _missing_file(step: Step, last_words: str) -> PurePosixPath | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import posixpath
 import shutil
 from collections.abc import AsyncGenerator, Collection, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
@@ -26,6 +27,7 @@ DIRECTORY_DIGEST: Final = "/"
 _PIECE_BYTES: Final = 1 * limits.MIB
 _POINTER_START: Final = b"version https://git-lfs.github.com/spec/v1"
 _TARGET_BYTES_MAX: Final = 4095
+_NEVER_THERE: Final = "a checkout has no ignored files, and submodules only with checkout.submodules"
 
 
 def refusal(reason: str) -> ExecutionError:
@@ -140,18 +142,27 @@ class CheckoutFiles:
         self.size += entry.size
 
     def keep_only(self, patterns: Sequence[str]) -> None:
-        """Remove each `.git`, the files that do not pass the patterns, and the directories that are empty then."""
+        """Remove each `.git`, the files that do not pass the patterns, and the directories that are empty then.
+
+        ExecutionError if they evidently lack something: a task that searches for files would pass without them.
+        """
         passes = expression_of_list(patterns).fullmatch
         own = (one for one in self._entries.values() if "/.git/" not in f"/{one.path}/")
-        kept = {one.path for one in own if one.kind is not FileKind.DIRECTORY and passes(one.path)}
-        if not kept:  # a task that searches for files would pass, and be reused whatever changes
-            raise refusal(f"reuse.paths ({shown(', '.join(patterns))}) select no file: correct the patterns")
+        files = {one.path for one in own if one.kind is not FileKind.DIRECTORY and passes(one.path)}
+        if not files:
+            raise refusal(f"reuse.paths ({shown(', '.join(patterns))}) select no file; {_NEVER_THERE}")
         for pattern in (one for one in patterns if not one.startswith(NOT)):
-            if not any(map(expression_of_list([pattern]).fullmatch, kept)):
-                self.remarks.append(f"{shown(pattern)} in reuse.paths selects no file")
-        parents = set(kept)
+            if not any(map(expression_of_list([pattern]).fullmatch, files)):
+                self.remarks.append(f"{shown(pattern)} in reuse.paths selects no file; {_NEVER_THERE}")
+        kept = parents = files
         while parents := {path.rpartition("/")[0] for path in parents} - kept - {""}:
-            kept |= parents
+            kept = kept | parents
+        for link in sorted(path for path in files if self._entries[path].kind is FileKind.LINK):
+            target = posixpath.normpath(posixpath.join(posixpath.dirname(link), self._entries[link].target))
+            if target in self._entries and target not in kept and not passes(target):
+                raise refusal(
+                    f"the link {shown(link)} points to {shown(target)}: add that to reuse.paths, or exclude the link"
+                )
         self._entries, self.repositories = {path: self._entries[path] for path in kept}, {}
 
     def entries(self, *, at_s: int, is_open: bool, mounted: Collection[str] = ()) -> list[BundleEntry]:

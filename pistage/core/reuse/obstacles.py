@@ -14,6 +14,7 @@ from pistage.core.plans.secrets import ID_TOKEN
 #: The variables of Pistage that a task with `reuse` does not have.
 RUN_VARIABLE: Final = re.compile(r"PISTAGE_(?:(?:RUN|GIT|SCHEDULE)_\w+|SCHEDULED_AT|ATTEMPT|FENCE|AGENT)")
 _VARIABLE: Final = re.compile(r"\b(?:PISTAGE|GITHUB|GITLAB|CI)_[A-Z_]+\b")
+_COMMENT: Final = re.compile(r"^[ \t]*#.*", re.MULTILINE)
 _APART: Final = "move that to a task without 'reuse', and pass files to it as artifacts"
 
 
@@ -46,7 +47,7 @@ def obstacles_of(task: Task) -> Iterator[Obstacle]:
 
 def absent_variables(step: Step) -> Iterator[str]:
     """The variables of the run and the commit that a step names, although a task with `reuse` does not have them."""
-    named = dict.fromkeys(name for text in texts_in(step) for name in _VARIABLE.findall(text))
+    named = dict.fromkeys(name for text in texts_in(step) for name in _VARIABLE.findall(_COMMENT.sub("", text)))
     for name in (name for name in named if name not in step.env):
         if RUN_VARIABLE.fullmatch(name) or (step.compat is not None and is_fact_of_run(step.compat, name)):
             yield name

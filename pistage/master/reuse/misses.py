@@ -34,8 +34,8 @@ class MissExplainer:
         async with self._replica.reader.snapshot() as snapshot:
             same = await reuse_queries.last_with_key(snapshot, keyed.key.key)
             last = await reuse_queries.last_result(snapshot, self._run.row["id"], keyed.task.name, self._refs)
-        reasons = [] if last is None else [await self._changes_since(last, keyed)]
-        reasons += [] if same is None else [self._fate_of(same)]
+        reasons = [] if same is None else [self._fate_of(same)]
+        reasons += [] if last is None else [await self._changes_since(last, keyed)]
         vague = "it has no earlier result" if last is None else f"its inputs differ from those in {last['title']}"
         return "; ".join(filter(None, reasons)) or vague
 

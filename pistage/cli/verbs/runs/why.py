@@ -134,7 +134,9 @@ def _ways(task: Any) -> Iterator[str]:
 
 def _history(task: Any) -> Iterator[str]:
     """Why no earlier result was reused, ended attempts, and who cancelled the task."""
-    if (reuse := task.get("reuse")) and not reuse["is_hit"]:
+    if reuse := task.get("reuse"):
+        if reuse["is_hit"]:  # its attempts are those of another run
+            return
         yield f"not reused: {reuse['reason']}"
     for attempt in task["attempts"]:
         if attempt.get("finished_at"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 from typing import Final
 
 from pistage.core.definition.document import schemas
@@ -11,6 +12,9 @@ from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.readers.kept_files import lasting_field
 from pistage.core.definition.repository.dead_filters import check_paths
 from pistage.core.definition.repository.filters import paths_field, patterns_schema
+from pistage.core.definition.templates.template import is_template
+from pistage.core.paths.filters import expression_of_list
+from pistage.core.paths.selection import root_of
 from pistage.core.plans.plan import Task
 from pistage.core.plans.reuse import Reuse
 from pistage.core.reuse.obstacles import absent_variables, obstacles_of
@@ -23,7 +27,7 @@ REUSE: Final = level_of(
     KeySpec("paths", "The only files that the task gets; all by default. `!` excludes files.", patterns_schema()),
     KeySpec("for", "How long a result can be reused: a duration, or forever; 7d by default.", schemas.lasting()),
 )
-_PASS_IN: Final = "pass a value in, so that it counts as an input: env: {COMMIT: '{{ .git.commit }}'}"
+_PASS_IN: Final = "pass a value in, as in env: {COMMIT: '{{ .git.commit }}'}, or use the variable in a later task"
 
 
 def reuse_schema() -> Schema:
@@ -40,7 +44,23 @@ def with_reuse(task: Task, node: Node | None, report: DocumentReport) -> Task:
     for variable in dict.fromkeys(one for step in task.steps() for one in absent_variables(step)):
         message = f"the task '{name}' reads {variable}, which is not set in a task with 'reuse'"
         report.error(node, "not-reusable", message, _PASS_IN)
+    if isinstance(node, MapNode) and (paths := node.get("paths")) is not None:
+        _check_files(task, reuse, paths, report)
     return replace(task, reuse=reuse)
+
+
+def _check_files(task: Task, reuse: Reuse, at: Node, report: DocumentReport) -> None:
+    """Warn of `paths` that cannot cover what the task reads."""
+    if task.checkout is None:
+        message = "reuse.paths has no effect without a checkout: no change of a file makes this task run"
+        report.warn(at, "no-effect", message, "write reuse: true, or keep the file in .pistage/ of a repository")
+        return
+    passes = expression_of_list(reuse.paths).fullmatch
+    named = (posixpath.join(step.workdir, one) for step in task.steps() if step.cache for one in step.cache.files)
+    for path in dict.fromkeys(posixpath.normpath(one) for one in named if root_of(one) == one and not is_template(one)):
+        if (name := path.removeprefix("/workspace/")) != path and name[0] != "~" and not passes(name):
+            message = f"'{shortened(name)}' selects a cache, but the task does not get it"
+            report.warn(at, "not-in-paths", message, "add it to reuse.paths")
 
 
 def _reuse_field(report: DocumentReport, node: Node) -> Reuse | None:

@@ -49,13 +49,13 @@ async def test_a_ref_reads_its_own_results_and_those_of_main_and_writes_only_its
         assert (await site.push({"api/a": "b"})).hits == ["web"]
         assert (await site.push()).hits == ["api", "web"]
         tree.git("branch", "other")
-        assert (await site.look()).miss("api").endswith("but only branch topic reads its results")
+        assert (await site.look()).miss("api").count("but only branch topic reads its results")
         fork = await site.push_from_fork(7, {"web/w": "from a fork"})
         assert (fork.hits, fork.shown["state"]) == (["api"], "succeeded")
         same_name = PARTS.replace("name: CI", "name: shop/prices/CI").replace("cat web/w", "'true'")
         assert (await run(api, same_name)).hits == []
         merged = await site.push({"api/a": "b", "web/w": "from a fork"})
-        assert (merged.hits, merged.miss("web").endswith("but it is untrusted")) == ([], True)
+        assert (merged.hits, "but it is untrusted" in merged.miss("web")) == ([], True)
         tree.git("tag", "v1")
         assert (await site.look()).hits == ["api", "web"]
         tree.git("branch", "-D", "topic", "other")
@@ -115,5 +115,14 @@ async def test_patterns_that_select_nothing_fail_and_a_hit_repeats_the_note_on_o
     async with a_site(tmp_path, PARTS.replace("paths: web", "paths: wbe").replace("go.sum", "go.smu")) as site:
         for ended in (await site.push(FILES), await site.push()):
             assert "reuse.paths (wbe) select no file" in ended.tasks["web"]["reason"]
-            assert "api: go.smu in reuse.paths selects no file" in ended.shown["notes"]
+            assert "api: go.smu in reuse.paths selects no file" in str(ended.shown["notes"])
         assert ended.hits == ["api"]
+
+
+async def test_a_link_to_a_file_outside_the_paths_fails_the_checkout(tmp_path: Path) -> None:
+    async with a_site(tmp_path, PARTS) as site:
+        (api := site.watched.tree.directory / "api").mkdir()
+        for name, target in {"sum": "../go.sum", "built": "../out/app", "notes": "docs", "shared": "../web"}.items():
+            (api / name).symlink_to(target)
+        assert "the link api/shared points to web: add that" in (await site.push(FILES)).tasks["api"]["reason"]
+        assert (await site.push({"api/shared": None})).shown["state"] == "succeeded"

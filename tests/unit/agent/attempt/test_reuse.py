@@ -68,7 +68,8 @@ def test_the_environment_is_the_same_in_every_run(step: str) -> None:
         ("{paths: api}", "go: go.mod file not found", "the task has only the files of reuse.paths (api)"),
         ("true", "fatal: not a git repository (or any of the parent directories)", "a task with 'reuse' has no .git"),
         ("true", "KeyError: 'PISTAGE_GIT_BRANCH'", "a task with 'reuse' has no PISTAGE_GIT_BRANCH"),
-        ("true", "2 tests failed", ""),
+        ("{paths: api}", "2 tests failed", ""),
+        ("true", "go: go.mod file not found", ""),
         ("false", "fatal: not a git repository", ""),
     ],
 )

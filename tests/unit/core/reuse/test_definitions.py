@@ -82,3 +82,15 @@ def test_it_has_no_effect_inside_an_action_and_a_warning_says_so() -> None:
     assert only_task("name: a\ndep: Build", actions).reuse is None
     for own, codes in (("", ["no-effect"]), ("\nreuse: true", [])):
         assert [one.code for one in lint(f"name: a\ndep: Build{own}", actions=library(actions)).findings] == codes
+
+
+@pytest.mark.parametrize(
+    ("keys", "codes"),
+    [
+        ("reuse: {paths: api}, checkout: false", ["no-effect"]),
+        ("reuse: {paths: api}, cache: {paths: [c], key: k, files: [go.sum]}", ["not-in-paths"]),
+        ("reuse: {paths: api}, workdir: api, cache: {paths: [c], key: k, files: [go.sum, '*.lock', /etc/x]}", []),
+    ],
+)
+def test_paths_that_cannot_cover_what_the_task_reads_are_a_warning(keys: str, codes: list[str]) -> None:
+    assert [one.code for one in lint(a_file(keys), actions=None).findings] == codes

@@ -241,6 +241,7 @@ CREATE TABLE run (
   idle_since INTEGER, -- not NULL while it does nothing but wait for approvals
   idle_ms INTEGER NOT NULL DEFAULT 0, -- how long it was idle between its start and idle_since, or its end
   idle_before_start_ms INTEGER NOT NULL DEFAULT 0,
+  identity TEXT, -- when it, or the run that it retries, was made: the SHA-256 of its action, or its repository's doubt
   plan TEXT NOT NULL, -- JSON of the Plan without its tasks, which stand in task.spec
   source TEXT NOT NULL -- the document as it was submitted
 );

@@ -83,6 +83,11 @@ _UNUSED: Final = "UPDATE task_key SET inputs = '{}' WHERE run_id = ? AND positio
 _IMAGES: Final = "UPDATE task_key SET images = ? WHERE run_id = ? AND position = ?"
 _WITH_KEY: Final = "DELETE FROM task_result WHERE key != '' AND key = ?"
 _LEFT_BY: Final = "DELETE FROM task_result WHERE run_id = ? AND position = COALESCE(?, position) AND key != ''"
+_MADE_ON: Final = """
+DELETE FROM task_result WHERE key != '' AND ? = (
+  SELECT agent_id FROM task JOIN attempt ON attempt.id = task.attempt_id
+  WHERE task.run_id = task_result.run_id AND task.position = task_result.position)
+"""
 
 
 def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None = None) -> None:
@@ -139,6 +144,16 @@ def forget_key(tx: Transaction, key: str, ref: str) -> int:
 def forget_incomplete(tx: Transaction, run_id: str, position: int | None = None) -> None:
     """A run, or one of its tasks, has lost logs or artifacts, so `reuse` cannot have its results any more."""
     tx.db.execute(_LEFT_BY, (run_id, position))
+
+
+def forget_agent(tx: Transaction, agent_id: str) -> None:
+    """An agent is revoked, so what has passed there proves nothing for `reuse`."""
+    tx.db.execute(_MADE_ON, (agent_id,))
+
+
+def forget_reusable(tx: Transaction, repository_id: str, ref: str) -> None:
+    """A ref was deleted. Even if its name is in use again, `reuse` cannot have its results."""
+    tx.db.execute("DELETE FROM task_result WHERE repository_id = ? AND ref = ? AND key != ''", (repository_id, ref))
 
 
 def forget_ref(tx: Transaction, repository_id: str, ref: str) -> None:

@@ -101,7 +101,7 @@ def key_of(inputs: TaskInputs) -> ResultKey:
     """The key for these inputs."""
     parts: defaultdict[str, list[object]] = defaultdict(list)
     for name, value in (
-        ("the scope", (_FORMAT, *inputs.scope)),
+        ("the cache scope", (_FORMAT, *inputs.scope)),
         (FILES, inputs.files),
         *((f"the matrix value {name}", value) for name, value in inputs.matrix.items()),
         *((f"the artifact in {place}", digest) for place, digest in inputs.artifacts.items()),

@@ -200,6 +200,16 @@ _REUSE_MUTANTS = (
         (_CACHES, '"unaccepted": reaching(unaccepted, task["name"]),', ""),
     ),
     _mutant(
+        "a-deleted-action-is-any-pipeline",
+        "an editor deletes an action, whose running task then restores the cache of a look-alike",
+        (_CACHES, '"run": doubted_run,', ""),
+    ),
+    _mutant(
+        "an-impostor-is-the-repository",
+        "main reuses what another repository has made at its address",
+        (_CACHES, "AND standing != 'same')", "AND 0)"),
+    ),
+    _mutant(
         "a-result-is-for-any-input",
         "a push reuses the result of a manual run with a runner's input",
         ("core.reuse.keys", '{"the parameter {}": "name value"}', '{"the parameter {}": "name"}'),
@@ -222,6 +232,7 @@ _REUSE_MUTANTS = (
             "await _refuse_if_suspended(",
             '"info" in row.keys() and await _refuse_if_suspended(',
         ),
+        (_IDENTITIES, "task_results.forget_reusable(tx, repository_id, ref)", "pass"),
     ),
     _mutant(
         "a-result-outlasts-its-secret",
@@ -271,5 +282,7 @@ SHOWN_BY = {
     "a-hit-is-for-any-branch": (17, "of-branch"),
     "a-hit-is-for-strangers": (17, "trusted"),
     "a-hit-ignores-a-suspension": (18, "same-branch"),
+    "a-deleted-action-is-any-pipeline": (19, "result-action"),
+    "an-impostor-is-the-repository": (20, "result-repository"),
     "a-result-outlasts-its-secret": (16, "result-values"),
 }

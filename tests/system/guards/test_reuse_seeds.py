@@ -4,11 +4,11 @@ import pytest
 
 from tests.support import nightly
 from tests.support.guards import runs
-from tests.support.guards.reuse.world import ImpostorWorld, ReuseWorld, SwapWorld
+from tests.support.guards.reuse.world import ReuseWorld
 
 pytestmark = pytest.mark.usefixtures("in_background")
 
-SEEDS = range(21, 21 + nightly.seeds(1, 57))  # by night each rival comes first three times
+SEEDS = range(40, 40 + nightly.seeds(1, 63))  # by night each rival comes first three times
 #: What a seed must reach on average, about half of what it does. A miss counts if only the named guard explains it.
 REACHED_BY_ONE = {
     "a hit": 6,
@@ -44,11 +44,10 @@ def test_no_run_reuses_a_result_that_it_may_not_have() -> None:
     assert nightly.idle(report.reached, wanted, len(SEEDS)) == {}
 
 
-@pytest.mark.xfail(reason="the owner of a task's caches changes after its key is made", strict=True)
-def test_an_editor_who_deletes_an_action_does_not_shape_its_result() -> None:
-    assert runs.run([0], events=6, kind=SwapWorld).failures == []
+@pytest.mark.parametrize("rival", ["swap_action", "impersonate"])
+def test_a_run_whose_identity_is_in_doubt_gives_no_other_run_a_result(rival: str) -> None:
+    class OneRival(ReuseWorld):
+        def rivals(self):
+            return [getattr(self, rival)]
 
-
-@pytest.mark.xfail(reason="a run leaves a result while its repository is unconfirmed", strict=True)
-def test_another_repository_at_the_address_gives_main_no_result() -> None:
-    assert runs.run([0], events=6, kind=ImpostorWorld).failures == []
+    assert runs.run([0], events=6, kind=OneRival).failures == []

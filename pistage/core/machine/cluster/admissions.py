@@ -7,6 +7,7 @@ from typing import Final, assert_never
 
 from pistage.core import commands as c
 from pistage.core import limits
+from pistage.core.machine import task_results
 from pistage.core.machine.cluster import agents
 from pistage.core.machine.outcome import Transaction
 from pistage.errors import Code, PistageError
@@ -68,6 +69,7 @@ def carry_out(tx: Transaction, command: c.AdmissionCommand) -> dict[str, object]
                 "UPDATE agent_credential SET revoked_at = ? WHERE agent_id = ? AND revoked_at IS NULL",
                 (tx.at, command.agent_id),
             )
+            task_results.forget_agent(tx, command.agent_id)
             return {"is_revoked": gone.rowcount > 0}
         case c.RefreshCredentials():
             tx.db.executemany(_STILL_KNOWN, [(tx.at, digest) for digest in command.known])
@@ -112,6 +114,8 @@ def _revoke_invitation(tx: Transaction, command: c.RevokeInvitation) -> dict[str
         "UPDATE agent_credential SET revoked_at = ? WHERE invitation = ? AND revoked_at IS NULL",
         (tx.at, command.digest),
     )
+    for agent_id in revoked:
+        task_results.forget_agent(tx, agent_id)
     return {"revoked": revoked}
 
 

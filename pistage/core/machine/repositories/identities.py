@@ -7,7 +7,7 @@ from typing import Final
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
-from pistage.core.machine import suspensions
+from pistage.core.machine import suspensions, task_results
 from pistage.core.machine.environments import deployments
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories.rows import RepositoryStanding, StoredRepository, repository_with_id
@@ -59,6 +59,7 @@ def note_deletion(tx: Transaction, repository_id: str, ref: str, at: int | None 
     """A ref is deleted, or was `at` a time of the forge's history. That repeats what is known, or is long past."""
     if at is None or tx.db.execute(_IS_NEWS, (repository_id, ref, at)).fetchone() is not None:
         suspensions.suspend(tx, repository_id, ref, f"{ref_text(ref)} was deleted or renamed")
+        task_results.forget_reusable(tx, repository_id, ref)
     tx.db.execute(_DELETED, (repository_id, ref, tx.at if at is None else at))
 
 

@@ -2,6 +2,7 @@
 
 Anybody can give a definition the name of an action, so the name alone must not lead to files that run with its secrets.
 Nor do the caches of code that no admin has accepted, or that nobody has approved, reach code that has more rights.
+A run shares none if it has become or ceased to be an action, or was made while its repository was in doubt.
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from pistage.core.commands import versions
+from pistage.core.machine.masters import command_version
+from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs.legs import SPEC
 from pistage.core.machine.unaccepted_actions import UNACCEPTED, reaching
 from pistage.core.plans.secrets import secret_uses_of
@@ -19,14 +22,21 @@ from pistage.value import Frozen
 
 #: How the `action` of an owner begins that is a digest.
 APART: Final = "apart:"
+_ACTION: Final = """
+(SELECT sha256 FROM action WHERE action.project = run.project AND action.name = run.name AND text = run.source)
+"""
+_IDENTITY: Final = f"""
+SELECT COALESCE((SELECT standing FROM repository WHERE id = run.repository_id AND standing != 'same'), {_ACTION})
+FROM run WHERE id = ?
+"""
 _OWNER: Final = f"""
-SELECT run.project, run.name, run.is_untrusted, COALESCE(run.stranger, 'run ' || run.id), run.plan, {SPEC},
-  (SELECT sha256 FROM action WHERE action.project = run.project AND action.name = run.name AND text = run.source),
+SELECT run.project, run.name, run.is_untrusted, COALESCE(run.stranger, 'run ' || run.id), run.plan, {SPEC}, {_ACTION},
   (SELECT value FROM meta WHERE key = 'command_version'), run.repository_id, run.git_ref, {UNACCEPTED},
   (SELECT decided_by FROM approval
    WHERE approval.run_id = run.id AND approval.position = COALESCE(task.leg_of, task.position)),
   IIF(run.repository_id IS NULL AND EXISTS (
-    SELECT 1 FROM task AS one WHERE one.run_id = run.id AND instr(one.spec, '"approval":{{')), run.source, NULL)
+    SELECT 1 FROM task AS one WHERE one.run_id = run.id AND instr(one.spec, '"approval":{{')), run.source, NULL),
+  IIF(run.identity IS {_ACTION}, NULL, run.id)
 FROM task JOIN run ON run.id = task.run_id
 """
 #: Selects the row for `cache_owner` by the id of an attempt.
@@ -52,6 +62,13 @@ class CacheOwner(Frozen):
     git_ref: str = ""
 
 
+def pin_identity(tx: Transaction, run_ids: Sequence[str]) -> None:
+    """Note what new runs of one name and text are: an action, of a repository that is in doubt, or neither."""
+    (identity,) = tx.db.execute(_IDENTITY, (run_ids[0],)).fetchone()
+    if identity is not None and command_version(tx.db) >= versions.GUARDED_CODE_SINCE:
+        tx.db.executemany("UPDATE run SET identity = ? WHERE id = ?", [(identity, run_id) for run_id in run_ids])
+
+
 def cache_owner(row: Sequence[Any]) -> CacheOwner:
     """The owner in a row of `OWNER_OF_ATTEMPT`."""
     project, pipeline, is_untrusted, stranger, plan, spec, whole, version, repository_id, git_ref, *guards = row
@@ -75,7 +92,11 @@ def cache_owner(row: Sequence[Any]) -> CacheOwner:
 
 
 def _apart_by(
-    task: Mapping[str, Any], unaccepted: str | None = None, approver: str | None = None, gated_source: str | None = None
+    task: Mapping[str, Any],
+    unaccepted: str | None = None,
+    approver: str | None = None,
+    gated_source: str | None = None,
+    doubted_run: str | None = None,
 ) -> dict[str, object]:
     """What another task must have in common with this one to share its caches.
 
@@ -87,5 +108,6 @@ def _apart_by(
         "unaccepted": reaching(unaccepted, task["name"]),
         "approved": approver and [approver, secrets],
         "source": gated_source,
+        "run": doubted_run,
     }
     return {name: part for name, part in parts.items() if part}

@@ -28,11 +28,11 @@ _COPY_RUN = """
 INSERT INTO run (id, project, name, number, owner, started_by, nominal, state, reason, priority, queue, concurrency,
                  concurrency_limit, retry_of, notes, is_pinned, output_dropped_reason, created_at, is_untrusted,
                  stranger, repository, git_event, git_file, git_ref, git_commit, pull_request, plan, source,
-                 needs_approval, repository_id, timezone, caption, is_backfill)
+                 needs_approval, repository_id, timezone, caption, is_backfill, identity)
 SELECT :run_id, project, name, :number, :owner, :trigger, nominal, 'queued', '', IIF(:stranger IS NULL, priority, 0),
        queue, IIF(:stranger IS NULL, concurrency, :group), concurrency_limit, id, '[]', 0, '', :at, is_untrusted,
        :stranger, repository, git_event, git_file, git_ref, git_commit, pull_request, plan, source,
-       needs_approval, repository_id, timezone, caption, is_backfill
+       needs_approval, repository_id, timezone, caption, is_backfill, identity
 FROM run WHERE id = :source
 """
 _COPY_TASKS = """

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import groupby
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
@@ -21,6 +22,7 @@ from pistage.core.machine.outcome import ReleaseRun, Transaction
 from pistage.core.machine.repository_runs import ref_of, repository_id_of
 from pistage.core.machine.runs import concurrency as groups
 from pistage.core.machine.runs import strangers
+from pistage.core.machine.runs.cache_owners import pin_identity
 from pistage.core.machine.runs.dependencies import PendingTask, Transition, run_state, transitions_of
 from pistage.core.machine.runs.due_afters import mark_due_afters
 from pistage.core.machine.runs.queued_tasks import expiry
@@ -173,6 +175,8 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
     tx.db.executemany(_INSERT_RUN, run_rows)
     if origin.repository_id is not None:
         tx.db.executemany(_MARK_RUN, [(origin.repository_id, origin.needs_approval or None, one[0]) for one in made])
+    for _, of_one_name in groupby(runs, key=lambda run: run[1].name):
+        pin_identity(tx, [run_id for run_id, _ in of_one_name])
     tx.db.executemany(_INSERT_TASK, task_rows)
     for run_id, number, draft in made:
         tx.changes.extend([TaskQueued(_waiting(origin, tx.at, run_id, draft, task)) for task in draft.queued])

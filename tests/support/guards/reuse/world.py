@@ -18,7 +18,7 @@ from tests.support.guards.world import World
 Event = Callable[[], Awaitable[None]]
 _RELEASE, _LINT = "Release", "Lint"  # the one is started, and the other is called
 _HOLD = {"hold_s": 600}
-_EVENTS_A_ROUND = 6  # so that a seed of the usual length has each rival
+_EVENTS_A_ROUND = 5  # so that a seed of the usual length has each rival
 
 
 class ReuseWorld(World):
@@ -42,7 +42,7 @@ class ReuseWorld(World):
         rivals = [self.push_branch, self.push_tag, self.open_pull, self.open_fork, self.submit, self.start_by_hand]
         rivals += [self.start_stray, self.open_shell, self.pause, self.break_fork, self.break_main, self.add_again]
         rivals += [self.race_action, self.call_unaccepted, self.submit_twice, self.submit_untrusted]
-        return [*rivals, self.change_value, self.ask_for_secret, self.lose_main]
+        return [*rivals, self.change_value, self.ask_for_secret, self.lose_main, self.swap_action, self.impersonate]
 
     async def play(self, events: int) -> None:
         """Violation if an invariant falls."""
@@ -169,8 +169,12 @@ class ReuseWorld(World):
         await self._play(self.push_main, self._add_again)
 
     async def impersonate(self) -> None:
+        """No task asks for a secret meanwhile, which would have to wait for the provider."""
+        await self._finish_work()
+        self._use_task()
         with self._forge.impersonated():
-            await self._play(self.push_main)
+            await self.push_main()
+            await self._finish_work()
 
     async def _add_again(self) -> None:
         admin = self._admin_of(self._home)
@@ -340,17 +344,3 @@ class ReuseWorld(World):
         body = Pipeline(own=code, reuse="nothing").written() | {"name": _RELEASE}
         if await self._call(who, "PUT actions/{name}", project, _RELEASE, body) is not None:
             project.actions[_RELEASE] = code
-
-
-class SwapWorld(ReuseWorld):
-    """Every round is `swap_action`. It belongs among the usual rivals once Pistage withstands it."""
-
-    def rivals(self) -> list[Event]:
-        return [self.swap_action]
-
-
-class ImpostorWorld(ReuseWorld):
-    """The same for `impersonate`."""
-
-    def rivals(self) -> list[Event]:
-        return [self.impersonate]

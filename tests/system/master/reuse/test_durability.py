@@ -4,7 +4,9 @@ import shutil
 from datetime import datetime
 from pathlib import Path
 
-from pistage.core.commands import ArtifactKey, RemoveArtifacts, versions
+import pytest
+
+from pistage.core.commands import ArtifactKey, RemoveArtifacts, RevokeAgent, versions
 from pistage.master.state.layout import MasterPath
 from tests.support.chaos.group import until
 from tests.support.master.backup.clusters import back_up, context_of, restore
@@ -39,6 +41,28 @@ async def test_a_new_leader_reuses_what_the_old_one_stored(tmp_path: Path) -> No
         await masters.stop(old.url)
         hit = await run(await masters.leader(other_than=old.url), BUILD)
         assert (hit.hits, await left_by(hit)) == (["main"], WHOLE)
+
+
+async def test_tasks_run_as_usual_until_all_masters_are_upgraded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with a_cluster(tmp_path) as api:
+        with monkeypatch.context() as patch:
+            patch.setattr(type(api.master.context.replica), "command_version", versions.RESULTS_SINCE - 1)
+            early = [await run(api, BUILD), await run(api, BUILD)]
+        assert [(one.tasks["main"]["reuse"], await left_by(one)) for one in early] == [(None, WHOLE)] * 2
+        assert (await run(api, BUILD)).miss() == "it has no earlier result"
+        assert (await run(api, BUILD)).hits == ["main"]
+
+
+async def test_revoking_an_agent_removes_its_results(tmp_path: Path) -> None:
+    async with a_cluster(tmp_path) as api:
+        await run(api, BUILD)
+        [agent] = (await api.call("GET", "/api/v1/agents"))[1]["items"]
+        await propose(api, RevokeAgent(agent_id="another"))
+        assert await results(api) == [("main", None)]
+        await propose(api, RevokeAgent(agent_id=agent["id"]))
+        assert await results(api) == []
 
 
 async def test_a_restore_keeps_the_files_of_earlier_hits_and_forgets_the_results(tmp_path: Path) -> None:

@@ -187,11 +187,12 @@ def test_the_pipeline_of_this_repository_runs_its_checks(tree: WorkingTree, caps
     shutil.copytree(ROOT / ".pistage", ".pistage", dirs_exist_ok=True)
     assert execute(["lint", "-o", "json"]) == 0
     assert [one["findings"] for one in json.loads(capsys.readouterr().out)] == [[]]
-    (task,) = plans(capsys)[".pistage/ci.yaml"]["tasks"]
-    install, check, tests = task["body"]["children"]
-    assert task["checkout"] is not None and "pytest" in tests["script"]
-    named = [install["script"].split()[0], check["script"], *install["cache"]["files"]]
-    assert check["script"] == "scripts/lint" and all((ROOT / file).is_file() for file in named)
+    lint, unit = plans(capsys)[".pistage/ci.yaml"]["tasks"]
+    (install, check), (_, tests) = lint["body"]["children"], unit["body"]["children"]
+    assert all(task["checkout"] and task["reuse"] for task in (lint, unit)) and "pytest" in tests["script"]
+    named = [install["script"].split()[0], check["script"].split()[-1], *install["cache"]["files"]]
+    assert check["script"].endswith("scripts/lint") and all((ROOT / file).is_file() for file in named)
+    assert all((ROOT / path).exists() for path in unit["reuse"]["paths"])
 
 
 @pytest.mark.usefixtures("tree")

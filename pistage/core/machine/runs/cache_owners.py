@@ -13,8 +13,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from pistage.core.commands import versions
-from pistage.core.machine.masters import command_version
-from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs.legs import SPEC
 from pistage.core.machine.unaccepted_actions import UNACCEPTED, reaching
 from pistage.core.plans.secrets import secret_uses_of
@@ -25,10 +23,13 @@ APART: Final = "apart:"
 _ACTION: Final = """
 (SELECT sha256 FROM action WHERE action.project = run.project AND action.name = run.name AND text = run.source)
 """
-_IDENTITY: Final = f"""
-SELECT COALESCE((SELECT standing FROM repository WHERE id = run.repository_id AND standing != 'same'), {_ACTION})
-FROM run WHERE id = ?
+#: The `identity` of a new `run`: the action that it is, if any.
+IDENTITY_OF_ACTION: Final = f"""
+IIF((SELECT CAST(value AS INTEGER) FROM meta WHERE key = 'command_version') >= {versions.GUARDED_CODE_SINCE},
+    {_ACTION}, NULL)
 """
+#: What takes its place if the run's repository (?1) is in doubt.
+IDENTITY_IN_DOUBT: Final = "(SELECT standing FROM repository WHERE id = ?1 AND standing != 'same')"
 _OWNER: Final = f"""
 SELECT run.project, run.name, run.is_untrusted, COALESCE(run.stranger, 'run ' || run.id), run.plan, {SPEC}, {_ACTION},
   (SELECT value FROM meta WHERE key = 'command_version'), run.repository_id, run.git_ref, {UNACCEPTED},
@@ -60,13 +61,6 @@ class CacheOwner(Frozen):
     action: str = ""
     repository_id: str = ""
     git_ref: str = ""
-
-
-def pin_identity(tx: Transaction, run_ids: Sequence[str]) -> None:
-    """Note what new runs of one name and text are: an action, of a repository that is in doubt, or neither."""
-    (identity,) = tx.db.execute(_IDENTITY, (run_ids[0],)).fetchone()
-    if identity is not None and command_version(tx.db) >= versions.GUARDED_CODE_SINCE:
-        tx.db.executemany("UPDATE run SET identity = ? WHERE id = ?", [(identity, run_id) for run_id in run_ids])
 
 
 def cache_owner(row: Sequence[Any]) -> CacheOwner:

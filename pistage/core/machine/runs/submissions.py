@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import groupby
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
@@ -22,7 +21,7 @@ from pistage.core.machine.outcome import ReleaseRun, Transaction
 from pistage.core.machine.repository_runs import ref_of, repository_id_of
 from pistage.core.machine.runs import concurrency as groups
 from pistage.core.machine.runs import strangers
-from pistage.core.machine.runs.cache_owners import pin_identity
+from pistage.core.machine.runs.cache_owners import IDENTITY_IN_DOUBT, IDENTITY_OF_ACTION
 from pistage.core.machine.runs.dependencies import PendingTask, Transition, run_state, transitions_of
 from pistage.core.machine.runs.due_afters import mark_due_afters
 from pistage.core.machine.runs.queued_tasks import expiry
@@ -48,9 +47,14 @@ run_id ready_at finished_at position name state reason needs run_when is_skip_pl
 queue_timeout_ms cpus_milli memory_bytes gpus attempts failures legs_max fails_fast may_fail late_state
 reuse_state spec
 """.split()  # noqa: SIM905 - the same
-_INSERT_RUN = f"INSERT INTO run ({', '.join(_RUN_COLUMNS)}) VALUES ({', '.join('?' * len(_RUN_COLUMNS))})"
+_INSERT_RUN = f"""
+INSERT INTO run ({", ".join(_RUN_COLUMNS)}, identity)
+SELECT *, {IDENTITY_OF_ACTION} FROM (SELECT {", ".join(f"? AS {name}" for name in _RUN_COLUMNS)}) AS run
+"""
 _INSERT_TASK = f"INSERT INTO task ({', '.join(_TASK_COLUMNS)}) VALUES ({', '.join('?' * len(_TASK_COLUMNS))})"
-_MARK_RUN = "UPDATE run SET repository_id = ?, needs_approval = ? WHERE id = ?"
+_MARK_RUN = f"""
+UPDATE run SET repository_id = ?1, needs_approval = ?2, identity = COALESCE({IDENTITY_IN_DOUBT}, identity) WHERE id = ?3
+"""
 _TAKE_NUMBERS = """
 INSERT INTO pipeline (project, name, last_number) VALUES (:project, :name, :counted_from + :count)
 ON CONFLICT (project, name) DO UPDATE SET last_number = last_number + :count
@@ -175,8 +179,6 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
     tx.db.executemany(_INSERT_RUN, run_rows)
     if origin.repository_id is not None:
         tx.db.executemany(_MARK_RUN, [(origin.repository_id, origin.needs_approval or None, one[0]) for one in made])
-    for _, of_one_name in groupby(runs, key=lambda run: run[1].name):
-        pin_identity(tx, [run_id for run_id, _ in of_one_name])
     tx.db.executemany(_INSERT_TASK, task_rows)
     for run_id, number, draft in made:
         tx.changes.extend([TaskQueued(_waiting(origin, tx.at, run_id, draft, task)) for task in draft.queued])

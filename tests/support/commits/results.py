@@ -23,10 +23,15 @@ class BuildRun:
     commit: BuildCommit
     kind: str  # its event, "retry" or "fresh"
     is_untrusted: bool
+    is_in_doubt: bool  # made while its repository was unconfirmed
+
+    @property
+    def changes_results(self) -> bool:
+        return not (self.is_untrusted or self.is_in_doubt)
 
     @property
     def may_reuse(self) -> bool:
-        return self.kind not in {"retry", "fresh", "schedule"}
+        return self.kind not in {"retry", "fresh", "schedule"} and not self.is_in_doubt
 
     def __str__(self) -> str:
         return f"{self.title} ({self.kind}, {self.ref})"
@@ -72,7 +77,7 @@ class Ledger:
 
 
 class ResultOracle:
-    """It takes Pistage's word only for which runs and refs there are, and for a mark as untrusted."""
+    """It takes Pistage's word only for which runs and refs there are, and for a mark as untrusted or in doubt."""
 
     def __init__(self, blocks: SimBlocks, sessions: SimSessions, reached: Counter[str]) -> None:
         self._blocks, self._sessions, self._reached = blocks, sessions, reached
@@ -112,13 +117,13 @@ class ResultOracle:
         ledger, run = self.ledger, self.runs[job[0]]
         until = at + 1_000 * DURATIONS_S[run.commit.file.task_of(job[1]).lasts]
         ledger.made[job] = made = Made(job, product, bundle, self._sessions.image, until)
-        if job in ledger.keyed and not run.is_untrusted and run.id not in ledger.debugged and run.ref in self._refs:
+        if job in ledger.keyed and run.changes_results and run.id not in ledger.debugged and run.ref in self._refs:
             ledger.results[run.ref, self.inputs_of(job)] = made
             self._fates.pop(self.inputs_of(job), None)
 
     def note_failure(self, job: Job) -> None:
         self.ledger.failed.add(job[0])
-        if job in self.ledger.keyed and not self.runs[job[0]].is_untrusted:
+        if job in self.ledger.keyed and self.runs[job[0]].changes_results:
             failed = self.inputs_of(job)
             self._forget("a failure", lambda _, inputs, __: inputs == failed)
 
@@ -197,7 +202,7 @@ class ResultOracle:
         """Why inputs that have passed before run again; "" for new ones."""
         refs = {ref for ref, inputs in self.ledger.results if inputs == reading.inputs}
         if not run.may_reuse:
-            return run.kind if refs else ""
+            return "" if not refs else "doubt" if run.is_in_doubt else run.kind
         if reading.found:
             is_moved = any(one.image != self._sessions.image for one in reading.found)
             return "a late decision" if not stays else "an image" if is_moved else "a lost block"

@@ -144,7 +144,8 @@ class ReusingWorld(World):
         contents: Any = self.forge.commits[commit].contents
         kind = "retry" if row["retry_of"] else "fresh" if run_id in self._fresh else row["git_event"]
         built, is_untrusted = BuildCommit(commit, contents, row["git_file"]), row["is_untrusted"] or ref in self._forks
-        self.truth.runs[run_id] = BuildRun(run_id, row["title"], ref, built, kind, bool(is_untrusted))
+        marks = (bool(is_untrusted), row["identity"] is not None)
+        self.truth.runs[run_id] = BuildRun(run_id, row["title"], ref, built, kind, *marks)
         self._open[run_id] = None
 
     # --- the leader --------------------------------------------------------------------------------------------------

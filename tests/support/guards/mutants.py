@@ -232,7 +232,7 @@ _REUSE_MUTANTS = (
             "await _refuse_if_suspended(",
             '"info" in row.keys() and await _refuse_if_suspended(',
         ),
-        (_IDENTITIES, "task_results.forget_reusable(tx, repository_id, ref)", "pass"),
+        (_IDENTITIES, "task_results.forget_reusable(tx, repository.id, ref)", "pass"),
     ),
     _mutant(
         "a-result-outlasts-its-secret",

@@ -109,7 +109,7 @@ def _put(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Non
         tx.db.execute("DELETE FROM head WHERE repository_id = ? AND ref = ?", (repository.id, move.ref))
         task_results.forget_ref(tx, repository.id, move.ref)
         if command_version(tx.db) >= versions.PUSHES_SINCE:
-            identities.note_deletion(tx, repository.id, move.ref)
+            identities.note_deletion(tx, repository, move.ref)
         return
     pull_request = None if move.pull_request is None else codec.to_json(PullRequest, move.pull_request)
     files = None if move.files is None else codec.canonical_json(move.files)

@@ -11,7 +11,7 @@ from pistage.core.machine import suspensions, task_results
 from pistage.core.machine.environments import deployments
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories.rows import RepositoryStanding, StoredRepository, repository_with_id
-from pistage.core.machine.runs import approval_requests
+from pistage.core.machine.runs import approval_requests, kept_files
 from pistage.core.machine.subjects import Subject
 from pistage.core.plans.git import BRANCHES
 from pistage.core.repositories.pushes import ForgeAccount, Push
@@ -55,19 +55,20 @@ def carry_out(tx: Transaction, command: c.IdentityCommand) -> dict[str, object]:
     return {}
 
 
-def note_deletion(tx: Transaction, repository_id: str, ref: str, at: int | None = None) -> None:
+def note_deletion(tx: Transaction, repository: StoredRepository, ref: str, at: int | None = None) -> None:
     """A ref is deleted, or was `at` a time of the forge's history. That repeats what is known, or is long past."""
-    if at is None or tx.db.execute(_IS_NEWS, (repository_id, ref, at)).fetchone() is not None:
-        suspensions.suspend(tx, repository_id, ref, f"{ref_text(ref)} was deleted or renamed")
-        task_results.forget_reusable(tx, repository_id, ref)
-    tx.db.execute(_DELETED, (repository_id, ref, tx.at if at is None else at))
+    if at is None or tx.db.execute(_IS_NEWS, (repository.id, ref, at)).fetchone() is not None:
+        suspensions.suspend(tx, repository.id, ref, f"{ref_text(ref)} was deleted or renamed")
+        task_results.forget_reusable(tx, repository.id, ref)
+        kept_files.remove_caches_of(tx, repository.project, repository.id, ref)
+    tx.db.execute(_DELETED, (repository.id, ref, tx.at if at is None else at))
 
 
 def note_default_branch(tx: Transaction, repository: StoredRepository, name: str) -> None:
     """A default branch that nobody has seen before is the former one under another name, which is free since."""
     former = repository.default_branch
     if former and name not in {"", former} and not tx.db.execute(_HEAD_AT, (repository.id, BRANCHES + name)).fetchone():
-        note_deletion(tx, repository.id, BRANCHES + former)
+        note_deletion(tx, repository, BRANCHES + former)
 
 
 def _identify(tx: Transaction, repository: StoredRepository, command: c.IdentifyRepository) -> RepositoryStanding:
@@ -92,7 +93,7 @@ def _identify(tx: Transaction, repository: StoredRepository, command: c.Identify
 def _note(tx: Transaction, repository: StoredRepository, push: Push) -> bool:
     """Returns whether it tells something new about a commit. Runs that were made before get their sender."""
     if not push.after:
-        note_deletion(tx, repository.id, push.ref, push.at)
+        note_deletion(tx, repository, push.ref, push.at)
         return False
     row = (repository.id, push.ref, push.after, push.before, codec.to_json(ForgeAccount, push.account))
     is_new = tx.db.execute(_ADD, (*row, push.is_author, tx.at)).rowcount > 0

@@ -13,6 +13,7 @@ from pistage.core import limits
 from pistage.core.definition import make_plan
 from pistage.core.model import Feature
 from pistage.core.plans.git import GitFacts
+from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.core.repositories.settings import ForkRule
 from pistage.master.planning.planner import predefined_action
 from pistage.master.state.queries.repositories import repository_queries
@@ -212,6 +213,18 @@ async def test_a_ref_reads_its_own_cache_then_that_of_the_default_branch(api: Ap
     assert await refs(f"?repository={NAME}") == ["refs/heads/early", "refs/heads/main"]
     await propose(api, c.DeleteRepository(project="default", name=NAME))
     assert await refs() == [None]
+
+
+async def test_a_branch_that_is_deleted_and_pushed_again_unseen_loses_its_caches(api: Api) -> None:
+    async with an_agent(api, features=tuple(Feature)) as (agent, _):
+        await a_run_of(api, a_push("topic"), CACHED)
+        assert await swap_cache(api, agent, "former") is None
+        async with api.master.context.replica.reader.snapshot() as snapshot:
+            [(repository_id,)] = await snapshot.rows("SELECT id FROM repository")
+        deletion = Push(ref="refs/heads/topic", after="", account=ForgeAccount(login="eve"))
+        await propose(api, c.NotePushes(repository_id=repository_id, pushes=(deletion,)))
+        await a_run_of(api, a_push("topic", "c" * 40), CACHED)
+        assert await swap_cache(api, agent, "new") is None
 
 
 async def test_the_name_of_a_pipeline_means_the_default_branch(api: Api) -> None:

@@ -107,9 +107,8 @@ def note_archived(db: sqlite3.Connection, run_id: str, url: str, place: str) -> 
 def forget_output(db: sqlite3.Connection, run_ids: Sequence[str]) -> None:
     """Record that these runs lost their output after the state was saved. No entry did that, so there is no event."""
     position, readers = meta.position(db), db.execute(_REUSING, (json.dumps(run_ids),))
-    newest_first = sorted(
-        {*run_ids, *(one for (one,) in readers)}, reverse=True
-    )  # those that reuse a run went before it
+    # Runs that reuse another lose their output before it does.
+    newest_first = sorted({*run_ids, *(one for (one,) in readers)}, reverse=True)
     drops = tuple(Drop(run_id=run_id, reason="it was removed while the backup was taken") for run_id in newest_first)
     outputs.drop(Transaction(db, position.index, position.at), DropOutput(drops=drops))
 

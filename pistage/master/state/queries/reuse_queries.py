@@ -97,9 +97,8 @@ async def patterns_of(snapshot: Snapshot, run_id: str) -> list[tuple[str, ...]]:
 async def owners_in(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> dict[int, CacheOwner]:
     """By position, whose caches these tasks use. Caches may shape a result, so that has the same owner."""
     [row] = await snapshot.rows(OWNER_OF_TASK, (run_id, due[0]["position"]))
-    by_spec = {
-        spec: cache_owner((*row[:5], spec, *row[6:])) for spec in {one["spec"] for one in due}
-    }  # none is approved
+    # A task with `reuse` has no approval, so the rows of a run's tasks differ only in their spec.
+    by_spec = {spec: cache_owner((*row[:5], spec, *row[6:])) for spec in {one["spec"] for one in due}}
     return {one["position"]: by_spec[one["spec"]] for one in due}
 
 

@@ -114,6 +114,16 @@ class AgentService:
         """The session with the leading master."""
         return self._session
 
+    @property
+    def refusal(self) -> str:
+        """Why the agent accepts no tasks; "" while it does."""
+        return self._admission.refusal
+
+    @property
+    def attempt_count(self) -> int:
+        """The number of attempts that the agent holds."""
+        return len(self._entries) + len(self._pending)
+
     def request_stop(self) -> None:
         """Make `run` return soon, without waiting for work."""
         self._stopping.set()
@@ -151,7 +161,7 @@ class AgentService:
         for runner in self._runners.values():
             self._drain_holds(runner)
         wait_s = self._settings.drain_timeout
-        log.info("leaving: %d attempts have up to %g s to end", len(self._entries) + len(self._pending), wait_s)
+        log.info("leaving: %d attempts have up to %g s to end", self.attempt_count, wait_s)
         if await self._wait_until_drained(wait_s) or self._runtime.is_lasting or not self._session.is_connected:
             return
         # Work that cannot outlive the agent is reported as lost while a master still listens.

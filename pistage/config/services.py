@@ -132,6 +132,7 @@ Labels = Annotated[dict[str, str], BeforeValidator(_as_mapping)]
 Bytes = Annotated[int, BeforeValidator(_as_bytes), Meta(ge=0)]
 Seconds = Annotated[float, BeforeValidator(_as_seconds), Meta(gt=0)]
 Wait = Annotated[float, BeforeValidator(_as_seconds), Meta(ge=0)]  # 0: not at all
+LogFormat = Literal["text", "json"]
 
 
 class _Section(Model, forbid_unknown_fields=True):
@@ -319,6 +320,15 @@ class MasterConfig(_Section):
         Strings,
         "private address ranges that notifications may be sent to, such as 10.0.0.0/8; same on every master",
     ] = ()
+    traces_url: Annotated[
+        str,
+        AfterValidator(_checked_url_if_set),
+        "OTLP/HTTP endpoint for the traces of runs, such as http://collector:4318/v1/traces; same on every master",
+    ] = ""
+    traces_headers_file: Annotated[
+        FilePath | None, "file with HTTP headers for traces_url, one `Name: value` per line"
+    ] = None
+    log_format: Annotated[LogFormat, "format of the master's own log"] = "text"
     trusted_proxies: Annotated[
         Strings,
         "addresses or networks of proxies whose X-Forwarded-For header is trusted",
@@ -364,6 +374,11 @@ class AgentConfig(_Section):
     ] = field(default_factory=dict)
     runtime: Annotated[RuntimeName, "runtime for steps: docker, oci, kubernetes, sandbox or host"] = "docker"
     ephemeral: Annotated[bool, "remove the agent from the cluster as soon as it is lost"] = False
+    exit_when_idle: Annotated[
+        Seconds | None, "exit after this long without tasks or volumes of unfinished runs (default: never)"
+    ] = None
+    health_listen: Annotated[str, "address and port for /livez, /readyz and /metrics (default: none)"] = ""
+    log_format: Annotated[LogFormat, "format of the agent's own log"] = "text"
     allow_host_runtime: Annotated[bool, "allow steps to run as plain processes of the agent's user"] = False
     allow_shells: Annotated[bool, "allow editors to open shells in tasks with `pistage debug`"] = True
     allow_host_shells: Annotated[bool, "allow shells on the `host` runtime even for tasks of strict projects"] = False
@@ -476,6 +491,9 @@ class AgentConfig(_Section):
         Seconds,
         "how long a step may be blocked because no master can store its logs, before it fails",
     ] = 120.0
+    disk_free_min: Annotated[
+        Bytes | None, "free disk space below which the agent accepts no tasks (default: depends on the disk's size)"
+    ] = None
     cache_max: Annotated[Bytes, "disk space for local copies of task caches"] = 10 * 1024**3
     mirror_max: Annotated[
         Bytes, Meta(gt=0), "disk space for repository mirrors, and the maximum size of one checkout"

@@ -1,0 +1,115 @@
+"""Writes metrics in the text format of Prometheus, with a bound on the series of each.
+
+prometheus_client has no such bound, and its registry of live values does not help where a scrape reads the state.
+"""
+
+from __future__ import annotations
+
+import zlib
+from bisect import bisect_left
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import accumulate
+from typing import Final, TypeAlias
+
+from pistage.value import Frozen
+
+#: Send this as the header `Content-Type`.
+METRICS_CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+#: The label sets of one metric. Further ones are summed in one more, whose labels are all `OTHER`.
+LABEL_SETS_MAX: Final = 200
+OTHER: Final = "(other)"
+_VALUE_CHARS_MAX: Final = 200
+
+#: The values of a metric's labels, in the order of their declaration.
+LabelValues: TypeAlias = tuple[str, ...]
+
+
+class Metric(Frozen, kw_only=False):
+    """The declaration of a metric, for `/metrics` and the manual. With `buckets`, it is a histogram."""
+
+    meaning: str
+    watch_for: str = ""
+    labels: tuple[str, ...] = ()
+    buckets: tuple[float, ...] = ()
+
+
+class Histogram:
+    """The observations of one metric. A label set keeps its series once it has one, so no count ever falls."""
+
+    def __init__(self, metric: Metric) -> None:
+        self._metric = metric
+        self._counts: dict[LabelValues, list[int]] = {}
+        self._sums: dict[LabelValues, float] = {}
+
+    def observe(self, labels: LabelValues, value: float) -> None:
+        """Count one value."""
+        key, buckets = _bounded(labels, self._sums), self._metric.buckets
+        self._counts.setdefault(key, [0] * (len(buckets) + 1))[bisect_left(buckets, value)] += 1
+        self._sums[key] = self._sums.get(key, 0) + value
+
+    def lines(self, name: str) -> Iterator[str]:
+        """The samples of all label sets."""
+        bounds = [*(repr(float(bound)) for bound in self._metric.buckets), "+Inf"]
+        for key, counts in self._counts.items():
+            pairs = _pairs(self._metric, key)
+            for bound, count in zip(bounds, accumulate(counts), strict=True):
+                yield _line(f"{name}_bucket", [*pairs, f'le="{bound}"'], count)
+            yield _line(f"{name}_sum", pairs, self._sums[key])
+            yield _line(f"{name}_count", pairs, sum(counts))
+
+
+#: A number without labels, or pairs of labels and a number. Equal labels are summed, and the first get a series.
+Samples: TypeAlias = float | Iterable[tuple[LabelValues, float]] | Histogram
+
+
+def metric_type(name: str, metric: Metric) -> str:
+    """The Prometheus type of a metric; by convention, only the names of counters end in `_total`."""
+    if metric.buckets:
+        return "histogram"
+    return "counter" if name.endswith("_total") else "gauge"
+
+
+def metrics_text(declared: Mapping[str, Metric], values: Mapping[str, Samples]) -> str:
+    """The answer to a scrape. A metric that `values` lacks has no samples. Label values may be any text."""
+    assert values.keys() <= declared.keys()
+    lines = []
+    for name, metric in declared.items():
+        lines += [f"# HELP {name} {_escaped(metric.meaning)}", f"# TYPE {name} {metric_type(name, metric)}"]
+        lines += _sample_lines(name, metric, values.get(name, ()))
+    return "\n".join([*lines, ""])
+
+
+def _sample_lines(name: str, metric: Metric, samples: Samples) -> Iterable[str]:
+    if isinstance(samples, Histogram):
+        return samples.lines(name)
+    sums: dict[LabelValues, float] = {}
+    for labels, value in [((), samples)] if isinstance(samples, int | float) else samples:
+        key = _bounded(labels, sums)
+        sums[key] = sums.get(key, 0) + value
+    return [_line(name, _pairs(metric, key), value) for key, value in sums.items()]
+
+
+def _bounded(labels: LabelValues, known: Collection[LabelValues]) -> LabelValues:
+    key = tuple(map(_shortened, labels))
+    return key if key in known or len(known) < LABEL_SETS_MAX else (OTHER,) * len(key)
+
+
+def _shortened(value: str) -> str:
+    """Printable text of bounded length. A checksum keeps values apart that had to be changed."""
+    if len(value) <= _VALUE_CHARS_MAX and value.isprintable():
+        return value
+    checksum = f"~{zlib.crc32(value.encode(errors='surrogatepass')):08x}"
+    return "".join(filter(str.isprintable, value[: _VALUE_CHARS_MAX - len(checksum)])) + checksum
+
+
+def _pairs(metric: Metric, labels: LabelValues) -> list[str]:
+    quoted = (_escaped(value).replace('"', r"\"") for value in labels)
+    return [f'{name}="{value}"' for name, value in zip(metric.labels, quoted, strict=True)]
+
+
+def _escaped(text: str) -> str:
+    return text.replace("\\", r"\\").replace("\n", r"\n")
+
+
+def _line(name: str, pairs: list[str], value: float) -> str:
+    return f"{name}{{{','.join(pairs)}}} {value}" if pairs else f"{name} {value}"

@@ -8,6 +8,7 @@ from pathlib import Path
 from urllib.parse import quote, quote_plus
 
 from pistage.master.output.sealed_file import SealedFile
+from tests.support.live_files import contents_in, files_in
 
 VALUES = {
     "password": "S3cret/+pass word&'quoted'~ü",
@@ -49,10 +50,9 @@ def secrets_in(text: bytes, values: Mapping[str, str] = EVERY) -> list[str]:
 def stored(directory: Path, values: Mapping[str, str] = EVERY) -> list[str]:
     """Which files hold a secret: those of the programs, what they log, and backups."""
     found = []
-    for path in directory.rglob("*"):
-        if path.is_file():
-            found += [f"{path} holds {name}" for name in secrets_in(path.read_bytes(), values)]
-    for path in directory.rglob("*.sealed"):
+    for path, content in contents_in(directory):
+        found += [f"{path} holds {name}" for name in secrets_in(content, values)]
+    for path in files_in(directory, "*.sealed"):
         sealed = SealedFile.open(path)
         for step, stream in sealed.streams:
             found += [f"{path} holds {name}" for name in secrets_in(b"".join(sealed.blocks(step, stream)), values)]

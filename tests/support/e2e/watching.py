@@ -13,6 +13,7 @@ from typing import Any
 import aiohttp
 
 from tests.support.e2e.processes import until
+from tests.support.live_files import contents_in
 
 
 class Watch:
@@ -83,7 +84,7 @@ class Watch:
         return agent in self._strangers
 
     def _agents(self) -> set[str]:
-        return {file.read_text(encoding="ascii").strip() for file in self._directory.rglob("id")}
+        return {content.decode("ascii").strip() for _, content in contents_in(self._directory, "id")}
 
     async def _take(self, event: dict[str, Any]) -> None:
         action, actor = event["Action"], event["Actor"]

@@ -10,6 +10,7 @@ import pytest
 from tests.support.e2e.fleets import Fleet, a_fleet, all_ended, connected
 from tests.support.e2e.masters import asking
 from tests.support.e2e.processes import output_of, until
+from tests.support.live_files import files_in
 from tests.support.master.fakes import Api
 
 SIZE = 100_000_000
@@ -39,7 +40,7 @@ def held(fleet: Fleet, master: str) -> int:
 
 def arriving(fleet: Fleet, agent: str) -> bool:
     """Whether a part of the file is in a workspace of this agent."""
-    return any(path.is_file() and path.stat().st_size for path in (fleet.data(agent) / "workspaces").rglob("in/*"))
+    return any(path.stat().st_size for path in files_in(fleet.data(agent) / "workspaces", "in/*"))
 
 
 async def read(api: Api, run_id: str) -> str | None:

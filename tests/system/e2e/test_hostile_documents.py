@@ -48,7 +48,7 @@ async def test_no_text_of_a_user_becomes_a_path(tmp_path: Path) -> None:
             assert await output_of(api, answer["id"]) == b"it ran\n"
         assert accepted >= 4
         for role in ("master", "agent"):
-            names = {path.name for path in (tmp_path / role).rglob("*")}
+            names = {name for _, folders, files in os.walk(tmp_path / role) for name in (*folders, *files)}
             assert [name for name in names if not is_id(name) and not OURS.fullmatch(name)] == []
     assert not {name for name in set(os.listdir("/tmp")) - outside if "pwned" in name}  # noqa: PTH208
 

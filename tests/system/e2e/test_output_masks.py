@@ -25,6 +25,7 @@ from tests.support.chaos.group import Group, until
 from tests.support.e2e.output_places import IS_FULL, WHERE, a_place, assert_exact, submit, witness_of
 from tests.support.e2e.printing import WITNESS, Program
 from tests.support.e2e.processes import ended
+from tests.support.live_files import contents_in
 from tests.support.master.fakes import Api
 
 PASSWORD = "S3cret/+pass word&'quoted'~ü"
@@ -153,9 +154,9 @@ def stored(group: Group) -> list[str]:
 
 def _secrets_stored(group: Group) -> list[str]:
     found = []
-    for path in group.directory.rglob("*"):
-        if path.is_file() and not _holds_the_document(path.relative_to(group.directory).parts):
-            found += [f"{path} holds {name}" for name in secrets_in(path.read_bytes())]
+    for path, content in contents_in(group.directory):
+        if not _holds_the_document(path.relative_to(group.directory).parts):
+            found += [f"{path} holds {name}" for name in secrets_in(content)]
     for path in sealed_in(group):
         sealed = SealedFile.open(path)
         for step, stream in sealed.streams:

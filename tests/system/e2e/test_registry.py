@@ -14,6 +14,7 @@ from tests.support.agent.runtimes.registries import PASSWORD, USER, a_registry, 
 from tests.support.e2e.processes import a_cluster, ended
 from tests.support.e2e.progress import nothing_left
 from tests.support.e2e.watching import Engine
+from tests.support.live_files import contents_in
 
 pytestmark = [pytest.mark.engine]
 
@@ -81,8 +82,8 @@ async def test_credentials_pull_and_are_seen_nowhere(
 def refuse_in_files(directory: Path) -> None:
     """Neither the agent nor the master has written the password down."""
     for name in ("agent", "master"):
-        for file in (directory / name).rglob("*"):
-            assert not file.is_file() or PASSWORD.encode() not in file.read_bytes(), file
+        for file, content in contents_in(directory / name):
+            assert PASSWORD.encode() not in content, file
 
 
 async def test_without_the_right_credentials_the_run_says_why(

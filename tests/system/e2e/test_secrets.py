@@ -17,6 +17,7 @@ from tests.support.agent.runtimes.oci import ON_OCI, no_containers_left, oci_fla
 from tests.support.e2e.leaks import OTHERS, VALUES, secrets_in, stored
 from tests.support.e2e.masters import Asking, Masters, a_group
 from tests.support.e2e.processes import Processes, a_cluster, ended, output_of, until
+from tests.support.live_files import files_in
 from tests.support.master.fakes import HELLO_YAML, Api
 
 #: Routes that never end, or that need a question.
@@ -173,7 +174,7 @@ async def test_after_a_run_its_secrets_are_found_nowhere(
         assert await answers(api, run["id"], pulls["id"]) == []
         await no_containers_left(tmp_path / "agent")  # those of oci have what their steps printed
         assert stored(tmp_path) == []
-        await until(lambda: list(tmp_path.rglob("*.sealed")))
+        await until(lambda: files_in(tmp_path, "*.sealed"))
         owned.kill("agent")
         owned.kill("master")
         assert stored(tmp_path) == []

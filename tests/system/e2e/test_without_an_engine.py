@@ -18,6 +18,7 @@ from pistage.agent.runtimes.oci.holders import Holder
 from tests.support.agent.runtimes.registries import a_registry
 from tests.support.engine import require_engine
 from tests.support.image_archives import Pusher, push_archive
+from tests.support.live_files import files_in
 from tests.support.ordinary_user import as_ordinary_user
 from tests.support.own_machine import OUTSIDE, a_machine_with
 from tests.support.program import PISTAGE
@@ -131,7 +132,7 @@ def test_a_pipeline_gives_what_it_gives_on_docker_and_reaches_outside_only_if_th
     try:
         on_oci = run(home, PIPELINE + REACHING, variables, [*machine, *(() if is_root else as_ordinary_user(home))])
     finally:
-        left = [holder for file in home.rglob("*.pid") if (holder := Holder.find(file))]
+        left = [holder for file in files_in(home, "*.pid") if (holder := Holder.find(file))]
         for holder in left:
             holder.stop()
     assert "(runtime oci)" in on_oci.said

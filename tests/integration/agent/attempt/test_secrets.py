@@ -21,6 +21,7 @@ from pistage.errors import Code, PistageError
 from pistage.wire import Assign, EndHold, OpenShell, new_id
 from tests.support.agent.attempt.scripted import Attempt, Process
 from tests.support.agent.fake_master import script, task
+from tests.support.live_files import contents_in
 
 USES = (StepSecret(variable="A", name="one"), StepSecret(variable="B", name="two", is_file=True))
 VALUES = {"one": "hunter2hunter2", "two": "open sesame"}
@@ -109,8 +110,8 @@ async def test_a_step_gets_variables_and_files_and_others_do_not(tmp_path: Path)
     assert ("A" in look.env, look.secret_files, look.has_secrets) == (False, {}, False)
     assert attempt.forgotten == ["1"]
     assert "hunter2" not in repr(use)
-    for file in tmp_path.rglob("*"):
-        assert file.is_dir() or b"hunter2" not in file.read_bytes()
+    for file, content in contents_in(tmp_path):
+        assert b"hunter2" not in content, file
 
 
 async def test_nothing_begins_without_the_secrets_and_the_reason_names_them(tmp_path: Path) -> None:
@@ -139,8 +140,8 @@ async def test_an_output_that_holds_a_secret_is_refused_by_its_name(
     result = await attempt.run()
     assert result.state is State.FAILED
     assert "the output 'told' contains a secret ('one', or a part of it)" in result.reason
-    for file in tmp_path.rglob("*"):
-        assert file.is_dir() or b"hunter2" not in file.read_bytes()
+    for file, content in contents_in(tmp_path):
+        assert b"hunter2" not in content, file
 
 
 async def test_the_names_of_other_files_among_the_outputs_are_masked(tmp_path: Path) -> None:
@@ -148,8 +149,8 @@ async def test_the_names_of_other_files_among_the_outputs_are_masked(tmp_path: P
     attempt.left = {"x" * 30 + "hunter2hunter2": b""}
     await attempt.begin()
     assert (await attempt.run()).reason.endswith("xxx***")
-    for file in tmp_path.rglob("*"):
-        assert file.is_dir() or b"hunter2" not in file.read_bytes()
+    for file, content in contents_in(tmp_path):
+        assert b"hunter2" not in content, file
 
 
 async def test_what_is_logged_during_an_attempt_has_none_of_its_secrets(

@@ -13,6 +13,7 @@ from pistage.core import commands as c
 from pistage.core import limits
 from pistage.master.files.sweeper import BlockSweeper
 from pistage.wire.bundles import BundleRoot, block_of
+from tests.support.live_files import files_in
 from tests.support.master.fakes import Api, a_master, an_agent
 from tests.support.waiting import until
 
@@ -43,7 +44,7 @@ async def put_bundle(api: Api, data: bytes) -> str:
 
 
 def stored(directory: Path) -> set[str]:
-    return {path.name for path in (directory / "files").rglob("*") if path.is_file()}
+    return {path.name for path in files_in(directory / "files")}
 
 
 def age(directory: Path) -> None:

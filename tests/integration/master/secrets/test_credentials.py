@@ -9,6 +9,7 @@ import pytest
 
 from pistage.master.secrets.cluster_key import make_key_file
 from tests.support.e2e.processes import until
+from tests.support.live_files import contents_in
 from tests.support.master.fake_receiver import a_receiver
 from tests.support.master.fakes import HELLO_YAML, Api, a_master
 
@@ -40,8 +41,7 @@ async def set_all(api: Api, url: str = "https://chat.example.org") -> None:
 
 def found(directory: Path) -> list[str]:
     """Which files hold what nobody may see."""
-    files = [path for path in directory.rglob("*") if path.is_file()]
-    return [f"{path.name}: {one!r}" for path in files for one in HIDDEN if one in path.read_bytes()]
+    return [f"{path.name}: {one!r}" for path, content in contents_in(directory) for one in HIDDEN if one in content]
 
 
 async def test_they_are_in_no_file_and_a_delivery_is_still_checked(tmp_path: Path, key: dict[str, Any]) -> None:

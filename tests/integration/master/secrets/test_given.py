@@ -21,6 +21,7 @@ from pistage.master.secrets.cluster_key import make_key_file, replace_key
 from pistage.master.secrets.stored_passwords import StoredPasswords
 from pistage.wire import Assign
 from tests.support.e2e.processes import until
+from tests.support.live_files import contents_in
 from tests.support.master.fakes import Api, a_master, an_agent
 from tests.support.master.secrets.asking import asked
 
@@ -41,7 +42,7 @@ def key(tmp_path: Path) -> dict[str, Any]:
 
 
 def files_with(directory: Path) -> list[Path]:
-    return [path for path in directory.rglob("*") if path.is_file() and VALUE.encode() in path.read_bytes()]
+    return [path for path, content in contents_in(directory) if VALUE.encode() in content]
 
 
 async def given(api: Api) -> list[tuple[str, str]]:

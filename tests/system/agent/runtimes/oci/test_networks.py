@@ -11,6 +11,7 @@ import pytest
 
 from pistage.agent.runtimes.oci.holders import Holder
 from pistage.agent.runtimes.oci.tools import find_tool
+from tests.support.live_files import files_in
 from tests.support.ordinary_user import as_ordinary_user
 from tests.support.own_machine import on_own_machine
 from tests.support.paths import ROOT
@@ -23,7 +24,7 @@ pytestmark = pytest.mark.skipif(
 @pytest.fixture
 def home(tmp_path: Path) -> Iterator[Path]:
     yield tmp_path / "home"
-    for file in list(tmp_path.rglob("*.pid")):
+    for file in files_in(tmp_path, "*.pid"):
         if holder := Holder.find(file):
             holder.stop()
 

@@ -1,0 +1,1 @@
+"""OpenTelemetry traces of runs, which the leader exports when they end."""

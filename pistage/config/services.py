@@ -420,7 +420,10 @@ class AgentConfig(_Section):
         "Pod Security level of task pods; only `baseline` allows root",
     ] = "restricted"
     kubernetes_user: Annotated[
-        int, Meta(gt=0, lt=2**31), "user and group ID for steps without `user`, at the level `restricted`"
+        int,
+        Meta(gt=0, lt=2**31),
+        "user and group ID for steps without `user`, at the level `restricted`; unless this is set, IDs that the "
+        "namespace assigns take precedence",
     ] = 1000
     kubernetes_lease: Annotated[
         Seconds,

@@ -80,6 +80,8 @@ class SimulatedCluster:
             return await self._attend(request)
         if asked == "watch pods":
             return await self._watch(request)
+        if "dryRun" in request.query:
+            return web.json_response(await request.json())
         found = self._carry_out(asked, request.path, await request.json() if request.can_read_body else {})
         return web.json_response(found or {"reason": "NotFound"}, status=200 if found else 404)
 

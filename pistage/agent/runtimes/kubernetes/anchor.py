@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import math
+import os
 from datetime import datetime
 from typing import Final
 
@@ -15,6 +16,8 @@ from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.kubernetes import specs
 from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi, Manifest
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
+from pistage.agent.runtimes.kubernetes.api.pod_states import LABEL
+from pistage.value import replace
 
 _OVER: Final = frozenset({"Failed", "FailureTarget", "Complete"})
 
@@ -44,14 +47,25 @@ class Anchor:
             age_s = max(0.0, self._api.now_s() - datetime.fromisoformat(began).timestamp())
             later = {"spec": {"activeDeadlineSeconds": math.ceil(age_s + self._keep_s)}}
             await self._api.call("PATCH", self._api.path_of("jobs", self.name), later)
-        uid = job["metadata"]["uid"]
-        if self.owner is None or self.owner.uid != uid:
-            program = f"pistage-supervisor-{uid[:8]}-{supervisor.version()[:8]}"
-            owner = specs.ObjectOwner(agent_id=self._agent_id, job=self.name, uid=uid, program=program)
-            programs = {name: base64.b64encode(content).decode() for name, content in supervisor.programs().items()}
-            body = {"metadata": owner.metadata(program), "immutable": True, "binaryData": programs}
-            await self._api.create("configmaps", body)
-            self.owner = owner
+        if self.owner is None or self.owner.uid != job["metadata"]["uid"]:
+            self.owner = await self._ensure_program(job["metadata"])
+
+    async def _ensure_program(self, job: Manifest) -> specs.ObjectOwner:
+        """The agent may not read ConfigMaps, so an annotation of the Job keeps the name and the uid of this one."""
+        version = supervisor.version()[:8]
+        note = f"{LABEL}supervisor-{version}"
+        name, _, uid = (job.get("annotations") or {}).get(note, "").partition("/")
+        name = name or f"pistage-supervisor-{os.urandom(6).hex()}-{version}"
+        owner = specs.ObjectOwner(agent_id=self._agent_id, job=self.name, uid=job["uid"], program=name)
+        programs = {arch: base64.b64encode(content).decode() for arch, content in supervisor.programs().items()}
+        body = {"metadata": owner.metadata(name), "immutable": True, "binaryData": programs}
+        if made := await self._api.create("configmaps", body):
+            uid = made["metadata"]["uid"]
+            noted = {"metadata": {"annotations": {note: f"{name}/{uid}"}}}
+            await self._api.call("PATCH", self._api.path_of("jobs", self.name), noted)
+        if not uid:
+            raise KubernetesGoneError(f"the answer to the creation of the ConfigMap {name} was lost")
+        return replace(owner, program_uid=uid)
 
     async def remove(self) -> None:
         """Remove it with all that it owns."""

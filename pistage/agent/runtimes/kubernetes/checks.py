@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable
+from functools import partial
 from typing import Final, NamedTuple
 
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.kubernetes import anchor, specs
+from pistage.agent.runtimes.kubernetes.admission import PodAdmission
 from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi, Manifest
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.api.kubeconfig import find_access
+from pistage.agent.runtimes.kubernetes.api.pod_states import security_of
 from pistage.agent.runtimes.kubernetes.template import PodTemplate, load_template, merged
 from pistage.config.services import AgentConfig
-from pistage.core.plans.plan import Context, SequenceBlock, Step, Task
+from pistage.core.plans.plan import Context, SequenceBlock, Service, Step, Task
 from pistage.errors import PistageError
 from pistage.value import replace
 from pistage.wire import Assign, new_id
@@ -25,6 +28,7 @@ RIGHTS: Final = (
     ("", "pods/exec", ("create", "get")),
     ("", "events", ("list",)),
     ("", "resourcequotas", ("list",)),
+    ("", "limitranges", ("list",)),
     ("", "configmaps", ("create",)),
     ("", "secrets", ("create", "delete")),
     ("", "persistentvolumeclaims", ("create", "delete", "list")),
@@ -52,8 +56,8 @@ async def examine_cluster(settings: AgentConfig) -> AsyncIterator[ClusterFinding
         version = (await api.call("GET", "/version")).get("gitVersion")
         yield ClusterFinding("kubernetes", f"{api.address} answers, version {version}, namespace {api.namespace}")
         yield await _rights(api)
-        for name, (kind, body) in _samples(settings, template).items():
-            yield await _admission(api, name, kind, body)
+        async for finding in _admissions(api, settings, template):
+            yield finding
     except (KubernetesError, KubernetesGoneError, ExecutionError) as error:
         yield ClusterFinding("kubernetes", f"{api.address}: {error}", "check that kubectl works with this kubeconfig")
     finally:
@@ -69,15 +73,22 @@ async def _rights(api: KubernetesApi) -> ClusterFinding:
 
     needed = [(group, path, verb) for group, path, verbs in RIGHTS for verb in verbs]
     allowed = await asyncio.gather(*(is_allowed(*one) for one in needed))
-    if missing := [f"{verb} {path}" for (_, path, verb), is_so in zip(needed, allowed, strict=True) if not is_so]:
+    missing = [f"{verb} {path}" for (_, path, verb), is_so in zip(needed, allowed, strict=True) if not is_so]
+    if missing == ["list limitranges"]:
+        return ClusterFinding("rights", "the agent may not list limitranges, which it needs only under a LimitRange")
+    if missing:
         return ClusterFinding("rights", f"the agent may not {', '.join(missing)}", "add these to its Role")
     return ClusterFinding("rights", "the agent has all that it needs")
 
 
-def _samples(settings: AgentConfig, template: PodTemplate) -> Mapping[str, tuple[str, Manifest]]:
-    """What an agent would create, by what it is called in a finding."""
+async def _admissions(
+    api: KubernetesApi, settings: AgentConfig, template: PodTemplate
+) -> AsyncIterator[ClusterFinding]:
+    """Dry runs of what an agent would create."""
     agent_id = new_id()
-    owner = specs.ObjectOwner(agent_id=agent_id, job="pistage-doctor", uid=agent_id, program="pistage-doctor")
+    owner = specs.ObjectOwner(
+        agent_id=agent_id, job="pistage-doctor", uid=agent_id, program="pistage-doctor", program_uid=new_id()
+    )
     body = SequenceBlock(children=(Step(id="1", name="1", context="c1", script="true"),))
     task = Task(name="doctor", body=body, contexts=(Context(id="c1", image="alpine:3"),))
     assign = Assign(
@@ -90,20 +101,29 @@ def _samples(settings: AgentConfig, template: PodTemplate) -> Mapping[str, tuple
         cluster_id="",
         task=task,
     )
-    pods = {"a pod": template.pod} | {
-        f"a pod for the label {key}": merged(template.pod, part) for (key, _), part in template.parts.items()
-    }
     job = anchor.job_of(f"pistage-{agent_id.lower()}", agent_id, settings.kubernetes_abandon_after)
-    return {"the agent's Job": ("jobs", job)} | {
-        name: ("pods", specs.pod_of(replace(assign, attempt_id=new_id()), settings, one, owner))
-        for name, one in pods.items()
-    }
+    yield await _admission("the agent's Job", api.create("jobs", job, is_dry=True))
+    create = partial(PodAdmission(api, settings).create, owner=owner, is_dry=True)
+    yield (plain := await _admission("a pod", create(assign, template.pod)))
+    if not plain.hint:
+        served = replace(task, services=(Service(name="db", image="alpine:3"),))
+        yield await _admission("a pod with a service", create(replace(assign, task=served), template.pod))
+    for (key, _), part in template.parts.items():
+        yield await _admission(f"a pod for the label {key}", create(assign, merged(template.pod, part)))
 
 
-async def _admission(api: KubernetesApi, name: str, kind: str, body: Manifest) -> ClusterFinding:
+async def _admission(name: str, dry_run: Awaitable[Manifest | None]) -> ClusterFinding:
     try:
-        await api.create(kind, body, is_dry=True)
+        admitted = await dry_run or {}
     except KubernetesError as error:
         hint = "change kubernetes_template or kubernetes_security, or the namespace's policies and quotas"
         return ClusterFinding("admission", f"{name} is refused: {error.message}", hint)
-    return ClusterFinding("admission", f"{name} is admitted")
+    spec, text = admitted.get("spec", {}), f"{name} is admitted"
+    if shared := next((key for key in ("shareProcessNamespace", "hostPID") if spec.get(key)), None):
+        return ClusterFinding("admission", f"{text} with {shared}", "steps cannot run so: exempt it from that webhook")
+    if user := security_of(admitted, "c1").get("runAsUser"):
+        text += f", as user {user}"
+    containers = (*spec.get("initContainers", ()), *spec.get("containers", ()))
+    if others := [one["name"] for one in containers if specs.PROGRAM not in one.get("command", ())]:
+        text += f", with other containers: {', '.join(others)}"
+    return ClusterFinding("admission", text)

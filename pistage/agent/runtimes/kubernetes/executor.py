@@ -199,10 +199,12 @@ class KubernetesExecutor:
 
     async def known_user(self, step: Step) -> str | None:
         """See `Executor`: registries are not asked for that."""
-        settings = self._site.settings
+        settings, container = self._site.settings, self._containers[step.context]
+        if self._running and not container.switches and (user := self._running.container(container.name).user):
+            return str(user)
         if settings.kubernetes_security != "restricted":
             return step.user or None
-        return str((numbers_of(self._containers[step.context].user or "") or (settings.kubernetes_user,))[0])
+        return str((numbers_of(container.user or "") or (settings.kubernetes_user,))[0])
 
     async def files_of(self, step: Step) -> FileTree:
         return await self._tree(step, "/")

@@ -33,9 +33,11 @@ _NOT_STARTED: Final = frozenset({"CreateContainerError", "RunContainerError"})
 #: The kubelet tries again. No definition is the cause: it is a Secret of the template, or a node that is new or busy.
 _NOT_CONFIGURED: Final = "CreateContainerConfigError"
 _NODE_IS_SLOW: Final = ("deadline exceeded", "reserve container name", "name is reserved")
+_PROGRESS: Final = frozenset({"Pulling", "Pulled", "Started"})  # a postStart hook holds up the containers after it
 _LEAVING: Final = "is still being removed"
-#: In the messages of refusals that pass by themselves.
-_PASSING: Final = ("exceeded quota", "status unknown for quota", "error looking up service account", _LEAVING)
+_NOT_PROCESS_1: Final = 2  # the exit code of `hold` in supervisor/pod.c
+_NO_USER: Final = "container has runAsNonRoot"
+_INIT_RESTARTS_MAX: Final = 2  # the kubelet waits 10 s before the second, and twice as long before each later one
 
 
 class PodPlacement:
@@ -100,7 +102,7 @@ class PodPlacement:
             except KubernetesGoneError as gone:
                 await self._say(f"Kubernetes does not answer: {gone}")
             except KubernetesError as error:
-                if error.status != HTTPStatus.UNAUTHORIZED and not any(part in error.message for part in _PASSING):
+                if not error.is_passing and _LEAVING not in error.message:
                     raise ExecutionError(FailureClass.REFUSED, f"Kubernetes refuses its pod: {error.message}") from None
                 said = error.message.partition(" is forbidden: ")[2] or error.message
                 await self._say(f"Kubernetes has not accepted its pod yet: {said}")
@@ -112,7 +114,6 @@ class PodPlacement:
         if (owner := site.anchor.owner) is None:
             raise KubernetesGoneError("the agent has no Job there yet")
         logins = self._login_names(len(self._auths))
-        pod = specs.pod_of(assign, site.settings, self._template, owner, logins=logins)
         for claim in specs.own_claims(assign, owner.agent_id):
             await self._ensure_claim(claim, owner)
         for name, (registry, auth) in zip(logins, self._auths, strict=True):
@@ -121,7 +122,8 @@ class PodPlacement:
                 self._made_logins.add(name)
         if site.watch.follow(self._name).state is not None:
             return  # an earlier try has made it, and a quota would count it twice
-        made = await self._api.create("pods", pod) or await self._api.fetch("pods", self._name)
+        made = await site.admission.create(assign, self._template, owner, logins=logins)
+        made = made or await self._api.fetch("pods", self._name)
         if made is None:
             raise KubernetesGoneError("its pod has disappeared")
         site.watch.note_created(made)
@@ -186,19 +188,41 @@ class PodPlacement:
     def _raise_failure(self, state: PodState) -> None:
         if state.end:
             raise ExecutionError(FailureClass.LOST, state.end)
+        if state.blocker is not None:
+            self._raise_if_blocked(*state.blocker)
         for container in self._containers:
-            known = state.containers.get(container.name)
-            if known is not None and known.waits in _NOT_PULLED and not self._is_throttled(container.name, known):
-                said = known.message or known.waits
-                for _, auth in self._auths:
-                    said = mask_password(said, auth)
+            known = state.containers.get(container.name, ContainerState())
+            if said := self._pull_error(container.name, known):
                 failure = ExecutionError(FailureClass.PULL, f"image {container.image} could not be pulled: {said}")
                 raise self._logins.explained(failure)
-            if known is not None and (known.ended or (known.waits in _NOT_STARTED and not _is_put_off(known))):
-                reason = (
-                    f"the container of image {container.image} could not be started: {known.message or known.ended}"
-                )
+            if _lacks_user(known):
+                self._site.admission.forget()
+                raise ExecutionError(FailureClass.LOST, f"admission has assigned no user to its pod: {known.message}")
+            if known.ended or _cannot_start(known):
+                said = known.ending if known.ended else known.message
+                reason = f"the container of image {container.image} could not be started: {said}"
+                if known.exit_code == _NOT_PROCESS_1 and not known.message:
+                    reason += "; the pod must not have shareProcessNamespace or hostPID"
                 raise ExecutionError(FailureClass.OOM if known.is_oom else FailureClass.FAILURE, reason)
+
+    def _raise_if_blocked(self, name: str, known: ContainerState) -> None:
+        """An init container is not the task's, so its failure is not the task's either."""
+        blocked = f"its pod is blocked by the init container {name} (from kubernetes_template or a webhook)"
+        if said := self._pull_error(name, known):
+            raise ExecutionError(FailureClass.PULL, f"{blocked}: image {known.image} could not be pulled: {said}")
+        if _cannot_start(known) or _lacks_user(known):
+            raise ExecutionError(FailureClass.LOST, f"{blocked}, which could not be started: {known.message}")
+        # A sidecar that its startup probe kills may be running whenever the kubelet reports.
+        if known.restarts - known.is_running >= _INIT_RESTARTS_MAX:
+            raise ExecutionError(FailureClass.LOST, f"{blocked}, which keeps ending: {known.ending}")
+
+    def _pull_error(self, name: str, known: ContainerState) -> str:
+        if known.waits not in _NOT_PULLED or self._is_throttled(name, known):
+            return ""
+        said = known.message or known.waits
+        for _, auth in self._auths:
+            said = mask_password(said, auth)
+        return said
 
     def _is_throttled(self, name: str, container: ContainerState) -> bool:
         """Whether the kubelet has only put the pull off, as it does beyond five a second. It tries again by itself."""
@@ -211,18 +235,34 @@ class PodPlacement:
     async def _reason_in_events(self, state: PodState) -> str:
         """A pod's status mostly says only that its containers are being created."""
         starting = f"its pod is starting on the node {state.node}"
-        if put_off := next(filter(_is_put_off, state.containers.values()), None):
+        awaited = {one.name: state.containers.get(one.name, ContainerState()) for one in self._containers}
+        if state.blocker is not None:
+            starting += f", and waits for the init container {state.blocker[0]}"
+            awaited = dict([state.blocker])
+        if put_off := next(filter(_is_put_off, awaited.values()), None):
             return f"{starting}: {put_off.message}"
         try:
             events = await self._api.listed("events", fieldSelector=f"involvedObject.uid={state.uid}")
         except (KubernetesError, KubernetesGoneError):
             return starting
-        telling = [one for one in events if one.get("type") == "Warning" or one.get("reason") in {"Pulling", "Pulled"}]
+        telling = [one for one in events if one.get("type") == "Warning" or one.get("reason") in _PROGRESS]
         telling = [one for one in telling if one.get("reason") not in {"FailedScheduling", "MissingClusterDNS"}]
         last = max(
             reversed(telling), key=lambda one: one.get("lastTimestamp") or one.get("eventTime") or "", default={}
         )
-        return starting if last.get("reason", "Pulled") == "Pulled" else f"{starting}: {last.get('message', '')}"
+        if last.get("reason", "Pulled") == "Pulled":
+            return starting
+        name = last["involvedObject"].get("fieldPath", "").partition("{")[2].removesuffix("}")
+        about = f"container {name}: " if name and name not in awaited else ""
+        return f"{starting}: {about}{last.get('message', '')}"
+
+
+def _cannot_start(container: ContainerState) -> bool:
+    return container.waits in _NOT_STARTED and not _is_put_off(container)
+
+
+def _lacks_user(container: ContainerState) -> bool:
+    return container.waits == _NOT_CONFIGURED and _NO_USER in container.message
 
 
 def _is_put_off(container: ContainerState) -> bool:

@@ -33,7 +33,7 @@ ENDS: Final = {
 }
 _RETRY_MIN_S: Final = 0.1
 _RETRY_MAX_S: Final = 2.0
-_REASON_S: Final = 5.0  # for the watch to bring Kubernetes' reason, where the supervisor was faster
+_REASON_S: Final = 30.0  # for Kubernetes' reason, which the kubelet publishes only once all containers have ended
 _LATE: Final = 1.5  # intervals after which no link is going to renew the lease
 
 
@@ -61,6 +61,7 @@ class AttemptPod:
         self._busy = set(used)  # where commands may run
         self._links: set[ContainerLink] = set()
         self._trouble = ""  # why it ends
+        self._expects_reason = False  # Kubernetes may have ended it, and not yet said why
         self._last_error = ""
         self._is_to_kill = False
         self._is_deleted = False  # by this agent
@@ -182,28 +183,30 @@ class AttemptPod:
             return
         if state.end:
             self._end(state.end)
-        for name, container in state.containers.items():
+        for name in self._containers:  # admission may have added others, which do not count
+            container = self.container(name)
             if container.ended:
                 self._busy.discard(name)
             if container.ended and not container.is_oom and not state.end:
                 self._is_to_kill = True
-                self._end(f"its container {name} has ended ({container.ended})")
+                self._end(f"its container {name} has ended ({container.ending})", expects_reason=True)
         self._check_stopped()
 
     def _note_over(self, container: str, why: str) -> None:
         self._busy.discard(container)
         if why != RESTARTED:
-            self._end(ENDS.get(why, "its pod was ended"))
+            self._end(ENDS.get(why, "its pod was ended"), expects_reason=why == "stopped")
         self._check_stopped()
 
     def _check_stopped(self) -> None:
         if self._trouble and not self._busy:
             self._stopped.set()
 
-    def _end(self, reason: str) -> None:
+    def _end(self, reason: str, *, expects_reason: bool = False) -> None:
         if self._trouble:
             return
         self._trouble, self._lease.is_withheld = reason, True
+        self._expects_reason = expects_reason
         if self._keeper is not None:
             self._keeper.cancel()
         self._site.begin(self._see_stopped())
@@ -239,10 +242,21 @@ class AttemptPod:
         await self._stopped.wait()
         with suppress(TimeoutError):
             async with asyncio.timeout(_REASON_S):
-                while self._trouble == ENDS["stopped"] and not (self._watched.state and self._watched.state.end):
+                while self._expects_reason and not self._is_explained():
                     await self._watched.wait(_REASON_S)
-        said = self._watched.state.end if self._watched.state and self._trouble == ENDS["stopped"] else ""
-        return ExecutionError(FailureClass.LOST, said or self._trouble, is_cut_off=is_cut_off)
+        state = self._watched.state
+        if state and state.end and self._expects_reason and not self._is_deleted:
+            self._trouble = state.end
+        self._expects_reason = False
+        if state and any(name in self._containers for name in state.over_disk_limit):
+            reason = f"the task exceeded a disk limit: {state.end}; write less, or raise it in kubernetes_template"
+            return ExecutionError(FailureClass.FAILURE, reason, is_cut_off=is_cut_off)
+        return ExecutionError(FailureClass.LOST, self._trouble, is_cut_off=is_cut_off)
+
+    def _is_explained(self) -> bool:
+        """The kubelet restarts no container of a pod that it is ending."""
+        state, own = self._watched.state, map(self.container, self._containers)
+        return state is None or bool(state.end) or any(one.restarts and not one.is_oom for one in own)
 
     async def was_oom(self, container: str) -> bool:
         """Whether a container that has been restarted was killed for memory; the watch may be slower than the exec."""

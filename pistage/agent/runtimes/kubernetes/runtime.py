@@ -143,9 +143,10 @@ class KubernetesRuntime:
         """See `Runtime`: what is different in a pod, and cannot be known of an image beforehand."""
         note = f"on Kubernetes, {WORKSPACE} hides what an image has there"
         if self._settings.kubernetes_security == "restricted":
-            note += (
-                f", and steps without `user` run as user {self._settings.kubernetes_user}, regardless of their image"
-            )
+            user = str(self._settings.kubernetes_user)
+            if "kubernetes_user" not in self._settings.model_fields_set:
+                user += " or the one that the namespace assigns"
+            note += f", and steps without `user` run as user {user}, regardless of their image"
         return (note,)
 
     def languages(self) -> tuple[str, ...]:

@@ -2,10 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
 
 from pistage.agent.runtimes.common.containers import LAST_WORDS_CHARS, secret_paths
-from pistage.agent.runtimes.common.contract import STDERR, STDOUT, Exit, Notebook, Running, Sink
+from pistage.agent.runtimes.common.contract import (
+    STDERR,
+    STDOUT,
+    ExecutionError,
+    Exit,
+    FollowService,
+    Notebook,
+    Running,
+    Sink,
+    StepCommand,
+)
 from pistage.agent.runtimes.common.output_tail import OutputTail
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
 from pistage.agent.runtimes.kubernetes.command import PodCommand
@@ -18,7 +32,12 @@ from pistage.agent.runtimes.supervisor.orders import link_orders, secret_orders
 from pistage.agent.runtimes.supervisor.ports import forward_words, wait_until_forwarding
 from pistage.agent.runtimes.supervisor.services import KEY, SupervisedService
 from pistage.agent.runtimes.supervisor.trailer import TrailerReader
-from pistage.core.plans.plan import Service
+from pistage.core.plans.plan import FailureClass, Service
+from pistage.core.plans.users import numbers_of
+
+_ASKING_S: Final = 30.0
+#: PostgreSQL refuses a data directory that its user does not own. One that holds a database is never passed over.
+_NEEDS_OWN_PGDATA: Final = 'cd "$PGDATA" && test -w . && test ! -O . && test ! -e PG_VERSION'
 
 
 class PodService(SupervisedService):
@@ -32,6 +51,52 @@ class PodService(SupervisedService):
         self._container = container
         self._images = images
         self._command = PodCommand(pod, container.name, KEY)
+        self._moved: dict[str, str] = {}  # variables that name another directory than the image's
+
+    @property
+    def _imposed_user(self) -> int | None:
+        """The user that it runs as instead of its image's; None if the pipeline or the image has chosen."""
+        return None if self._service.user else self._pod.container(self._container.name).user or None
+
+    async def start(self, command: StepCommand | None = None, follow: FollowService | None = None) -> None:
+        """See `SupervisedService`. A failure names the user, because many images expect their own."""
+        try:
+            await super().start(command, follow)
+        except ExecutionError as failure:
+            if failure.failure is not FailureClass.FAILURE or self._imposed_user is None:
+                raise
+            raise ExecutionError(failure.failure, f"{failure.reason}; {await self._user_hint()}") from None
+
+    async def _user_hint(self) -> str:
+        ran = f"it ran as user {self._imposed_user}"
+        with suppress(ExecutionError, TimeoutError):
+            async with asyncio.timeout(_ASKING_S):
+                user = await self._expected_user()
+                if (ids := numbers_of(user)) and ids[0] not in {0, self._imposed_user}:
+                    return f'{ran}, but its image is made for another: give the service `user: "{user}"`'
+        return f"{ran}: if its image needs another, give the service `user` with that number"
+
+    async def _expected_user(self) -> str:
+        """The number of the image's user, else of the owner of its first volume; "" if that is unknown."""
+        image = await self.image()
+        if numbers_of(image.user) or not (image.user or image.volumes):
+            return image.user
+        words = ["id", "-u", image.user.partition(":")[0]] if image.user else ["stat", "-c%u", image.volumes[0]]
+        return await self._answer_of(*words) or ""
+
+    async def _answer_of(self, *words: str) -> str | None:
+        """What a command prints in its container; None if that fails."""
+        with suppress(ExecutionError):
+            if await self.check(f"check-{os.urandom(6).hex()}", words, said := OutputTail()) == 0:
+                return said.text.decode(errors="replace").strip()
+        return None
+
+    async def _move_database(self) -> None:
+        """Only root could give PostgreSQL's directory to its user, but any user can own a new one inside it."""
+        directory = {**(await self.image()).env, **self.command.env}.get("PGDATA")
+        user = self._pod.container(self._container.name).user
+        if directory and user and await self._answer_of("/bin/sh", "-c", _NEEDS_OWN_PGDATA) is not None:
+            self._moved = {"PGDATA": f"{directory.rstrip('/')}/pgdata"}
 
     async def image(self) -> ImageConfiguration:
         return await self._images.of(self._container, self._pod.container(self._container.name).image_id)
@@ -43,6 +108,7 @@ class PodService(SupervisedService):
             forwarder = PodCommand(self._pod, self._container.name, "ports")
             await forwarder.start(forward, {}, workdir="/")
             await wait_until_forwarding(forwarder)
+        await self._move_database()
         before = [*link_orders(self._service), await self._become(), *secret_orders(self.command)]
         await self._command.start(words, self._environment(), workdir=".", before=before)
         self._command.let_go()
@@ -60,7 +126,7 @@ class PodService(SupervisedService):
         return order(SupervisorOrder.USER, user) if user else b""
 
     def _environment(self) -> dict[str, str]:
-        return {**self.command.env, **secret_paths(self.command)}
+        return {**self.command.env, **self._moved, **secret_paths(self.command)}
 
     async def look(self) -> tuple[Exit | None, bytes]:
         spools = PodTree(self._pod, self._container.name, top=f"{SPOOLS}/{KEY}")

@@ -9,6 +9,7 @@ from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.kubernetes.admission import PodAdmission
 from pistage.agent.runtimes.kubernetes.anchor import Anchor
 from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
@@ -39,6 +40,7 @@ class PodSite:
         self.selector = f"{LABEL}agent={agent_id}"
         self.watch = PodWatch(api, self.selector)
         self.anchor = Anchor(api, agent_id, keep_s=settings.kubernetes_abandon_after)
+        self.admission = PodAdmission(api, settings)
         self.pending = asyncio.Semaphore(settings.kubernetes_pending_max)
         self.claims: dict[str, dict[str, bool]] = {}  # by run and name: whether it has certainly been made
         self._background = background

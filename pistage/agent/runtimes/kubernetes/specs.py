@@ -10,7 +10,7 @@ import base64
 import json
 import math
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from fractions import Fraction
 from typing import Final
 
@@ -41,6 +41,8 @@ RESTRICTED: Final[Manifest] = {
     "capabilities": {"drop": ["ALL"]},
     "seccompProfile": {"type": "RuntimeDefault"},
 }
+#: The fields of a security context that admission may assign.
+IDS: Final = ("runAsUser", "runAsGroup", "fsGroup")
 _OURS: Final = "pistage-"
 _ARCH: Final = "kubernetes.io/arch"
 _CLAIM: Final = re.compile(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?")
@@ -68,6 +70,7 @@ class ObjectOwner(Frozen):
     job: str
     uid: str
     program: str
+    program_uid: str = ""
 
     def metadata(self, name: str, **labels: str) -> Manifest:
         """That of an object which it owns."""
@@ -209,14 +212,24 @@ def login_of(name: str, registry: str, auth: RegistryAuth, owner: ObjectOwner) -
 
 
 def pod_of(
-    assign: Assign, settings: AgentConfig, template: Manifest, owner: ObjectOwner, *, logins: Sequence[str] = ()
+    assign: Assign,
+    settings: AgentConfig,
+    template: Manifest,
+    owner: ObjectOwner,
+    *,
+    logins: Sequence[str] = (),
+    assigned: Mapping[str, int] | None = None,
 ) -> Manifest:
-    """The pod of an attempt. `template` is the operator's for its task; `logins` are names of Secrets."""
+    """The pod of an attempt. `template` is the operator's for its task; `logins` are names of Secrets.
+
+    `assigned` are the `IDS` that admission fills in. The pod leaves them out, unless the task names a user.
+    """
+    ids = _default_ids(settings, assigned or {})
     task, claims = assign.task, claims_of(assign, owner.agent_id)
     architecture = architecture_of(settings, template)
     base = merged(merged(_DEFAULTS, {"spec": {"nodeSelector": {_ARCH: architecture}}}), template)
     if own_claims(assign, owner.agent_id):
-        base = merged(_for_own_claims(assign, settings), base)
+        base = merged(_for_own_claims(assign, settings, ids), base)
     spec = dict(base["spec"])
     (model,) = spec.pop("containers", None) or [{}]
     sources = {one["name"]: one for one in spec.pop("volumes", ())}
@@ -239,7 +252,7 @@ def pod_of(
         "hostAliases": [{"ip": "127.0.0.1", "hostnames": sorted({one.lower() for one in hosts})}] if hosts else [],
         "volumes": volumes,
         "containers": [
-            merged(_model(one, settings, model), _container(one, settings) | {"volumeMounts": mounts[one.name]})
+            merged(_model(one, settings, model), _container(one, settings, ids) | {"volumeMounts": mounts[one.name]})
             | {"resources": resources[one.name]}
             for one in containers
         ],
@@ -247,12 +260,22 @@ def pod_of(
     labels = {"cluster": assign.cluster_id, "run": assign.run_id, "attempt": assign.attempt_id}
     about = {f"{LABEL}run": f"{assign.run_name}#{assign.run_number}", f"{LABEL}task": task.name}
     metadata = owner.metadata(pod_name(assign), **labels) | {"annotations": about}
+    if owner.program_uid:
+        # `kubectl drain` demands a controller. The Job cannot be one: it would release or delete the pod.
+        controller = {"apiVersion": "v1", "kind": "ConfigMap", "name": owner.program, "uid": owner.program_uid}
+        metadata["ownerReferences"].append(controller | {"controller": True})
     return {"metadata": merged(base["metadata"], metadata), "spec": merged(spec, ours)}
 
 
-def _for_own_claims(assign: Assign, settings: AgentConfig) -> Manifest:
+def _default_ids(settings: AgentConfig, assigned: Mapping[str, int]) -> dict[str, int]:
+    ids = {"fsGroup": user} if (user := assigned.get("runAsUser")) else dict.fromkeys(IDS, settings.kubernetes_user)
+    return {name: one for name, one in ids.items() if name not in assigned}
+
+
+def _for_own_claims(assign: Assign, settings: AgentConfig, ids: Mapping[str, int]) -> Manifest:
     """Every user can write to a new volume, and pods that have it at the same time share its node."""
-    spec: Manifest = {"securityContext": {"fsGroup": settings.kubernetes_user, "fsGroupChangePolicy": "OnRootMismatch"}}
+    group = {"fsGroup": ids["fsGroup"]} if "fsGroup" in ids else {}
+    spec: Manifest = {"securityContext": {**group, "fsGroupChangePolicy": "OnRootMismatch"}}
     if settings.kubernetes_volume_access != "ReadWriteOnce":
         return {"spec": spec}
     gang = {f"{LABEL}volumes-of": assign.run_id}
@@ -271,6 +294,7 @@ def _model(container: PodContainer, settings: AgentConfig, model: Manifest) -> M
         env["NVIDIA_VISIBLE_DEVICES"] = "void"  # images with CUDA say `all`, and some nodes obey
     defaults = {
         "imagePullPolicy": "IfNotPresent",
+        "terminationMessagePolicy": "FallbackToLogsOnError",  # the log has only why the supervisor could not start
         "env": [{"name": name, "value": value} for name, value in env.items()],
         "securityContext": {"seccompProfile": RESTRICTED["seccompProfile"]},
     }
@@ -278,12 +302,12 @@ def _model(container: PodContainer, settings: AgentConfig, model: Manifest) -> M
     return found
 
 
-def _container(container: PodContainer, settings: AgentConfig) -> Manifest:
+def _container(container: PodContainer, settings: AgentConfig, ids: Mapping[str, int]) -> Manifest:
     security: Manifest = {"runAsUser": 0, "runAsGroup": 0} if container.switches else {}
     if settings.kubernetes_security == "restricted":
-        user, group = numbers_of(container.user or "") or (settings.kubernetes_user, settings.kubernetes_user)
+        user, group = numbers_of(container.user or "") or (ids.get("runAsUser"), ids.get("runAsGroup"))
         security = {key: value for key, value in RESTRICTED.items() if key != "seccompProfile"}
-        security |= {"runAsUser": user} | ({} if group is None else {"runAsGroup": group})
+        security |= {name: one for name, one in (("runAsUser", user), ("runAsGroup", group)) if one is not None}
     return {"name": container.name, "image": container.image, "command": [PROGRAM, "hold"], "securityContext": security}
 
 

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from http import HTTPStatus
+from typing import Final
+
+_PASSING: Final = ("exceeded quota", "status unknown for quota", "error looking up service account")
+
 
 class KubernetesError(Exception):
     """The API server has refused a request. `reason` is its word for why, such as `AlreadyExists`."""
@@ -11,6 +16,11 @@ class KubernetesError(Exception):
         self.status = status
         self.message = message
         self.reason = reason
+
+    @property
+    def is_passing(self) -> bool:
+        """Whether the same request may be accepted later."""
+        return self.status == HTTPStatus.UNAUTHORIZED or any(part in self.message for part in _PASSING)
 
 
 class KubernetesGoneError(Exception):

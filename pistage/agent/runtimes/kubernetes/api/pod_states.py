@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Final
 
@@ -10,6 +11,13 @@ from pistage.value import Frozen, field
 
 #: The labels of what the agent makes begin with this.
 LABEL: Final = "pistage/"
+#: Why a container waits whose turn has not come.
+_NOT_REACHED: Final = "PodInitializing"
+#: The kubelet tells an eviction for a limit of the pod from one for the node's sake only in its message.
+_DISK_LIMIT: Final = re.compile(
+    r'Usage of EmptyDir volume "(?P<volume>[^"]+)" exceeds|Container (?P<container>\S+) exceeded its local ephemeral'
+    r"|Pod ephemeral local storage usage exceeds"
+)
 
 
 class ContainerState(Frozen):
@@ -20,6 +28,16 @@ class ContainerState(Frozen):
     ended: str = ""
     message: str = ""  # about either
     image_id: str = ""
+    image: str = ""
+    user: int | None = None  # as admitted
+    exit_code: int | None = None
+    restarts: int = 0
+
+    @property
+    def ending(self) -> str:
+        """How it has ended, in words."""
+        code = "" if self.exit_code is None else f", exit code {self.exit_code}"
+        return f"{self.ended}{code}{self.message and ': '}{self.message.strip()}"
 
     @property
     def is_oom(self) -> bool:
@@ -38,6 +56,10 @@ class PodState(Frozen):
     end: str = ""
     is_deleted: bool = False
     containers: Mapping[str, ContainerState] = field(default_factory=dict)
+    #: The init container or sidecar that all of `containers` wait for, with its name.
+    blocker: tuple[str, ContainerState] | None = None
+    #: If it was evicted for a disk limit of its own: the containers that have this limit.
+    over_disk_limit: tuple[str, ...] = ()
 
 
 def state_of(pod: Manifest, *, is_gone: bool = False) -> PodState:
@@ -55,8 +77,43 @@ def state_of(pod: Manifest, *, is_gone: bool = False) -> PodState:
         unscheduled=_said(scheduled, with_reason=False) if scheduled.get("status") == "False" else "",
         end=_end_of(status, conditions.get("DisruptionTarget", {}), is_deleted=is_deleted) if is_over else "",
         is_deleted=is_deleted,
-        containers={one["name"]: _container(one) for one in status.get("containerStatuses") or ()},
+        containers={one["name"]: _container(one, pod) for one in status.get("containerStatuses") or ()},
+        blocker=None if conditions.get("Initialized", {}).get("status") == "True" else _blocker(pod, status),
+        over_disk_limit=_over_disk_limit(pod, status),
     )
+
+
+def security_of(pod: Manifest, container: str) -> Manifest:
+    """The security context of a container, with what it inherits from its pod."""
+    spec = pod.get("spec") or {}
+    own = next((one.get("securityContext") for one in spec.get("containers", ()) if one["name"] == container), None)
+    return {**(spec.get("securityContext") or {}), **(own or {})}
+
+
+def _blocker(pod: Manifest, status: Manifest) -> tuple[str, ContainerState] | None:
+    """They start in order, so only the last one reached can block: an earlier sidecar that fails again does not."""
+    statuses = {one["name"]: one for one in status.get("initContainerStatuses") or ()}
+    for spec in reversed((pod.get("spec") or {}).get("initContainers") or ()):
+        said = statuses.get(spec["name"])
+        if said is not None and (state := _container(said, pod)).waits != _NOT_REACHED:
+            has_succeeded = ((said.get("state") or {}).get("terminated") or {}).get("exitCode") == 0
+            is_done = said.get("started") if spec.get("restartPolicy") == "Always" else has_succeeded
+            return None if is_done else (spec["name"], state)
+    return None
+
+
+def _over_disk_limit(pod: Manifest, status: Manifest) -> tuple[str, ...]:
+    if status.get("reason") != "Evicted" or not (found := _DISK_LIMIT.search(status.get("message", ""))):
+        return ()
+    if found["container"]:
+        return (found["container"],)
+
+    def has_limit(container: Manifest) -> bool:
+        if found["volume"]:
+            return any(one["name"] == found["volume"] for one in container.get("volumeMounts") or ())
+        return "ephemeral-storage" in ((container.get("resources") or {}).get("limits") or {})
+
+    return tuple(one["name"] for one in pod["spec"]["containers"] if has_limit(one))
 
 
 def _end_of(status: Manifest, disruption: Manifest, *, is_deleted: bool) -> str:
@@ -71,7 +128,7 @@ def _said(part: Manifest, *, with_reason: bool = True) -> str:
     return f"{reason}: {message}" if reason and message and with_reason else message or reason
 
 
-def _container(status: Manifest) -> ContainerState:
+def _container(status: Manifest, pod: Manifest) -> ContainerState:
     state = status.get("state") or {}
     ended = (status.get("lastState") or {}).get("terminated") or state.get("terminated") or {}
     waiting = state.get("waiting") or {}
@@ -82,4 +139,8 @@ def _container(status: Manifest) -> ContainerState:
         ended=ended.get("reason", "Unknown") if has_ended else "",
         message=ended.get("message") or waiting.get("message", ""),
         image_id=status.get("imageID", ""),
+        image=status.get("image", ""),
+        user=security_of(pod, status["name"]).get("runAsUser"),
+        exit_code=ended.get("exitCode"),
+        restarts=status.get("restartCount", 0),
     )

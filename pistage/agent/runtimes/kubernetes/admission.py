@@ -1,0 +1,142 @@
+"""Creates pods that suit their namespace: its LimitRanges, the ids that it assigns, and the pull secrets it adds.
+
+Admission fills in only what a pod leaves out. A dry run of a pod without those fields shows what it would fill in.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import json
+from collections.abc import Sequence
+from http import HTTPStatus
+from typing import Final
+
+from pistage.agent.runtimes.kubernetes import specs
+from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi, Manifest
+from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
+from pistage.agent.runtimes.kubernetes.api.pod_states import security_of
+from pistage.agent.runtimes.kubernetes.limit_ranges import range_in
+from pistage.config.services import AgentConfig
+from pistage.value import Frozen, field, replace
+from pistage.wire import Assign
+
+_KEEP_S: Final = 30.0
+
+
+class _NamespaceRules(Frozen):
+    """`ranges` is None if the agent may not list them. `refusal` is that of a pod without ids."""
+
+    ranges: Sequence[Manifest] | None
+    assigned: dict[str, int] = field(default_factory=dict)  # by the field of a security context
+    refusal: str = ""
+
+
+class PodAdmission:
+    """Pods of one template share what was learned of the namespace, for a short time or until one is refused."""
+
+    def __init__(self, api: KubernetesApi, settings: AgentConfig) -> None:
+        self._api = api
+        self._settings = settings
+        self._known: dict[str, tuple[float, _NamespaceRules]] = {}  # by template, with the time until which they hold
+        self._learning = asyncio.Lock()
+        self._gone: KubernetesGoneError | None = None
+
+    async def create(
+        self,
+        assign: Assign,
+        template: Manifest,
+        owner: specs.ObjectOwner,
+        *,
+        logins: Sequence[str] = (),
+        is_dry: bool = False,
+    ) -> Manifest | None:
+        """Create the pod of an attempt, as `KubernetesApi.create` does. `logins` are names of Secrets."""
+        rules, is_fresh = await self._recent_rules(assign, template, owner), False
+        while True:
+            pod = self._pod(assign, template, owner, rules)
+            try:
+                if logins:  # a service account adds its pull secrets only to a pod that has none
+                    admitted = await self._api.create("pods", pod, is_dry=True) or pod
+                    others = admitted["spec"].get("imagePullSecrets") or []
+                    pod["spec"]["imagePullSecrets"] = others + [{"name": name} for name in logins]
+                made = await self._api.create("pods", pod, is_dry=is_dry)
+            except KubernetesError as error:
+                if error.is_passing:
+                    raise
+                if is_fresh or (fresh := await self._learn(assign, template, owner)) == rules:
+                    raise _explained(error, rules) from None
+                rules, is_fresh = fresh, True
+                self.forget()
+            else:
+                if rules.refusal:  # so the namespace demands ids
+                    self._keep(template, rules)
+                return made
+
+    def forget(self) -> None:
+        """Ask the namespace again for the next pod."""
+        self._known.clear()
+
+    async def _recent_rules(self, assign: Assign, template: Manifest, owner: specs.ObjectOwner) -> _NamespaceRules:
+        key, now, gone_before = json.dumps(template), asyncio.get_running_loop().time, self._gone
+        async with self._learning:
+            if self._gone is not gone_before:  # else all that wait here would time out in turn
+                raise KubernetesGoneError(str(self._gone))
+            self._known = {one: known for one, known in self._known.items() if known[0] > now()}
+            if key in self._known:
+                return self._known[key][1]
+            try:
+                rules = await self._learn(assign, template, owner)
+            except KubernetesGoneError as gone:
+                self._gone = gone
+                raise
+            if not rules.refusal:  # its cause may be this task, and say nothing of others
+                self._keep(template, rules)
+            return rules
+
+    def _keep(self, template: Manifest, rules: _NamespaceRules) -> None:
+        self._known.setdefault(json.dumps(template), (asyncio.get_running_loop().time() + _KEEP_S, rules))
+
+    async def _learn(self, assign: Assign, template: Manifest, owner: specs.ObjectOwner) -> _NamespaceRules:
+        try:
+            rules = _NamespaceRules(ranges=await self._api.listed("limitranges"))
+        except KubernetesError as error:
+            if error.status != HTTPStatus.FORBIDDEN:
+                raise
+            rules = _NamespaceRules(ranges=None)
+        if "kubernetes_user" in self._settings.model_fields_set:
+            return rules
+        pod = copy.deepcopy(self._pod(assign, template, owner, replace(rules, assigned=dict.fromkeys(specs.IDS, 0))))
+        for container in pod["spec"]["containers"]:
+            for name in specs.IDS:
+                container["securityContext"].pop(name, None)
+        try:
+            admitted = await self._api.create("pods", pod, is_dry=True) or pod
+        except KubernetesError as error:
+            if error.is_passing:
+                raise
+            return replace(rules, refusal=error.message)
+        sent, got = (security_of(one, pod["spec"]["containers"][0]["name"]) for one in (pod, admitted))
+        return replace(rules, assigned={name: got[name] for name in specs.IDS if name in got and name not in sent})
+
+    def _pod(self, assign: Assign, template: Manifest, owner: specs.ObjectOwner, rules: _NamespaceRules) -> Manifest:
+        pod = specs.pod_of(assign, self._settings, template, owner, assigned=rules.assigned)
+        (model,) = template.get("spec", {}).get("containers") or [{}]
+        chosen, reserved = (model.get("resources") or {}).get("requests") or {}, assign.task.resources
+        sizes = [one["resources"] for one in pod["spec"]["containers"]]
+        for name, amount in (("cpu", reserved.cpus_milli), ("memory", reserved.memory_bytes)):
+            range_in(rules.ranges or (), name).fit(sizes, is_reserved=bool(amount) or name in chosen)
+        return pod
+
+
+def _explained(error: KubernetesError, rules: _NamespaceRules) -> KubernetesError:
+    said = error.message
+    if rules.refusal not in said:  # the fallback to `kubernetes_user` may hide the real cause
+        said += f"; and without a user id: {rules.refusal}"
+    if " per Container " in said or " per Pod " in said:
+        said += (
+            "; let the agent's Role list limitranges, so that it can fit pods to them"
+            if rules.ranges is None
+            else "; set `resources` in the task or in kubernetes_template within the namespace's LimitRange"
+        )
+    return KubernetesError(error.status, said, error.reason)

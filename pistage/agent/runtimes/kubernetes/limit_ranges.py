@@ -1,0 +1,77 @@
+"""The LimitRanges of a namespace: what they allow of CPU and memory, and requests and limits that satisfy them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from fractions import Fraction
+from typing import Final
+
+from pistage.agent.runtimes.kubernetes.api.client import Manifest
+from pistage.agent.runtimes.kubernetes.quotas import amount_of
+from pistage.value import Frozen
+
+#: Amounts are whole millicores and bytes.
+_UNITS: Final = {"cpu": (1000, "m"), "memory": (1, "")}
+
+
+class ResourceRange(Frozen):
+    """What all ranges together say of one resource. 0 stands for a bound or a default that none has."""
+
+    name: str
+    least: int
+    pod_least: int
+    most: int
+    ratio: Fraction
+    default_limit: int
+    default_request: int
+
+    def fit(self, containers: Sequence[Manifest], *, is_reserved: bool) -> None:
+        """Raise requests and limits in the `resources` of a pod's containers. Kubernetes refuses what is too large."""
+        for one in containers:
+            share = self._read(one, "requests")
+            default = min(self.default_request, self._read(one, "limits") or self.default_limit or self.default_request)
+            self._request(one, max(share, self.least, 0 if is_reserved and share else default))
+        for one in containers:
+            if (missing := self.pod_least - sum(self._read(other, "requests") for other in containers)) > 0:
+                self._request(one, self._read(one, "requests") + missing)
+
+    def _request(self, resources: Manifest, request: int) -> None:
+        request = min(request, self.most or request)
+        if limit := self._read(resources, "limits") or self.default_limit:
+            limit = max(limit, request)
+            self._write(resources, "limits", limit)
+        if limit and self.ratio:
+            # Kubernetes divides in floating point, and may round a ratio such as 1.1 to above itself.
+            request = max(request, min(limit, math.ceil(limit / self.ratio) + (self.ratio.denominator > 1)))
+        self._write(resources, "requests", request)
+
+    def _read(self, resources: Manifest, part: str) -> int:
+        return math.ceil((amount_of(resources[part].get(self.name)) or 0) * _UNITS[self.name][0])
+
+    def _write(self, resources: Manifest, part: str, amount: int) -> None:
+        if amount != self._read(resources, part):
+            resources[part][self.name] = f"{amount}{_UNITS[self.name][1]}"
+
+
+def range_in(ranges: Sequence[Manifest], name: str) -> ResourceRange:
+    """The tightest bounds of `cpu` or `memory` in LimitRanges as the API server lists them."""
+    items = [item for one in ranges for item in (one.get("spec") or {}).get("limits") or ()]
+
+    def exact(key: str, *kinds: str) -> list[Fraction]:
+        found = (amount_of((item.get(key) or {}).get(name)) for item in items if item["type"] in kinds)
+        return [one for one in found if one]
+
+    def whole(key: str, kind: str = "Container") -> list[int]:
+        return [math.ceil(one * _UNITS[name][0]) for one in exact(key, kind)]
+
+    return ResourceRange(
+        name=name,
+        least=max(whole("min"), default=0),
+        pod_least=max(whole("min", "Pod"), default=0),
+        most=min(whole("max"), default=0),
+        ratio=min(exact("maxLimitRequestRatio", "Container", "Pod"), default=Fraction(0)),
+        default_limit=min(whole("default"), default=0),
+        # The API server copies `max` into missing defaults. A ceiling is not what every small task should occupy.
+        default_request=min(set(whole("defaultRequest")) - set(whole("max")), default=0),
+    )

@@ -235,7 +235,7 @@ class Expander(Mutable, kw_only=False):
             compat=step.shell.compat,
             **settings.fields_of(Step),
         )
-        made = made if made.name else replace(made, name=_title_of(made))
+        made = made if made.name else replace(made, name=default_name(made))
         made = spot.task.sharing(made, self.renderer.parameters(use.scope, report, step.node), report, step.node)
         made = self.renderer.hide_secrets(made, scope)
         made = spot.task.add_late_values(made, _with(use.conditions, verdict))
@@ -469,7 +469,7 @@ def _with(conditions: tuple[LateString, ...], verdict: ConditionResult) -> tuple
     return conditions if verdict.late is None else (*conditions, verdict.late)
 
 
-def _title_of(step: Step) -> str:
+def default_name(step: Step) -> str:
     """A name for a step that has none: the first line of what it runs."""
     text = " ".join((*(step.entrypoint or ()), *(step.command or ())))
     if step.script is not None or step.program is not None:

@@ -51,6 +51,10 @@ class BackupCalls:
 
         return await _unbroken(self._transport, fetch, "the backup")
 
+    async def record_backup(self) -> None:
+        """Tell the masters that a complete backup has ended. PistageError `not_found` from older masters."""
+        await self._transport.fetch_json(Request(method="POST", path=f"{API}/cluster/backup/complete", body=b""))
+
     async def confirm_restore(self, *, new_environments: bool = False) -> bool:
         """Confirm a restore or a recovery; False if there is none to confirm."""
         given = {"new_environments": "true"} if new_environments else {}

@@ -19,6 +19,7 @@ METRICS_CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 LABEL_SETS_MAX: Final = 200
 OTHER: Final = "(other)"
 _VALUE_CHARS_MAX: Final = 200
+_IDLE_S: Final = 3600
 
 #: The values of a metric's labels, in the order of their declaration.
 LabelValues: TypeAlias = tuple[str, ...]
@@ -34,16 +35,25 @@ class Metric(Frozen, kw_only=False):
 
 
 class Histogram:
-    """The observations of one metric. A label set keeps its series once it has one, so no count ever falls."""
+    """The observations of one metric. When it is full, a label set that was idle for an hour gives way to a new one."""
 
     def __init__(self, metric: Metric) -> None:
         self._metric = metric
         self._counts: dict[LabelValues, list[int]] = {}
         self._sums: dict[LabelValues, float] = {}
+        self._seen_s: dict[LabelValues, float] = {}  # the least recent first
 
-    def observe(self, labels: LabelValues, value: float) -> None:
-        """Count one value."""
-        key, buckets = _bounded(labels, self._sums), self._metric.buckets
+    def observe(self, labels: LabelValues, value: float, *, now_s: float = 0) -> None:
+        """Count one value. `now_s` is monotonic."""
+        key, buckets = tuple(map(_shortened, labels)), self._metric.buckets
+        if _bounded(key, self._seen_s) != key:
+            oldest, seen_s = next(iter(self._seen_s.items()))
+            if seen_s <= now_s - _IDLE_S:
+                del self._seen_s[oldest], self._counts[oldest], self._sums[oldest]
+        key = _bounded(key, self._seen_s)
+        if set(key) != {OTHER}:
+            self._seen_s.pop(key, None)
+            self._seen_s[key] = now_s
         self._counts.setdefault(key, [0] * (len(buckets) + 1))[bisect_left(buckets, value)] += 1
         self._sums[key] = self._sums.get(key, 0) + value
 

@@ -86,6 +86,7 @@ from pistage.core.commands.masters import (
     FoundCluster,
     MasterCommand,
     RaiseVersion,
+    RecordBackup,
     RegisterMaster,
     TurnBack,
 )

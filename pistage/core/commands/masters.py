@@ -54,4 +54,10 @@ class ConfirmRestore(Tagged, tag="confirm_restore", since=4):
     knows_environments: Annotated[bool, Since(5)] = False
 
 
-MasterCommand = FoundCluster | RegisterMaster | RaiseVersion | TurnBack | ConfirmRestore
+class RecordBackup(Tagged, tag="record_backup", since=5):
+    """Note that a complete backup has just ended."""
+
+    at: int = 0
+
+
+MasterCommand = FoundCluster | RegisterMaster | RaiseVersion | TurnBack | ConfirmRestore | RecordBackup

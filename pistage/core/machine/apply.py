@@ -71,6 +71,7 @@ def apply(db: sqlite3.Connection, index: int, command: c.Command, audited: c.Aud
         deliveries=tuple(tx.deliveries),
         subjects=(*tx.subjects, *subjects_of(command)),
         access=tuple(tx.access),
+        timings=tuple(tx.timings),
         index=index,
     )
 
@@ -81,7 +82,7 @@ def _carry_out(tx: Transaction, command: c.Command) -> dict[str, object]:  # noq
     if isinstance(command, c.PersonCommand | c.SyncSsoUser):
         return people.carry_out(tx, command)
     match command:
-        case c.FoundCluster() | c.RegisterMaster() | c.RaiseVersion() | c.ConfirmRestore():
+        case c.FoundCluster() | c.RegisterMaster() | c.RaiseVersion() | c.ConfirmRestore() | c.RecordBackup():
             return masters.carry_out(tx, command)
         case TurnBack():
             return clock_correction.turn_back(tx, command)

@@ -15,7 +15,7 @@ from pistage.errors import Code, PistageError
 
 
 def carry_out(
-    tx: Transaction, command: c.FoundCluster | c.RegisterMaster | c.RaiseVersion | c.ConfirmRestore
+    tx: Transaction, command: c.FoundCluster | c.RegisterMaster | c.RaiseVersion | c.ConfirmRestore | c.RecordBackup
 ) -> dict[str, object]:
     """Apply any of these commands."""
     match command:
@@ -29,6 +29,9 @@ def carry_out(
             tx.db.execute("DELETE FROM meta WHERE key = ?", (meta.RESTORE,))
             if command.knows_environments:
                 tx.db.execute("DELETE FROM meta WHERE key = ?", (meta.WAS_RESTORED,))
+            return {}
+        case c.RecordBackup():
+            meta.put(tx.db, {meta.BACKUP_AT: str(tx.at)})
             return {}
         case _:
             assert_never(command)

@@ -13,6 +13,8 @@ RESTORE: Final = "restore"
 COUNTED_FROM: Final = "counted_from"
 RESTORED_AT: Final = "restored_at"  # deployments from before this time may be lost
 WAS_RESTORED: Final = "was_restored"  # environments that the state lacks may have had deployments
+#: When the last complete backup ended.
+BACKUP_AT: Final = "backup_at"
 
 
 class Position(Frozen):

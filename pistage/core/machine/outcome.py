@@ -64,6 +64,16 @@ class AccessChange(Frozen, kw_only=False):
     value: Account | Token | Session | Project | None = None
 
 
+class AttemptTiming(Frozen, kw_only=False):
+    """How long an attempt waited for its place, or held it. `demand` is the JSON of its task's Demand."""
+
+    kind: Literal["wait", "duration"]
+    elapsed_ms: int
+    queue: str
+    project: str
+    demand: str
+
+
 class Outcome(Frozen):
     """The answer to a command. If `error` is set, nothing was changed.
 
@@ -84,6 +94,7 @@ class Outcome(Frozen):
     deliveries: tuple[tuple[str, int], ...] = ()  # new or changed notices: run and position
     subjects: tuple[Subject, ...] = ()  # what else was changed, for those who watch the cluster
     access: tuple[AccessChange, ...] = ()  # for the directory of each master
+    timings: tuple[AttemptTiming, ...] = ()  # for the metrics
     index: int = 0
 
 
@@ -123,6 +134,7 @@ class Transaction:
         "runs",
         "schedules",
         "subjects",
+        "timings",
     )
 
     def __init__(self, db: sqlite3.Connection, index: int, at: int) -> None:
@@ -136,6 +148,7 @@ class Transaction:
         self.dropped: list[str] = []
         self.schedules: list[str] = []
         self.subjects: list[Subject] = []
+        self.timings: list[AttemptTiming] = []
         self.deliveries: list[tuple[str, int]] = []
         self.has_new_actions = False
         self.has_due_afters = False

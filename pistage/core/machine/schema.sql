@@ -355,6 +355,24 @@ END;
 CREATE TRIGGER task_removed AFTER DELETE ON task BEGIN
   UPDATE task_count SET count = count - 1 WHERE state = old.state;
 END;
+-- The sums of run_count, which has as many rows as waiting runs name queues.
+CREATE TABLE run_total (
+  state TEXT PRIMARY KEY,
+  count INTEGER NOT NULL
+) WITHOUT ROWID;
+CREATE TRIGGER run_total_added AFTER INSERT ON run BEGIN
+  INSERT INTO run_total (state, count) VALUES (new.state, 1) ON CONFLICT (state) DO UPDATE SET count = count + 1;
+END;
+CREATE TRIGGER run_total_moved AFTER UPDATE OF state ON run BEGIN
+  INSERT INTO run_total (state, count) VALUES (new.state, 1) ON CONFLICT (state) DO UPDATE SET count = count + 1;
+  UPDATE run_total SET count = count - 1 WHERE state = old.state;
+END;
+CREATE TRIGGER run_total_removed AFTER DELETE ON run BEGIN
+  UPDATE run_total SET count = count - 1 WHERE state = old.state;
+END;
+CREATE TRIGGER run_total_emptied AFTER UPDATE ON run_total WHEN new.count = 0 BEGIN
+  DELETE FROM run_total WHERE state = new.state;
+END;
 
 -- What became known of tasks while their runs went on.
 CREATE TABLE task_values (
@@ -467,7 +485,8 @@ CREATE TABLE attempt (
   runtime TEXT NOT NULL,
   assigned_at INTEGER NOT NULL,
   started_at INTEGER,
-  finished_at INTEGER
+  finished_at INTEGER,
+  placed_at INTEGER -- when its wait on the agent ended; NULL without one
 ) WITHOUT ROWID;
 CREATE INDEX attempt_by_run ON attempt (run_id, position, number);
 CREATE INDEX attempt_by_agent ON attempt (agent_id, state);

@@ -7,6 +7,7 @@ fetched, so each backup is complete by itself and takes only the space of what i
 from __future__ import annotations
 
 import fcntl
+import logging
 import re
 import shutil
 import sqlite3
@@ -27,6 +28,8 @@ from pistage.master.state.directories import sync_directory
 from pistage.master.state.queries import backup_queries
 from pistage.master.state.queries.backup_queries import RunWithOutput
 from pistage.value import Mutable, field
+
+log = logging.getLogger(__name__)
 
 _NAME: Final = re.compile(r"\d{4}-\d\d-\d\dT\d{6}\.\d{3}Z")
 _UNFINISHED: Final = "unfinished"
@@ -63,7 +66,18 @@ async def take_backup(client: Client, directory: Path) -> TakenBackup:
             sync_directory(directory)
     except OSError as error:
         raise PistageError(Code.STORAGE, f"cannot write a backup to {directory}: {error.strerror or error}") from None
+    if not taken.unreadable:
+        await _record(client)
     return taken
+
+
+async def _record(client: Client) -> None:
+    """The backup is good even if the masters cannot record it: they may be older, a test restore, or gone."""
+    try:
+        await BackupCalls(client).record_backup()
+    except PistageError as error:
+        if error.code is not Code.NOT_FOUND:
+            log.warning("the backup is complete, but pistage_backup_age_seconds will not show it: %s", error)
 
 
 @contextmanager

@@ -59,3 +59,16 @@ def test_a_full_histogram_goes_on_counting_the_label_sets_that_it_has() -> None:
     counts = [line for line in lines_of(TIMES, histogram) if line.startswith("m_count")]
 
     assert [counts[0], *counts[LABEL_SETS_MAX:]] == ['m_count{queue="0"} 2', 'm_count{queue="(other)"} 50']
+
+
+def test_a_flood_of_names_does_not_keep_later_ones_out_for_ever() -> None:
+    histogram = Histogram(TIMES)
+    for n in range(LABEL_SETS_MAX + 1):
+        histogram.observe((str(n),), 1, now_s=0)
+    histogram.observe(("0",), 1, now_s=3000)
+    histogram.observe(("new",), 1, now_s=4000)
+
+    counts = [line for line in lines_of(TIMES, histogram) if line.startswith("m_count")]
+
+    assert counts[:2] == ['m_count{queue="0"} 2', 'm_count{queue="2"} 1']
+    assert counts[LABEL_SETS_MAX - 1 :] == ['m_count{queue="(other)"} 1', 'm_count{queue="new"} 1']

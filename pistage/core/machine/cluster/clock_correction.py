@@ -50,4 +50,6 @@ def turn_back(tx: Transaction, command: TurnBack) -> dict[str, object]:
     tx.access += rows.everything(tx.db)
     if (paused := int(meta.get(tx.db, _PAUSED) or 0)) > command.at:
         meta.put(tx.db, {_PAUSED: str(max(command.at, paused - given["by"]))})
+    if (backup_at := int(meta.get(tx.db, meta.BACKUP_AT) or 0)) > command.at:
+        meta.put(tx.db, {meta.BACKUP_AT: str(backup_at - given["by"])})
     return {}

@@ -1,1 +1,1 @@
-"""Whether pipelines are passing or failing, as far as the state machine must know."""
+"""Whether pipelines are passing or failing, and how long attempts take, as far as the state machine must know."""

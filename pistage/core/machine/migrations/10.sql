@@ -209,3 +209,22 @@ CREATE TABLE task_key (
 );
 CREATE INDEX task_key_missed ON task_key (key, decided) WHERE reason != '';
 CREATE INDEX task_reused ON task (kept_from, kept_position, run_id) WHERE kept_position IS NOT NULL;
+ALTER TABLE attempt ADD COLUMN placed_at INTEGER;
+CREATE TABLE run_total (
+  state TEXT PRIMARY KEY,
+  count INTEGER NOT NULL
+) WITHOUT ROWID;
+CREATE TRIGGER run_total_added AFTER INSERT ON run BEGIN
+  INSERT INTO run_total (state, count) VALUES (new.state, 1) ON CONFLICT (state) DO UPDATE SET count = count + 1;
+END;
+CREATE TRIGGER run_total_moved AFTER UPDATE OF state ON run BEGIN
+  INSERT INTO run_total (state, count) VALUES (new.state, 1) ON CONFLICT (state) DO UPDATE SET count = count + 1;
+  UPDATE run_total SET count = count - 1 WHERE state = old.state;
+END;
+CREATE TRIGGER run_total_removed AFTER DELETE ON run BEGIN
+  UPDATE run_total SET count = count - 1 WHERE state = old.state;
+END;
+CREATE TRIGGER run_total_emptied AFTER UPDATE ON run_total WHEN new.count = 0 BEGIN
+  DELETE FROM run_total WHERE state = new.state;
+END;
+INSERT INTO run_total (state, count) SELECT state, SUM(count) FROM run_count GROUP BY state;

@@ -12,6 +12,7 @@ from pistage.core import commands as c
 from pistage.core import demand as demands
 from pistage.core.changes import AttemptEnded
 from pistage.core.machine import task_results
+from pistage.core.machine.health import timings
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.runs import cancellation, debug_marks, holds, kept_files, legs, queued_tasks, states
@@ -32,15 +33,14 @@ def record(tx: Transaction, command: c.RecordEvents) -> dict[str, object]:
     """
     refused: dict[str, None] = {}
     for event in command.events:
-        row = tx.db.execute(
-            "SELECT attempt.fence, attempt.state, attempt.run_id, task.name FROM attempt JOIN task"
-            " ON task.run_id = attempt.run_id AND task.position = attempt.position WHERE attempt.id = ?",
-            (event.attempt_id,),
-        ).fetchone()
+        is_start = isinstance(event, c.StepStarted)
+        row = tx.db.execute(_STARTING if is_start else _REPORTED, (event.attempt_id,)).fetchone()
         if row is None or row[0] != event.fence or row[1] == State.LOST:
             refused[event.attempt_id] = None
         elif not State(row[1]).is_terminal:
             _take(tx, event, run_id=row[2], task=row[3])
+            if is_start:
+                timings.note_step(tx, row[4:])
     return {"refused": list(refused)}
 
 
@@ -88,6 +88,7 @@ def _wait(tx: Transaction, event: c.AttemptWaits, run_id: str, task: str) -> Non
     reason = event.reason[: limits.REASON_CHARS_MAX]
     if tx.db.execute(_WAIT, {"reason": reason, "attempt": event.attempt_id, "is_pull": event.is_pull}).rowcount:
         tx.record(run_id, "attempt_waits", task=task, attempt=event.attempt_id, reason=reason)
+        timings.note_wait(tx, event)
 
 
 # An agent that was restarted repeats its events: only pulls count once a step has begun.
@@ -171,7 +172,9 @@ def end(
     observed: ObservedInputs | None = None,
 ) -> None:
     """End a running attempt, and with it its task, unless the task is retried."""
-    *key, state, failures, reuse_state, cancel_reason = tx.db.execute(_ENDING, (attempt_id,)).fetchone()
+    row = tx.db.execute(_ENDING, (attempt_id,)).fetchone()
+    *key, state, failures, reuse_state, cancel_reason = row[:7]
+    timings.note_end(tx, row[7:], at or tx.at)
     key = TaskKey(*key)
     _close(tx, attempt_id, result, at or tx.at)
     counted: dict[str, int] = json.loads(failures)
@@ -283,12 +286,17 @@ def _seek_room_for_gang(tx: Transaction, key: TaskKey, gang: str, memory_bytes: 
                 queued_tasks.announce(tx, key.run_id, position)
 
 
-_ENDING = f"""
-SELECT attempt.run_id, attempt.position, task.name, task.state, task.failures, task.reuse_state, {CANCEL_REASON}
+_OF_ATTEMPT = """
 FROM attempt
 JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position
 JOIN run ON run.id = attempt.run_id
 WHERE attempt.id = ?
+"""
+_REPORTED = f"SELECT attempt.fence, attempt.state, attempt.run_id, task.name {_OF_ATTEMPT}"
+_STARTING = f"SELECT attempt.fence, attempt.state, attempt.run_id, task.name, {timings.COLUMNS} {_OF_ATTEMPT}"
+_ENDING = f"""
+SELECT attempt.run_id, attempt.position, task.name, task.state, task.failures, task.reuse_state, {CANCEL_REASON},
+{timings.COLUMNS} {_OF_ATTEMPT}
 """
 
 

@@ -11,7 +11,7 @@ from aiohttp import web
 from pistage.api_types.cluster import ConfirmedRestore, UnconfirmedRestore
 from pistage.background import run_in_thread
 from pistage.core import ids
-from pistage.core.commands import ConfirmRestore
+from pistage.core.commands import ConfirmRestore, RecordBackup, versions
 from pistage.core.machine.cluster.restores import RestoreMark
 from pistage.errors import Code, PistageError
 from pistage.master.agents.cleanup import Cleanup
@@ -95,6 +95,13 @@ class BackupHandlers(Mutable, kw_only=False):
         except PistageError as error:
             if error.code is not Code.NOT_FOUND:
                 raise
+        return web.Response(status=204)
+
+    @Route("POST", "/api/v1/cluster/backup/complete", Permission.OPERATOR, By.LEADER, answers={204: None})
+    @summary("Record that a complete backup has just ended, for the metrics. Ignored until all masters are upgraded.")
+    async def complete(self, request: web.Request) -> web.Response:
+        if self.replica.command_version >= versions.METRICS_SINCE:
+            await self.replica.propose(RecordBackup())
         return web.Response(status=204)
 
     @Route("GET", RESTORE_PATH, Permission.AGENT, By.READ)

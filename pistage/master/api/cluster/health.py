@@ -12,6 +12,7 @@ from pistage.config.services import MasterConfig
 from pistage.core.model import State
 from pistage.errors import Code, PistageError
 from pistage.master.agents.sessions import Sessions
+from pistage.master.api.cluster.fleet_metrics import FLEET_METRICS, FleetMetrics
 from pistage.master.api.declaration import TEXT, By, Route, summary
 from pistage.master.group.clock import MasterClock
 from pistage.master.group.replica import Replica
@@ -54,6 +55,10 @@ class HealthHandlers(Mutable, kw_only=False):
     sessions: Sessions
     inbox: Inbox
     sealer: Sealer
+    _fleet: FleetMetrics | None = None
+
+    def __post_init__(self) -> None:
+        self._fleet = FleetMetrics(self.replica, self.sessions)
 
     @Route("GET", "/livez", Permission.PUBLIC, By.THIS_MASTER, answers={200: TEXT})
     @summary("Answer 200 while the process runs.")
@@ -70,16 +75,18 @@ class HealthHandlers(Mutable, kw_only=False):
     @Route("GET", "/metrics", Permission.OPERATOR, By.THIS_MASTER, answers={200: TEXT})
     @summary("Show metrics in the Prometheus text format.")
     async def metrics(self, request: web.Request) -> web.Response:
-        text = metrics_text(METRICS, await self._values())
+        text = metrics_text(METRICS | FLEET_METRICS, await self._values())
         return web.Response(text=text, headers={"Content-Type": METRICS_CONTENT_TYPE})
 
     async def _values(self) -> dict[str, Samples]:
+        assert self._fleet is not None
         async with self.replica.reader.snapshot() as snapshot:
             values: dict[str, Samples] = {"pistage_applied_index": await snapshot.applied_index()}
             for table, states in _STATES.items():
                 # Report zero for states without a row: an alert on a missing metric never fires.
                 counts = dict.fromkeys(map(str, states), 0) | await cluster_queries.counts_by_state(snapshot, table)
                 values[f"pistage_{table}s"] = [((state,), count) for state, count in counts.items()]
+            values |= await self._fleet.values(snapshot)
         return values | {
             "pistage_leading": self.replica.is_leading,
             "pistage_disk_free_bytes": shutil.disk_usage(self.settings.data_dir).free,

@@ -7,7 +7,10 @@ from collections.abc import Sequence
 from sqlite3 import Row
 from typing import Final, Literal
 
+from pistage.core.machine import meta
+from pistage.core.machine.access.owners import DependentKind
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.access.dependent_queries import stop_reason
 
 
 async def cluster_id(snapshot: Snapshot) -> str:
@@ -31,7 +34,7 @@ async def counts_by_state(snapshot: Snapshot, table: Literal["run", "task", "age
 
 
 _COUNTS: Final = {
-    "run": "SELECT state, SUM(count) FROM run_count GROUP BY state",
+    "run": "SELECT state, count FROM run_total",
     "task": "SELECT state, count FROM task_count",
     "agent": "SELECT state, COUNT(*) FROM agent GROUP BY state",
 }
@@ -42,3 +45,48 @@ async def named(snapshot: Snapshot, table: Literal["agent", "schedule"], ids: Se
     project = "''" if table == "agent" else "project"
     sql = f"SELECT id, {project} AS project, name FROM {table} WHERE id IN (SELECT value FROM json_each(?))"
     return {row["id"]: row for row in await snapshot.rows(sql, (json.dumps(ids),))}
+
+
+async def backup_at(snapshot: Snapshot) -> int:
+    """When the last complete backup ended, milliseconds UTC; 0 if none is recorded."""
+    return int(await snapshot.value("SELECT value FROM meta WHERE key = ?", (meta.BACKUP_AT,)) or 0)
+
+
+async def failing_repositories(snapshot: Snapshot) -> list[tuple[str, str, str]]:
+    """Project, name and the kind of fault of each repository whose pushes start no runs."""
+    found = []
+    stops: dict[tuple[str, str], str] = {}
+    for project, name, owner, has_problem in await snapshot.rows(_REPOSITORIES):
+        if (project, owner) not in stops:
+            stops[project, owner] = await stop_reason(snapshot, DependentKind.REPOSITORY, project, name, owner)
+        if stops[project, owner] or has_problem:
+            found.append((project, name, "stopped" if stops[project, owner] else "unreadable"))
+    return found
+
+
+async def offers(snapshot: Snapshot) -> list[Row]:
+    """Capacity, labels and projects of each agent that is not lost."""
+    return await snapshot.rows(_OFFERS)
+
+
+async def reservations(snapshot: Snapshot) -> list[Row]:
+    """What attempts hold, summed by agent, queue, project and demand."""
+    return await snapshot.rows(_RESERVATIONS)
+
+
+_REPOSITORIES: Final = "SELECT project, name, owner, problem != '' FROM repository ORDER BY project, name"
+_OFFERS: Final = """
+SELECT id, is_draining, slots, cpus_milli, memory_bytes, projects,
+  CASE WHEN json_valid(info) THEN json_extract(info, '$.labels') END AS labels
+FROM agent LEFT JOIN agent_projects ON agent_id = id WHERE state = 'up' ORDER BY id
+"""
+#: CROSS JOIN keeps this order of the tables, so that no attempt that has ended is read.
+_RESERVATIONS: Final = """
+SELECT attempt.agent_id, run.queue, run.project, task.demand,
+  COUNT(*) AS slots, TOTAL(task.cpus_milli) AS cpus_milli, TOTAL(task.memory_bytes) AS memory_bytes
+FROM agent
+CROSS JOIN attempt ON attempt.agent_id = agent.id AND attempt.state IN ('queued', 'running')
+CROSS JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position
+CROSS JOIN run ON run.id = attempt.run_id
+GROUP BY attempt.agent_id, run.queue, run.project, task.demand
+"""

@@ -347,6 +347,7 @@ async def look_after_the_cluster(api: CheckedApi, agent_id: str) -> None:
     await ask(api, "GET", "/api/v1/audit?since=0&outcome=done&limit=500")
     await ask(api, "GET", "/api/v1/strictness")
     await ask(api, "POST", "/api/v1/cluster/confirm")
+    await ask(api, "POST", "/api/v1/cluster/backup/complete")
     await ask(api, "POST", "/api/v1/cluster/transfer", json={"master": cluster["node"]})
     await ask(api, "POST", "/api/v1/cluster/remove", json={"master": wire.new_id()})  # gone already
     await ask(api, "POST", "/api/v1/session/links", json={"path": "/runs"})

@@ -21,6 +21,8 @@ SELECT state, IIF(state IN ('pending', 'queued', 'running'), queue, ''),
 
 def assert_counted(db: sqlite3.Connection) -> None:
     assert set(db.execute("SELECT state, queue, project, count FROM run_count")) == set(db.execute(RUNS))
+    totals = set(db.execute("SELECT state, count FROM run_total"))
+    assert totals == set(db.execute("SELECT state, COUNT(*) FROM run GROUP BY state"))
     tasks = set(db.execute("SELECT state, count FROM task_count WHERE count != 0"))
     assert tasks == set(db.execute("SELECT state, COUNT(*) FROM task GROUP BY state"))
 

@@ -1,0 +1,146 @@
+"""The metrics of tasks, agents, repositories and backups. Only the leader measures, so sums over masters are right."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
+from sqlite3 import Row
+from typing import Final
+
+from pistage.core import codec
+from pistage.core.demand import Demand, constraint_text
+from pistage.core.machine import Outcome
+from pistage.master.agents.sessions import Sessions
+from pistage.master.group.replica import Replica
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries import cluster_queries
+from pistage.wire.metrics import Histogram, Metric, Samples
+
+_OF_TASK: Final = ("queue", "project", "agent")
+_BUCKETS_S: Final = (0.25, 1, 5, 15, 30, 60, 120, 300, 600, 1800, 3600, 14400, 86400)
+_TIMES: Final = {"wait": "pistage_task_wait_seconds", "duration": "pistage_task_duration_seconds"}
+#: By the end of a metric's name: the column, how many of that make one unit, and the words for it.
+_RESOURCES: Final = {
+    "slots": ("slots", 1, "Slots"),
+    "cpus": ("cpus_milli", 1000, "CPUs"),
+    "memory_bytes": ("memory_bytes", 1, "Memory"),
+}
+#: Each of these is a metric for each resource.
+_USES: Final = {
+    "used": ("reserved by tasks", _OF_TASK),
+    "offered": ("that agents offer", ("projects",)),
+    "label_used": ("reserved on the agents with a label", ("label",)),
+    "label_offered": ("that the agents with a label offer", ("label",)),
+}
+#: Refusals that are no fault. Released agents send only the text.
+_ORDINARY: Final = {"": "accepting", "the agent is starting": "starting", "the agent is stopping": "stopping"}
+_STATUSES: Final = (*_ORDINARY.values(), "draining", "disconnected", "refusing")
+
+FLEET_METRICS: Final = {
+    _TIMES["wait"]: Metric("Time that tasks waited for a place.", "A rising 90th percentile", _OF_TASK, _BUCKETS_S),
+    _TIMES["duration"]: Metric("Time from getting a place to the end of the attempt.", "", _OF_TASK, _BUCKETS_S),
+    **{
+        f"pistage_{use}_{resource}": Metric(f"{words} {meaning}.", labels=labels)
+        for use, (meaning, labels) in _USES.items()
+        for resource, (_, _, words) in _RESOURCES.items()
+    },
+    "pistage_agents_up": Metric("Agents that are not lost, by whether they take work.", "Any `refusing`", ("status",)),
+    "pistage_repositories_failing": Metric(
+        "1 for each repository that is `unreadable`, or `stopped` because its owner lost their role.",
+        "Any series",
+        ("project", "repository", "reason"),
+    ),
+    "pistage_backup_age_seconds": Metric(
+        "Time since the last complete backup ended. Absent before the first.", "More than your backup interval"
+    ),
+}
+
+
+class FleetMetrics:
+    """Has the values of `FLEET_METRICS`. Their cost grows with agents and repositories, and not with runs."""
+
+    def __init__(self, replica: Replica, sessions: Sessions) -> None:
+        self._replica, self._sessions = replica, sessions
+        self._histograms = {name: Histogram(FLEET_METRICS[name]) for name in _TIMES.values()}
+        replica.on_applied(self._observe)
+
+    async def values(self, snapshot: Snapshot) -> dict[str, Samples]:
+        """The samples. A former leader keeps its histograms, so that its last observations are scraped too."""
+        values: dict[str, Samples] = {**self._histograms}
+        if not self._replica.is_leading:
+            return values
+        agents, held = await cluster_queries.offers(snapshot), await cluster_queries.reservations(snapshot)
+        statuses = {agent["id"]: self._status_of(agent) for agent in agents}
+        counts = Counter(statuses.values())
+        values["pistage_agents_up"] = [((status,), counts[status]) for status in _STATUSES]
+        failing = await cluster_queries.failing_repositories(snapshot)
+        values["pistage_repositories_failing"] = [(labels, 1) for labels in failing]
+        if backup_at := await cluster_queries.backup_at(snapshot):
+            values["pistage_backup_age_seconds"] = max(0, self._replica.now_ms() - backup_at) / 1000
+        return values | _use_of(agents, held, statuses)
+
+    def _observe(self, outcome: Outcome) -> None:
+        # Only entries of this master's own term: an earlier leader may have counted the others.
+        leadership = self._replica.node.leadership
+        if leadership is not None and outcome.index >= leadership.first_index:
+            for one in outcome.timings:
+                labels = (one.queue, one.project, agent_label(one.demand))
+                self._histograms[_TIMES[one.kind]].observe(labels, one.elapsed_ms / 1000, now_s=time.monotonic())
+
+    def _status_of(self, agent: Row) -> str:
+        if agent["is_draining"]:
+            return "draining"
+        if not self._sessions.is_connected(agent["id"]):
+            return "disconnected"
+        return _ORDINARY.get(self._sessions.refusal_of(agent["id"]), "refusing")
+
+
+@lru_cache(maxsize=1024)
+def agent_label(demand_json: str) -> str:
+    """The value of the label `agent`: what a task asks of an agent's labels, in a fixed order."""
+    demand: Demand | None = codec.from_json_or_none(Demand, demand_json)
+    return "" if demand is None else ",".join(sorted(map(constraint_text, demand.constraints)))
+
+
+def _use_of(agents: Sequence[Row], held: Sequence[Row], statuses: Mapping[str, str]) -> dict[str, Samples]:
+    values: dict[str, Samples] = {}
+    by_label = _by_label(agents)
+    by_projects: defaultdict[str, list[str]] = defaultdict(list, {"": []})
+    for agent in agents:
+        by_projects[_projects_label(agent["projects"])].append(agent["id"])
+    for resource, (column, unit, _) in _RESOURCES.items():
+        used, by_task = defaultdict[str, float](float), defaultdict[tuple[str, ...], float](float)
+        for row in held:
+            used[row["agent_id"]] += row[column]
+            by_task[row["queue"], row["project"], agent_label(row["demand"])] += row[column]
+        # An agent that takes no work offers only what it holds, so offered minus used is what tasks can still get.
+        offered = {one["id"]: one[column] if statuses[one["id"]] == "accepting" else used[one["id"]] for one in agents}
+        values[f"pistage_used_{resource}"] = [(labels, amount / unit) for labels, amount in sorted(by_task.items())]
+        values[f"pistage_offered_{resource}"] = _sums(by_projects, offered, unit)
+        values[f"pistage_label_used_{resource}"] = _sums(by_label, used, unit)
+        values[f"pistage_label_offered_{resource}"] = _sums(by_label, offered, unit)
+    return values
+
+
+def _sums(groups: Mapping[str, list[str]], amounts: Mapping[str, float], unit: int) -> Samples:
+    return [((name,), sum(amounts[agent_id] for agent_id in ids) / unit) for name, ids in groups.items()]
+
+
+def _projects_label(projects_json: str | None) -> str:
+    return "" if projects_json is None else ",".join(sorted(json.loads(projects_json))) or "(none)"
+
+
+def _by_label(agents: Iterable[Row]) -> dict[str, list[str]]:
+    """The ids of the agents with each label, without `host`, which would add series for every ephemeral agent.
+
+    Keys with few values come first, so that another key with a value for each agent cannot displace them.
+    """
+    keys: dict[str, dict[str, list[str]]] = {}
+    for agent in agents:
+        for key, value in json.loads(agent["labels"] or "{}").items():
+            keys.setdefault(key, {}).setdefault(value, []).append(agent["id"])
+    order = sorted(keys.keys() - {"host"}, key=lambda key: (len(keys[key]), key))
+    return {f"{key}={value}": ids for key in order for value, ids in sorted(keys[key].items())}

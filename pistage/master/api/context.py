@@ -50,6 +50,7 @@ from pistage.master.triggers.backfills import BackfillTrigger
 from pistage.master.triggers.cron import CronTrigger
 from pistage.master.triggers.inbox import Inbox
 from pistage.master.triggers.notifier import Notifier
+from pistage.master.triggers.traces.status import ExportStatus
 from pistage.master.web.outbound import OutboundHttp
 from pistage.value import field
 
@@ -105,6 +106,7 @@ class ApiContext(Masters, kw_only=False):
     identity_provider: IdentityProvider | None = None  # of single sign-on
     passwords: Passwords = field(default_factory=Passwords)
     delivery_signals: Signals = field(default_factory=Signals)  # by repository id, on the leader
+    trace_status: ExportStatus = field(default_factory=ExportStatus)
 
     @property
     def masters(self) -> Masters:

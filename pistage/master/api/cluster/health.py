@@ -19,8 +19,9 @@ from pistage.master.group.replica import Replica
 from pistage.master.output.sealer import Sealer
 from pistage.master.state.queries import cluster_queries
 from pistage.master.triggers.inbox import Inbox
+from pistage.master.triggers.traces.status import ExportStatus
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable
+from pistage.value import Mutable, field
 from pistage.wire.metrics import METRICS_CONTENT_TYPE, Metric, Samples, metrics_text
 
 _STATES: Final[dict[Literal["run", "task", "agent"], Iterable[str]]] = {
@@ -43,6 +44,9 @@ METRICS: Final = {
     "pistage_deliveries_waiting": Metric("Webhook deliveries waiting for a leader.", "Above 0 for minutes"),
     "pistage_output_sealed_total": Metric("Attempts whose logs this master has compressed since it started."),
     "pistage_output_damaged": Metric("Attempts whose logs on this master are damaged and not yet repaired.", "Above 0"),
+    "pistage_trace_export_failing": Metric("1 on the leader if its last export of traces failed.", "1 for minutes"),
+    "pistage_trace_spans_sent_total": Metric("Spans that the collector accepted from this master."),
+    "pistage_trace_spans_dropped_total": Metric("Spans that were rejected, or not taken within a day.", "Any increase"),
 }
 
 
@@ -55,6 +59,7 @@ class HealthHandlers(Mutable, kw_only=False):
     sessions: Sessions
     inbox: Inbox
     sealer: Sealer
+    trace_status: ExportStatus = field(default_factory=ExportStatus)
     _fleet: FleetMetrics | None = None
 
     def __post_init__(self) -> None:
@@ -95,4 +100,7 @@ class HealthHandlers(Mutable, kw_only=False):
             "pistage_deliveries_waiting": self.inbox.count,
             "pistage_output_sealed_total": self.sealer.sealed_count,
             "pistage_output_damaged": len(self.sealer.damaged),
+            "pistage_trace_export_failing": self.trace_status.is_failing,
+            "pistage_trace_spans_sent_total": self.trace_status.spans_sent,
+            "pistage_trace_spans_dropped_total": self.trace_status.spans_dropped,
         }

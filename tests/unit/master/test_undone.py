@@ -5,7 +5,7 @@ from contextlib import closing
 from pistage.core import commands as c
 from pistage.core.machine.cluster import restores
 from pistage.master.backup.undone import undone
-from tests.support.core.machine.cluster import Cluster
+from tests.support.core.machine.cluster import Cluster, a_plan
 
 
 def said_after(*commands: c.Command) -> str:
@@ -26,3 +26,12 @@ def test_a_restore_names_the_access_that_it_brings_back() -> None:
     assert "remove any that you removed since: ada\n" in said
     assert "even if they were made private since: open\n" in said
     assert "if the cluster's token was retired since, it is accepted again" in said
+
+
+def test_runs_of_the_same_name_are_told_apart_by_their_projects() -> None:
+    plan = a_plan()
+    said = said_after(
+        c.PutProject(at=1, name="web", owner="cluster"),
+        *(c.SubmitRun(at=1, run_id=one, project=one, owner="o", plan=plan, source="") for one in ("default", "web")),
+    )
+    assert f"since: {plan.name}#1, {plan.name}#1 (project web)\n" in said

@@ -12,8 +12,11 @@ from pistage.core.machine.cluster.restores import RestoreMark
 from pistage.master.state.directories import read_only_uri
 from pistage.value import Frozen
 
-_RUNS: Final = """
-SELECT id, name || '#' || number, finished_at IS NOT NULL FROM run
+#: Follows a name, which is unique only in its project.
+_IN_PROJECT: Final = "CASE {0}.project WHEN 'default' THEN '' ELSE ' (project ' || {0}.project || ')' END"
+_RUN_PROJECT: Final = _IN_PROJECT.format("run")
+_RUNS: Final = f"""
+SELECT id, name || '#' || number || {_RUN_PROJECT}, finished_at IS NOT NULL FROM run
 WHERE output_dropped_at IS NULL AND EXISTS (SELECT 1 FROM attempt WHERE attempt.run_id = run.id) ORDER BY id
 """
 _STEPS: Final = """
@@ -21,8 +24,8 @@ SELECT step.attempt_id, step.id, step.stdout_bytes - COALESCE(step.stdout_missin
   step.stderr_bytes - COALESCE(step.stderr_missing, 0), step.stderr_sha256
 FROM attempt JOIN step ON step.attempt_id = attempt.id WHERE attempt.run_id = ? ORDER BY step.attempt_id, step.id
 """
-_ARTIFACTS: Final = """
-SELECT run.name || '#' || run.number || ' ' || task.name || '/' || artifact.name, artifact.bundle
+_ARTIFACTS: Final = f"""
+SELECT run.name || '#' || run.number || ' ' || task.name || '/' || artifact.name || {_RUN_PROJECT}, artifact.bundle
 FROM artifact JOIN run ON run.id = artifact.run_id
 JOIN task ON task.run_id = artifact.run_id AND task.position = artifact.position
 ORDER BY artifact.run_id, artifact.position, artifact.name
@@ -112,7 +115,7 @@ def restore_effects(db: sqlite3.Connection, mark: RestoreMark) -> RestoreEffects
         due_count=_count(db, "delivery WHERE state = 'waiting'") + _count(db, "after_due WHERE outcome = ''"),
         skipping_schedule_count=_count(db, "schedule WHERE is_enabled AND decided_until > ?", mark.state_at),
         open_invitation_count=_count(db, f"agent_invitation WHERE {IS_OPEN}", mark.at),
-        unseen_repositories=_column(db, "SELECT name FROM repository WHERE is_restored ORDER BY project, name"),
+        unseen_repositories=_column(db, _UNSEEN),
     )
 
 
@@ -124,16 +127,20 @@ def _count(db: sqlite3.Connection, rows: str, *parameters: object) -> int:
     return int(db.execute(f"SELECT COUNT(*) FROM {rows}", parameters).fetchone()[0])
 
 
-_UNFINISHED: Final = (
-    "SELECT name || '#' || number FROM run WHERE finished_at IS NULL AND cancel_reason IS NULL ORDER BY id"
-)
-_CANCELLED: Final = """
-SELECT run.name || '#' || run.number FROM event JOIN run ON run.id = event.run_id
+_UNSEEN: Final = f"""
+SELECT name || {_IN_PROJECT.format("repository")} FROM repository WHERE is_restored ORDER BY project, name
+"""
+_UNFINISHED: Final = f"""
+SELECT name || '#' || number || {_RUN_PROJECT} FROM run WHERE finished_at IS NULL AND cancel_reason IS NULL ORDER BY id
+"""
+_CANCELLED: Final = f"""
+SELECT run.name || '#' || run.number || {_RUN_PROJECT} FROM event JOIN run ON run.id = event.run_id
 WHERE event.kind = 'run_cancelling' AND event.at = ?
 ORDER BY run.id
 """
-_WAITING: Final = """
-SELECT run.name || '#' || run.number || '/' || approval.task FROM approval JOIN run ON run.id = approval.run_id
+_WAITING: Final = f"""
+SELECT run.name || '#' || run.number || '/' || approval.task || {_RUN_PROJECT}
+FROM approval JOIN run ON run.id = approval.run_id
 WHERE approval.state = 'waiting' ORDER BY run.id, approval.position
 """
 _ADMITTED: Final = """

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import gc
 import importlib
 import os
@@ -15,10 +14,10 @@ import click
 
 from pistage import __version__
 from pistage.cli.arguments.command_group import CommandGroup
+from pistage.cli.process.endings import INTERRUPTED, expected_error
 from pistage.cli.screen import terminal
 from pistage.errors import Code, PistageError
 
-INTERRUPTED: Final = 130
 CLOSED_PIPE: Final = 141  # the shell's exit code for a program that SIGPIPE ended
 #: What each exit code means, for the manual. `errors.TABLE` has the exit code of each error.
 EXIT_CODES: Final = {
@@ -256,26 +255,17 @@ def _report_error(error: BaseException) -> int:
             if "unexpected extra argument" in error.message:
                 terminal.echo("A name with spaces needs quotes: 'Night Build#7'", err=True)
             code = error.exit_code
-        case PistageError():
-            _show(error)
-            code = error.exit_code
-        # Files of our own are reported where they are written.
-        case OSError(errno=errno.ENOSPC | errno.EDQUOT | errno.EIO):
-            full = PistageError(
-                Code.STORAGE, f"cannot write the output: {error.strerror}", hint="free some space on that disk"
-            )
-            _show(full)
-            code = full.exit_code
         case KeyboardInterrupt():
             terminal.echo("interrupted", err=True)
             code = INTERRUPTED
-        case _:  # a bug must not look like a failed run
-            import traceback
+        case _:
+            if (known := expected_error(error)) is None:  # a bug must not look like a failed run
+                import traceback
 
-            traceback.print_exception(error)
-            bug = PistageError(Code.INTERNAL, f"internal error: {error!r}", hint="please report the lines above")
-            _show(bug)
-            code = bug.exit_code
+                traceback.print_exception(error)
+                known = PistageError(Code.INTERNAL, f"internal error: {error!r}", hint="please report the lines above")
+            _show(known)
+            code = known.exit_code
     return code
 
 

@@ -11,11 +11,11 @@ DEFAULT_PORT: Final = 8470
 DEFAULT_SERVER: Final = f"http://127.0.0.1:{DEFAULT_PORT}"
 
 
-def split_address(listen: str) -> tuple[str, int]:
+def split_address(listen: str, *, key: str = "listen") -> tuple[str, int]:
     """ "host:port", "[v6]:port" or ":port" -> host and port; PistageError `usage` otherwise."""
     host, colon, port = listen.rpartition(":")
-    if not colon or not port.isdigit() or int(port) > 65535:
-        raise PistageError(Code.USAGE, f"listen: expected HOST:PORT, got {listen!r}", hint="for example 127.0.0.1:8470")
+    if not colon or not port.isdecimal() or int(port) > 65535:
+        raise PistageError(Code.USAGE, f"{key}: expected HOST:PORT, got {listen!r}", hint="for example 127.0.0.1:8470")
     return host.strip("[]") or "0.0.0.0", int(port)
 
 

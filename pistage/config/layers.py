@@ -59,6 +59,20 @@ def load(
     return Config(kind.resolved(values, origins), origins)
 
 
+def peek(key: str, *, flags: Mapping[str, object], file: Path | None) -> object:
+    """The unchecked value of one key, even if other keys are wrong; None if it is not set or cannot be read."""
+    from pistage.core.values.nodes import text_values
+    from pistage.files import read_mapping
+
+    if value := flags.get(key) or _variables({key: None}, os.environ).get(key):
+        return value
+    try:
+        node = read_mapping(file, what="the configuration") if file and file.is_file() else None  # a pipe is used up
+    except (PistageError, OSError):
+        return None
+    return text_values(node.entries[key]) if node and key in node.entries else None
+
+
 def read_token(settings: MasterConfig | AgentConfig | ClientConfig) -> str | None:
     """The token from `token` or `token_file`; None if neither is set."""
     if settings.token is None:

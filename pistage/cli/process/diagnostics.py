@@ -6,6 +6,7 @@ import logging
 import re
 
 from pistage.agent.output import masked_log
+from pistage.cli.process.json_log import JsonFormatter
 
 _FULL = "%(asctime)s %(levelname)s %(name)s %(message)s"
 _BRIEF = "note: %(message)s"
@@ -13,7 +14,7 @@ _BRIEF = "note: %(message)s"
 _CONTROL = re.compile("[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 
 
-def start_logging(verbose: int, *, quiet: bool = False, is_brief: bool = False) -> None:
+def start_logging(verbose: int, *, quiet: bool = False, is_brief: bool = False, is_json: bool = False) -> None:
     """Log to stderr. `quiet`, for a cluster inside a verb, shows only warnings unless `verbose` asks for more.
 
     With `is_brief`, and unless `verbose`, warnings look like the other messages of a verb.
@@ -21,8 +22,10 @@ def start_logging(verbose: int, *, quiet: bool = False, is_brief: bool = False) 
     base = logging.WARNING if quiet else logging.INFO
     level = [base, logging.INFO if quiet else logging.DEBUG, logging.DEBUG][min(verbose, 2)]
     handler = logging.StreamHandler()
-    handler.setFormatter(SafeFormatter(_BRIEF if is_brief and not verbose else _FULL))
+    handler.setFormatter(JsonFormatter() if is_json else SafeFormatter(_BRIEF if is_brief and not verbose else _FULL))
     logging.basicConfig(level=level, handlers=[handler])
+    if is_json:
+        logging.captureWarnings(capture=True)
     logging.getLogger("aiohttp.access").setLevel(logging.DEBUG if verbose > 1 else logging.WARNING)
     for library in ("asyncio", "aiosqlite", "aiodocker"):
         logging.getLogger(library).setLevel(logging.WARNING)

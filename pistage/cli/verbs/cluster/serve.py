@@ -8,7 +8,7 @@ import resource
 import signal
 import sys
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 from typing import Final
 
@@ -18,9 +18,10 @@ from pistage.cli.arguments import options
 from pistage.cli.local.system import refuse_unless_linux
 from pistage.cli.process import signals
 from pistage.cli.process.diagnostics import start_logging
+from pistage.cli.process.endings import INTERRUPTED, expected_error
 from pistage.cli.process.memory import keep_freed_memory, long_lived
 from pistage.config.addresses import is_loopback, split_address
-from pistage.config.layers import load, read_token
+from pistage.config.layers import load, peek, read_token
 from pistage.config.services import AgentConfig, MasterConfig
 from pistage.errors import Code, PistageError
 
@@ -48,23 +49,43 @@ MASTER_FILES: Final = 16_384
 @click.option("-v", "--verbose", count=True, help="Log more to stderr; twice for everything.")
 def serve_verb(role: str, config_file: Path | None, flags: Mapping[str, object], verbose: int) -> None:
     refuse_unless_linux()
-    start_logging(verbose)
     keep_freed_memory()
+    settings = None
+    try:
+        settings = _load_settings(role, config_file, flags)
+        start_logging(verbose, is_json=settings.log_format == "json")
+        # On Kubernetes an agent has a connection for each pod, and no step inherits the limit.
+        if isinstance(settings, MasterConfig) or settings.runtime == "kubernetes":
+            allow_many_open_files()
+        asyncio.run(serve_master(settings) if isinstance(settings, MasterConfig) else serve_agent(settings))
+    except (Exception, KeyboardInterrupt) as error:
+        if (settings.log_format if settings else peek("log_format", flags=flags, file=config_file)) != "json":
+            raise
+        start_logging(verbose, is_json=True)
+        raise click.exceptions.Exit(_log_last_error(error)) from None
+
+
+def _load_settings(role: str, file: Path | None, flags: Mapping[str, object]) -> MasterConfig | AgentConfig:
     section = options.section_of(role)
     for key, value in flags.items():
         if value is not None and key not in section.model_fields:
             raise click.UsageError(
                 f"--{key.replace('_', '-')} is not a key of the {role}; see pistage config --role {role}"
             )
-    known = {key: value for key, value in flags.items() if key in section.model_fields}
     if role == "master":
-        allow_many_open_files()
-        asyncio.run(serve_master(load(MasterConfig, flags=known, file=config_file).settings))
-    else:
-        settings = load(AgentConfig, flags=known, file=config_file).settings
-        if settings.runtime == "kubernetes":  # a connection for each pod, and no step inherits the limit
-            allow_many_open_files()
-        asyncio.run(serve_agent(settings))
+        return load(MasterConfig, flags=flags, file=file).settings
+    return load(AgentConfig, flags=flags, file=file).settings
+
+
+def _log_last_error(error: BaseException) -> int:
+    """Log the error that ends the process; returns its exit code."""
+    if isinstance(error, KeyboardInterrupt):
+        log.info("interrupted")
+        return INTERRUPTED
+    known = expected_error(error)
+    told = known or PistageError(Code.INTERNAL, f"internal error: {error!r}", hint="please report the traceback")
+    log.critical("code=%s %s", told.code, told, exc_info=None if known else error)
+    return told.exit_code
 
 
 async def serve_master(settings: MasterConfig) -> None:
@@ -89,12 +110,20 @@ async def serve_agent(settings: AgentConfig) -> None:
         from pistage.agent.session.credential import joined
 
     refuse_unless_allowed(settings)  # before a join token is spent
-    settings, token = await joined(settings, read_token(settings))
-    agent = AgentService(settings, token=token)
-    loop = asyncio.get_running_loop()
-    loop.add_signal_handler(signal.SIGTERM, agent.request_leave)
-    loop.add_signal_handler(signal.SIGINT, agent.request_stop)
-    await agent.run()
+    health = None
+    if settings.health_listen:
+        from pistage.agent.health import HealthPort
+
+        health = HealthPort(settings.data_dir)
+    async with health.listening(settings.health_listen) if health else nullcontext():
+        settings, token = await joined(settings, read_token(settings))
+        agent = AgentService(settings, token=token)
+        if health:
+            health.agent = agent
+        loop = asyncio.get_running_loop()
+        loop.add_signal_handler(signal.SIGTERM, agent.request_leave)
+        loop.add_signal_handler(signal.SIGINT, agent.request_stop)
+        await agent.run()
     log.info("agent stopped")
 
 

@@ -1,0 +1,85 @@
+"""The agent's health port: /livez, /readyz and /metrics. It asks for no token, so it tells nothing about tasks."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from aiohttp import web
+
+from pistage.agent.service import AgentService
+from pistage.config.addresses import split_address
+from pistage.errors import Code, PistageError
+from pistage.wire.metrics import METRICS_CONTENT_TYPE, Metric, metrics_text
+
+log = logging.getLogger(__name__)
+
+AGENT_METRICS: Final = {
+    "pistage_agent_connected": Metric("1 while the agent is connected to the leader.", "0 for longer than the `lease`"),
+    "pistage_agent_accepting": Metric("1 while the agent is connected and accepts tasks.", "0 for minutes"),
+    "pistage_agent_attempts": Metric("Number of attempts on the agent."),
+    "pistage_agent_data_free_bytes": Metric("Free space in the agent's `data_dir`.", "A value near `disk_free_min`"),
+}
+_CLOSING_S: Final = 1.0
+_LOGIN_IN_URL: Final = re.compile(r"(?<=://)\S*@")
+
+
+class HealthPort:
+    """Answers for `agent`. Set that once it has joined: an agent that waits for a master is alive, but not ready."""
+
+    def __init__(self, data_dir: Path) -> None:
+        self.agent: AgentService | None = None
+        self._data_dir = data_dir
+
+    @asynccontextmanager
+    async def listening(self, address: str) -> AsyncIterator[None]:
+        """Answer at `address` while the block runs. PistageError `usage` if it is malformed or cannot be bound."""
+        host, port = split_address(address, key="health_listen")
+        app = web.Application()
+        app.router.add_get("/livez", self._livez)
+        app.router.add_get("/readyz", self._readyz)
+        app.router.add_get("/metrics", self._metrics)
+        runner = web.AppRunner(app, shutdown_timeout=_CLOSING_S)
+        await runner.setup()
+        try:
+            try:
+                await web.TCPSite(runner, host, port).start()
+            except (OSError, ValueError) as error:
+                hint = "choose a free port, and an address of this machine"
+                raise PistageError(Code.USAGE, f"health_listen: cannot use {address}: {error}", hint=hint) from None
+            log.info("the health port listens host=%s port=%d", *runner.addresses[0][:2])
+            yield
+        finally:
+            await runner.cleanup()
+
+    def _reason(self) -> str:
+        """Why the agent is not ready; "" if it is."""
+        if self.agent is None:
+            return "the agent has not joined the cluster yet"
+        if refusal := self.agent.refusal:
+            # What follows a colon quotes another program, such as a credential plugin, and may hold anything.
+            return _LOGIN_IN_URL.sub("", refusal).partition(": ")[0]
+        return "" if self.agent.session.is_connected else "the agent is not connected to a master"
+
+    async def _livez(self, request: web.Request) -> web.Response:
+        return web.Response(text="ok\n")
+
+    async def _readyz(self, request: web.Request) -> web.Response:
+        reason = self._reason()
+        return web.Response(text=f"{reason or 'ok'}\n", status=503 if reason else 200)
+
+    async def _metrics(self, request: web.Request) -> web.Response:
+        values = {
+            "pistage_agent_connected": int(self.agent is not None and self.agent.session.is_connected),
+            "pistage_agent_accepting": int(not self._reason()),
+            "pistage_agent_attempts": self.agent.attempt_count if self.agent else 0,
+        }
+        with suppress(OSError):  # the directory may not exist yet
+            values["pistage_agent_data_free_bytes"] = (await asyncio.to_thread(shutil.disk_usage, self._data_dir)).free
+        return web.Response(text=metrics_text(AGENT_METRICS, values), headers={"Content-Type": METRICS_CONTENT_TYPE})

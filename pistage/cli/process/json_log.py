@@ -1,0 +1,49 @@
+"""The log of a master or an agent as one JSON object a line."""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from typing import Final
+
+from pistage.agent.output.masked_log import masked
+
+_PLACEHOLDER: Final = re.compile(r"(?:(?<!\S)(\w+)=)?(%[-+#\d.]*[a-zA-Z])")
+_LEADING_PAIRS: Final = re.compile(r"(?:[a-z_]+=[\w.-]+(?::? |$))+")
+
+
+class JsonFormatter(logging.Formatter):
+    """Writes a record in ASCII, without the secrets of its attempt. All values are strings, so a key has one type."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        """The line of a record."""
+        whole = super().format(record)
+        message = masked(record.message)
+        entry = {
+            "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
+            "level": record.levelname.lower(),
+            "logger": record.name,
+            "message": message,
+        }
+        if traceback := masked(whole[len(record.message) :]).strip("\n"):
+            entry["traceback"] = traceback
+        for key, value in _fields_of(record):
+            # A secret can span several arguments. A field shows only what the masked message shows.
+            if f"{key}={(shown := masked(value))}" in message:
+                entry.setdefault(key, shown)
+        # Strict parsers reject the lone surrogates that stand for undecodable bytes.
+        return json.dumps({key: text.encode(errors="backslashreplace").decode() for key, text in entry.items()})
+
+
+def _fields_of(record: logging.LogRecord) -> Iterator[tuple[str, str]]:
+    """The `key=%s` of the format string, and the pairs that begin the message. Pairs in quoted text are no fields."""
+    template = str(record.msg).replace("%%", "")
+    arguments = record.args if isinstance(record.args, tuple) else ()
+    for (key, placeholder), argument in zip(_PLACEHOLDER.findall(template), arguments, strict=False):
+        if key:
+            yield key, placeholder % (argument,)
+    if template.startswith("%s") and (leading := _LEADING_PAIRS.match(record.message)):
+        yield from re.findall(r"(\w+)=([\w.-]+)", leading[0])

@@ -84,6 +84,7 @@ class Feature(StrEnum):
     SERVICES = "services"  # their ports, users, volumes, secrets, resources and logs; `shm_size`
     REUSE = "reuse"  # it gives a task only what its key covers, and tells the ids of images
     PULLS = "pulls"  # it reports their progress
+    TRACES = "traces"  # it gives steps TRACEPARENT
 
 
 class Trait(StrEnum):

@@ -14,8 +14,8 @@ import click
 
 from pistage import __version__
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.process.endings import INTERRUPTED, expected_error
 from pistage.cli.screen import terminal
+from pistage.cli.screen.endings import INTERRUPTED, expected_error
 from pistage.errors import Code, PistageError
 
 CLOSED_PIPE: Final = 141  # the shell's exit code for a program that SIGPIPE ended

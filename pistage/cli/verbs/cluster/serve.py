@@ -18,8 +18,8 @@ from pistage.cli.arguments import options
 from pistage.cli.local.system import refuse_unless_linux
 from pistage.cli.process import signals
 from pistage.cli.process.diagnostics import start_logging
-from pistage.cli.process.endings import INTERRUPTED, expected_error
 from pistage.cli.process.memory import keep_freed_memory, long_lived
+from pistage.cli.screen.endings import INTERRUPTED, expected_error
 from pistage.config.addresses import is_loopback, split_address
 from pistage.config.layers import load, peek, read_token
 from pistage.config.services import AgentConfig, MasterConfig

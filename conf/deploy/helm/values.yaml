@@ -9,6 +9,9 @@ imagePullSecrets: []
 # An existing Secret with the keys `token` and `cluster-key`. By default, the first install generates one.
 existingSecret: ""
 
+# IDs for the chart's own pods. 999 is the image's user `pistage`. `auto` lets the namespace assign the ID.
+ids: {user: 999, group: 999, fsGroup: 999}
+
 master:
   replicas: 3 # 1, 3 or 5
   # Master settings. The chart sets the data directory, addresses, TLS, token and cluster key.
@@ -29,6 +32,7 @@ agent:
   # Namespace for task pods (default: RELEASE_NAMESPACE-tasks). Must differ from the masters' namespace.
   namespace: ""
   createNamespace: true
+  healthPort: 8471 # for probes and metrics; 0 for none, which images before 0.4.0 need
   # Agent settings. The chart sets the data directory, runtime, namespace, masters and token.
   settings:
     drain_timeout: 0s # pods keep running, and the agent reattaches after a restart
@@ -41,6 +45,30 @@ agent:
   volumeMounts: []
   podAnnotations: {}
   pod: {}
+
+backup:
+  claim: "" # an existing PersistentVolumeClaim for the backups; no CronJob if empty
+  schedule: "30 1 * * *"
+  timeZone: Etc/UTC
+  keep: 14 # number of backups
+  deadlineSeconds: 43200
+  tokenSecret: "" # a Secret whose key `token` is a cluster administrator's token (default: the cluster token)
+  resources: {}
+  podAnnotations: {}
+  pod: {}
+
+# Stops masters, agents and backups, and starts a pod with one master's volumes, for a restore or recovery.
+maintenance:
+  enabled: false
+  master: 0
+
+# Needs the Prometheus Operator.
+serviceMonitor:
+  enabled: false
+  caConfigMap: "" # required: a ConfigMap whose key `ca.crt` is the output of `pistage cluster authority --pem`
+  tokenSecret: "" # as for backups
+  interval: "" # default: that of Prometheus
+  labels: {} # to match the serviceMonitorSelector of Prometheus
 
 service:
   type: ClusterIP

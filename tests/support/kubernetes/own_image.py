@@ -35,6 +35,10 @@ def push_own_image(registry: str) -> str:
         entry = tarfile.TarInfo("bin/pistage")
         entry.size, entry.mode = len(program), 0o755
         archive.addfile(entry, io.BytesIO(program))
+        for name in ("mv", "rm", "sleep", "tar"):  # the chart and its manual use them
+            link = tarfile.TarInfo(f"bin/{name}")
+            link.type, link.linkname = tarfile.SYMTYPE, "sh"
+            archive.addfile(link)
     pusher, tag = Pusher(registry), secrets.token_hex(4)
     stored = pusher.blob("pistage", layer.getvalue(), LAYER)
     config = {

@@ -1,10 +1,15 @@
-"""The Helm chart: what it renders, and a release on the cluster from its install to a lost disk."""
+"""The Helm chart: what it renders, and a release on the cluster from its install to a restore."""
 
 import asyncio
 import base64
 import json
+import os
+import re
+import shutil
+import textwrap
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -15,11 +20,14 @@ from pistage import __version__
 from pistage.agent.runtimes.kubernetes.checks import RIGHTS
 from pistage.client import Client
 from pistage.client.aio import AioNetwork
+from pistage.client.backup import BackupCalls
+from pistage.client.trust import MASTERS_NAME
 from pistage.client.values import Selection
 from pistage.config import AgentConfig, MasterConfig, load
 from pistage.master.tls.certificates import read_authorities
 from tests.support.e2e.processes import until
 from tests.support.kubernetes.cluster import WAIT_S, Cluster, Namespace
+from tests.support.kubernetes.cluster import output_of as printed_by
 from tests.support.kubernetes.own_image import push_own_image
 from tests.support.paths import ROOT
 from tests.support.ports import free_port
@@ -27,10 +35,16 @@ from tests.support.ports import free_port
 pytestmark = pytest.mark.kubernetes
 
 CHART = ROOT / "conf/deploy/helm"
+EXTRAS: dict[str, Any] = {
+    "existingSecret": "own",
+    "backup": {"claim": "backups"},
+    "maintenance": {"enabled": True},
+    "serviceMonitor": {"enabled": True, "caConfigMap": "ca"},
+}
 
 
-async def rendered(cluster: Cluster, **values: Any) -> dict[str, Any]:
-    text = await cluster.helm("template", "pistage", str(CHART), "--namespace=ci", values={"image": "i"} | values)
+async def rendered(cluster: Cluster, chart: Path = CHART, **values: Any) -> dict[str, Any]:
+    text = await cluster.helm("template", "pistage", str(chart), "--namespace=ci", values={"image": "i"} | values)
     return {f"{one['kind']}/{one['metadata']['name']}": one for one in yaml.safe_load_all(text) if one}
 
 
@@ -58,6 +72,7 @@ async def test_the_example_of_the_manual_makes_settings_that_the_program_takes(
     agent = load(AgentConfig, environ={}, file=tmp_path / "agent").settings
     assert (master.public_url, master.tls, len(master.peers)) == ("https://ci.example.org", "on", 3)
     assert (agent.masters, agent.slots, agent.allow_untrusted) == (master.peers, 200, False)
+    assert (master.advertise, agent.health_listen) == (master.peers[0], ":8471")
     assert "PodDisruptionBudget/pistage-master" in made and "Ingress/pistage" in made
 
 
@@ -72,6 +87,57 @@ async def test_a_single_master_can_be_drained_and_takes_a_secret_of_the_operator
     assert '"secretName": "own"' in json.dumps(made)
 
 
+def pods_in(made: dict[str, Any]) -> dict[str, Any]:
+    specs = {name: one["spec"].get("jobTemplate", one)["spec"] for name, one in made.items() if "spec" in one}
+    return {name.rpartition("-")[2]: spec["template"]["spec"] for name, spec in specs.items() if "template" in spec}
+
+
+@pytest.mark.parametrize("values", [{"existingSecret": "own"}, EXTRAS])
+async def test_reused_values_of_the_released_chart_lack_only_the_probes_that_its_image_cannot_answer(
+    kubernetes: Cluster, tmp_path: Path, values: dict[str, Any]
+) -> None:
+    reused = shutil.copytree(CHART, tmp_path / "chart")
+    shutil.copy(ROOT / "tests/released/chart-values-a0cac2ee.yaml", reused / "values.yaml")
+    made = await rendered(kubernetes, reused, **values)
+    assert made == await rendered(kubernetes, agent={"healthPort": 0}, **values)
+    assert "health" not in json.dumps(made)
+
+
+async def test_every_pod_can_leave_its_ids_to_the_namespace(kubernetes: Cluster) -> None:
+    for given, expected in (("auto", None), (1_000_770_000, 1_000_770_000)):
+        made = await rendered(kubernetes, ids={"user": given, "group": 0, "fsGroup": given}, **EXTRAS)
+        contexts = [pod["securityContext"] for pod in pods_in(made).values()]
+        found = [tuple(map(one.get, ("runAsUser", "runAsGroup", "fsGroup"))) for one in contexts]
+        assert found == [(expected, 0, expected)] * 4
+
+
+async def test_maintenance_stops_everything_and_stands_in_for_one_master(kubernetes: Cluster) -> None:
+    made = await rendered(kubernetes, **EXTRAS | {"maintenance": {"enabled": True, "master": 2}})
+    assert [made[f"StatefulSet/pistage-{role}"]["spec"]["replicas"] for role in ("master", "agent")] == [0, 0]
+    assert made["CronJob/pistage-backup"]["spec"]["suspend"]
+    claim = made["PersistentVolumeClaim/data-pistage-master-2"]["metadata"]
+    assert claim["annotations"]["helm.sh/resource-policy"] == "keep"
+    pod, master = (pods_in(made)[role] for role in ("maintenance", "master"))
+    assert pod["volumes"][0]["persistentVolumeClaim"] == {"claimName": claim["name"]}
+    own, *others = pod["containers"][0]["env"]
+    assert (own["value"], others) == ("pistage-master-2", master["containers"][0]["env"][1:])
+
+
+async def test_monitors_scrape_each_pod_once_and_send_the_token_only_to_verified_masters(kubernetes: Cluster) -> None:
+    made = await rendered(kubernetes, **EXTRAS)
+    services = [one for one in made.values() if one["kind"] == "Service"]
+    master, agent = (made[f"ServiceMonitor/pistage-{role}"]["spec"] for role in ("master", "agent"))
+    for monitor, job, port in ((master, "pistage", 8470), (agent, "pistage-agent", 8471)):
+        wanted = monitor["selector"]["matchLabels"].items()
+        (service,) = (one for one in services if wanted <= one["metadata"]["labels"].items())
+        assert service["metadata"]["labels"][monitor["jobLabel"]] == job
+        assert service["spec"]["ports"] == [{"name": monitor["endpoints"][0]["port"], "port": port}]
+    (endpoint,) = master["endpoints"]
+    assert endpoint["tlsConfig"] == {"serverName": MASTERS_NAME, "ca": {"configMap": {"name": "ca", "key": "ca.crt"}}}
+    assert (endpoint["scheme"], endpoint["authorization"]["credentials"]) == ("https", {"name": "own", "key": "token"})
+    assert agent["endpoints"] == [{"port": "metrics"}]
+
+
 @pytest.mark.parametrize(
     ("values", "said"),
     [
@@ -80,6 +146,11 @@ async def test_a_single_master_can_be_drained_and_takes_a_secret_of_the_operator
         ({"masters": {}}, "masters"),
         ({"master": {"settings": {"tls": "off"}}}, "master.settings.tls is set by the chart"),
         ({"agent": {"namespace": "ci"}}, "can read the cluster key"),
+        ({"ids": {"user": 0}}, "ids/user"),
+        ({"backup": {"claim": "backups", "keep": 0}}, "backup/keep"),
+        ({"backup": {"schedule": "@hourly"}}, "set backup.claim"),
+        ({"maintenance": {"enabled": True, "master": 3}}, "numbered from 0"),
+        ({"serviceMonitor": {"enabled": True}}, "authority --pem"),
     ],
 )
 async def test_values_that_cannot_work_are_refused(kubernetes: Cluster, values: dict[str, Any], said: str) -> None:
@@ -100,6 +171,16 @@ class Release:
     async def helm(self, verb: str, *words: str) -> None:
         where = ("pistage", str(CHART), f"--namespace={self.namespace.name}")
         await self.namespace.cluster.helm(verb, *where, "--wait", f"--timeout={WAIT_S}s", *words, values=self.values)
+
+    async def follow(self, heading: str, block: int) -> str:
+        """Run a block of commands of the manual, in this namespace."""
+        section = (ROOT / "docs/operations/helm.md").read_text().partition(f"\n## {heading}\n")[2]
+        script = textwrap.dedent(re.findall(r"```sh\n(.*?)```", section, re.DOTALL)[block])
+        script = script.replace("-n pistage", f"-n {self.namespace.name}").replace("conf/deploy/helm", str(CHART))
+        cluster, home = self.namespace.cluster, self.namespace.kubeconfig.parent
+        path = f"{cluster.directory}/programs/bin:{os.defpath}"
+        variables = (f"HOME={home}", f"KUBECONFIG={cluster.kubeconfig}", f"PATH={path}")
+        return await printed_by("env", "-i", f"--chdir={home}", *variables, "sh", "-ec", script)
 
     async def secret(self) -> dict[str, str]:
         kept = json.loads(await self.namespace.kubectl("get", "secret", "pistage", "--output=jsonpath={.data}"))
@@ -229,3 +310,49 @@ async def test_a_release_loses_nothing_by_an_upgrade_or_with_a_disk(release: Rel
     await namespace.kubectl("delete", "secret", "pistage")
     with pytest.raises(AssertionError, match="with their cluster key is gone"):
         await release.helm("upgrade")
+
+
+@pytest.mark.nightly("tests/integration/master/backup/test_restoring.py")
+async def test_the_manual_brings_back_a_release_that_lost_all_its_claims(release: Release, tmp_path: Path) -> None:
+    namespace, own = release.namespace, "--selector=app.kubernetes.io/component in (master,agent)"
+    ids = "--set=ids.user=1000770000,ids.group=auto,ids.fsGroup=1000770000"
+    zone = "Etc/GMT+12" if (datetime.now(UTC).hour + 4) % 24 < 12 else "Etc/UTC"  # no scheduled backup interferes
+    await release.helm("install", ids, f"--set=backup.keep=1,backup.timeZone={zone}")
+    await release.follow("Back up", 0)
+    await release.follow("Back up", 1)
+    async with release.client(tmp_path) as client:
+        await client.put_secret("word", {"value": "kept in the cluster"})
+        before = await submit(client, "before", "echo before")
+        assert await output_of(client, before) == b"before\n"
+    await release.follow("Back up", 1)
+
+    await namespace.kubectl("delete", "pvc", own, "--wait=false")
+    await namespace.kubectl("delete", "pods", own)
+    await namespace.until("statefulsets", lambda found: [one["status"].get("readyReplicas") for one in found] == [1, 3])
+    await namespace.kubectl("create", "job", "empty", "--from=cronjob/pistage-backup")
+    await namespace.kubectl("wait", "job/empty", "--for=condition=failed", f"--timeout={WAIT_S}s")
+    assert "is a backup of another cluster" in await namespace.kubectl("logs", "--selector=job-name=empty")
+
+    await release.follow("Restore", 0)
+    kept = await namespace.kubectl("exec", "deployment/pistage-maintenance", "--", "sh", "-c", "echo /backups/*Z")
+    assert len(kept.split()) == 1
+    await release.follow("Restore", 1)
+    async with release.client(tmp_path) as client:
+
+        async def do_all_vote() -> bool:
+            return len(await voters(client)) == 3
+
+        await until(do_all_vote, WAIT_S)
+        assert await output_of(client, before) == b"before\n"
+        sealed = await submit(client, "sealed", 'echo "${#WORD}"', secrets={"WORD": "word"})
+        assert await output_of(client, sealed) == b"19\n"
+        assert await BackupCalls(client).confirm_restore()
+    await release.follow("Back up", 1)
+
+    uids = ("get", "pods", own, "--output=jsonpath={.items[*].metadata.uid}")
+    pods = await namespace.kubectl(*uids)
+    await release.helm("upgrade", "--reuse-values", "--set=master.storage.size=20480Mi")
+    with pytest.raises(AssertionError, match="--cascade=orphan"):
+        await release.helm("upgrade", "--reuse-values", "--set=master.storage.size=200Gi")
+    await release.follow("Grow a disk", 1)
+    assert await namespace.kubectl(*uids) == pods

@@ -11,6 +11,9 @@
 {{- $_ := set $own "token_file" "/etc/pistage/secret/token" }}
 {{- $_ := set $own "tls_ca" "/tmp/authority" }}
 {{- $_ := set $own "kubernetes_template" "/etc/pistage/settings/template.yaml" }}
+{{- with $agent.healthPort }}
+{{- $_ := set $own "health_listen" (printf ":%d" (int .)) }}
+{{- end }}
 {{- $settings := include "pistage.settings" (list "agent" $agent.settings $own) }}
 {{- if $agent.createNamespace }}
 apiVersion: v1
@@ -42,6 +45,7 @@ rules:
   - {apiGroups: [""], resources: [pods/exec], verbs: [create, get]}
   - {apiGroups: [""], resources: [events], verbs: [list]}
   - {apiGroups: [""], resources: [resourcequotas], verbs: [list]}
+  - {apiGroups: [""], resources: [limitranges], verbs: [list]}
   - {apiGroups: [""], resources: [configmaps], verbs: [create]}
   - {apiGroups: [""], resources: [secrets], verbs: [create, delete]}
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [create, delete, list]}
@@ -73,12 +77,12 @@ metadata:
   namespace: {{ quote .Release.Namespace }}
   labels: {{- $labels | nindent 4 }}
 spec:
-  replicas: {{ $agent.replicas }}
+  replicas: {{ if (.Values.maintenance).enabled }}0{{ else }}{{ $agent.replicas }}{{ end }}
   serviceName: {{ $name }}-agent
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{- $labels | nindent 6 }}
-  {{- include "pistage.claims" $agent.storage | nindent 2 }}
+  {{- include "pistage.claims" (list . "agent") | nindent 2 }}
   template:
     metadata:
       labels: {{- $labels | nindent 8 }}
@@ -89,21 +93,19 @@ spec:
       {{- range $key, $value := $agent.pod }}
       {{ $key }}: {{ toJson $value }}
       {{- end }}
-      initContainers:
-        # Derives the CA certificate from the cluster key, so that the agent's container does not need the key.
-        - name: authority
-          {{- include "pistage.container" . | nindent 10 }}
-          command: [sh, -c, pistage cluster authority /etc/pistage/secret/cluster-key >/tmp/authority]
-          resources: {{ toJson $agent.resources }}
-          volumeMounts:
-            - {name: cluster-key, mountPath: /etc/pistage/secret}
-            - {name: tmp, mountPath: /tmp}
+      initContainers: {{- include "pistage.authority" (list . $agent.resources) | nindent 8 }}
       containers:
         - name: agent
           {{- include "pistage.container" . | nindent 10 }}
           args: [serve, --role, agent, --config, /etc/pistage/settings/agent.yaml]
           env: {{ toJson $agent.env }}
           resources: {{ toJson $agent.resources }}
+          {{- with $agent.healthPort }}
+          ports: [{name: health, containerPort: {{ . }}}]
+          startupProbe: {httpGet: {path: /livez, port: health}, periodSeconds: 2, timeoutSeconds: 10, failureThreshold: 300}
+          livenessProbe: {httpGet: {path: /livez, port: health}, periodSeconds: 10, timeoutSeconds: 10, failureThreshold: 6}
+          readinessProbe: {httpGet: {path: /readyz, port: health}, periodSeconds: 2, timeoutSeconds: 10, failureThreshold: 5}
+          {{- end }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/pistage}
             - {name: settings, mountPath: /etc/pistage/settings}
@@ -115,8 +117,7 @@ spec:
       volumes:
         - {name: settings, configMap: {name: {{ $name }}-agent}}
         {{- range list "token" "cluster-key" }}
-        - name: {{ . }}
-          secret: {secretName: {{ include "pistage.secret" $ | quote }}, items: [{key: {{ . }}, path: {{ . }}}], defaultMode: 288}
+        {{- include "pistage.key" (list (include "pistage.secret" $) .) | nindent 8 }}
         {{- end }}
         - {name: tmp, emptyDir: {}}
         {{- range $agent.volumes }}

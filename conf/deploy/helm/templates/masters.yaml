@@ -12,6 +12,10 @@
 {{- if and .Values.ingress.host (not $master.settings.public_url) }}
 {{- $_ := set $own "public_url" (printf "https://%s" .Values.ingress.host) }}
 {{- end }}
+{{- /* For offline commands, which default to master 0. Each of the chart's pods overrides it with PISTAGE_ADVERTISE. */}}
+{{- if not (hasKey ($master.settings | default dict) "advertise") }}
+{{- $_ := set $own "advertise" (first $own.peers) }}
+{{- end }}
 {{- $settings := include "pistage.settings" (list "master" $master.settings $own) }}
 apiVersion: v1
 kind: ConfigMap
@@ -29,13 +33,13 @@ metadata:
   namespace: {{ quote .Release.Namespace }}
   labels: {{- $labels | nindent 4 }}
 spec:
-  replicas: {{ $master.replicas }}
+  replicas: {{ if (.Values.maintenance).enabled }}0{{ else }}{{ $master.replicas }}{{ end }}
   serviceName: {{ $name }}
   podManagementPolicy: Parallel # no master is ready until it has reached the others
   minReadySeconds: 3
   selector:
     matchLabels: {{- $labels | nindent 6 }}
-  {{- include "pistage.claims" $master.storage | nindent 2 }}
+  {{- include "pistage.claims" (list . "master") | nindent 2 }}
   template:
     metadata:
       labels: {{- $labels | nindent 8 }}
@@ -63,31 +67,15 @@ spec:
           args: [serve, --role, master, --config, /etc/pistage/settings/master.yaml]
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            - {name: PISTAGE_ADVERTISE, value: "https://$(POD).{{ .Release.Namespace }}.svc:8470"}
-            {{- range $master.env }}
-            - {{ toJson . }}
-            {{- end }}
+            {{- include "pistage.masterEnv" . | nindent 12 }}
           ports: [{name: https, containerPort: 8470}]
           resources: {{ toJson $master.resources }}
           # A master checks all of its state before it listens.
           startupProbe: {httpGet: {path: /livez, port: https, scheme: HTTPS}, periodSeconds: 2, timeoutSeconds: 10, failureThreshold: 900}
           livenessProbe: {httpGet: {path: /livez, port: https, scheme: HTTPS}, periodSeconds: 10, timeoutSeconds: 10, failureThreshold: 6}
           readinessProbe: {httpGet: {path: /readyz, port: https, scheme: HTTPS}, periodSeconds: 2, timeoutSeconds: 10, failureThreshold: 5}
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/pistage}
-            - {name: settings, mountPath: /etc/pistage/settings}
-            - {name: secret, mountPath: /etc/pistage/secret}
-            - {name: tmp, mountPath: /tmp}
-            {{- range $master.volumeMounts }}
-            - {{ toJson . }}
-            {{- end }}
-      volumes:
-        - {name: settings, configMap: {name: {{ $name }}-master}}
-        - {name: secret, secret: {secretName: {{ include "pistage.secret" . | quote }}, defaultMode: 288}} # 0440
-        - {name: tmp, emptyDir: {}}
-        {{- range $master.volumes }}
-        - {{ toJson . }}
-        {{- end }}
+          volumeMounts: {{- include "pistage.masterMounts" . | nindent 12 }}
+      volumes: {{- include "pistage.masterVolumes" . | nindent 8 }}
 {{- range until (int $master.replicas) }}
 ---
 # Gives each master a stable address. A replaced pod's address would linger in DNS caches.

@@ -93,6 +93,7 @@ nav:
           - operations/audit-log.md
       - Maintain:
           - operations/monitoring.md
+          - operations/tracing.md
           - operations/backup.md
           - operations/retention.md
           - operations/upgrading.md

@@ -92,6 +92,8 @@ from pistage.master.triggers.backfills import BackfillTrigger
 from pistage.master.triggers.cron import CronTrigger
 from pistage.master.triggers.inbox import Inbox
 from pistage.master.triggers.notifier import Notifier
+from pistage.master.triggers.traces.exporter import TraceExporter
+from pistage.master.triggers.traces.otlp import OtlpEndpoint
 from pistage.master.web import browser, http
 from pistage.master.web.authentication import require_cluster_key, require_token
 from pistage.master.web.client_address import trust_proxies
@@ -112,6 +114,8 @@ log = logging.getLogger(__name__)
 
 _KEY_PROOFS_SINCE = 3  # masters that know an earlier version of commands send none
 _DELIVERIES_WAIT_S = 2.0  # at the end, for webhook deliveries that wait for a leader; the next start handles the rest
+
+_Work = Callable[[], Coroutine[Any, Any, None]]
 
 
 class _AccessParts(TypedDict):
@@ -154,6 +158,7 @@ class Master:
         self._token = token
         self._certificates: MasterCertificates | None = None
         self._identity_provider: IdentityProvider | None = None
+        self._collector: OtlpEndpoint | None = None
         self._stack = AsyncExitStack()
         self.url = ""
         self.routes: list[Route] = []
@@ -174,6 +179,8 @@ class Master:
                 hint="set lease to several times the heartbeat",
             )
         AddressRules.of(self._settings.notice_allow)  # raises PistageError before anything is opened
+        if self._settings.traces_url:
+            self._collector = OtlpEndpoint(self._settings.traces_url, self._settings.traces_headers_file)
         if self._settings.sso is not None:
             from pistage.master.sso.provider import provider_of  # noqa: PLC0415 - most masters have none
 
@@ -247,7 +254,8 @@ class Master:
             self.url = self.url.removesuffix(":0") + f":{bound_port}"
         await context.members.refuse_duplicate()
         await stack.enter_async_context(running(context.members.watch_for_duplicate()))
-        await stack.enter_async_context(_leading_when_elected(context, self._reuser(context), is_trial=is_trial))
+        work = await self._leader_work(context)
+        await stack.enter_async_context(_leading_when_elected(context, work, is_trial=is_trial))
         stack.push_async_callback(_hand_over, context)
         log.info("master=%s serves at %s", replica.node_id, self.url)
 
@@ -261,6 +269,15 @@ class Master:
         checks = self._checks(context, permissions, is_trial=is_trial)
         middlewares = [answer_mistyped, http.explain_errors, *checks, http.read_names]
         return listening([*served(self.routes), *console], middlewares, host, port, port_tls)
+
+    async def _leader_work(self, context: ApiContext) -> list[_Work]:
+        """The leader's services that no route needs, and that are therefore not in the context."""
+        work: list[_Work] = [self._reuser(context).serve]
+        if self._collector is not None:
+            exporter = TraceExporter(context.replica, self._collector, context.trace_status, self._url_of_run)
+            await exporter.open()
+            work.append(exporter.serve)
+        return work
 
     def _reuser(self, context: ApiContext) -> Reuser:
         contents = ContentDigests(context.files.reader, context.watcher.history_of, self._opened_trees)
@@ -453,6 +470,7 @@ def _sessions(
         credentials=agents,
         own_files=files,
         url_of_run=url_of_run,
+        is_traced=bool(settings.traces_url),
     )
 
 
@@ -510,18 +528,18 @@ async def _start_background_work(stack: AsyncExitStack, context: ApiContext) -> 
 
 
 @asynccontextmanager
-async def _leading_when_elected(context: ApiContext, reuser: Reuser, *, is_trial: bool) -> AsyncIterator[None]:
+async def _leading_when_elected(context: ApiContext, work: list[_Work], *, is_trial: bool) -> AsyncIterator[None]:
     """Run the leader's services whenever this master is elected. A single master leads before the block begins."""
     replica = context.replica
     if replica.is_alone:
         await replica.until_leading()
         await context.members.found_cluster()
-    services = (context.members.lead(), context.replication.lead()) if is_trial else (_lead(context, reuser),)
+    services = (context.members.lead(), context.replication.lead()) if is_trial else (_lead(context, work),)
     async with running(*services):  # a trial only answers readers
         yield
 
 
-async def _lead(context: ApiContext, reuser: Reuser) -> None:
+async def _lead(context: ApiContext, work: list[_Work]) -> None:
     replica = context.replica
     deployer = Deployer(replica, context.watcher.history_of)
     while True:
@@ -552,7 +570,7 @@ async def _lead(context: ApiContext, reuser: Reuser) -> None:
             context.after_runs_trigger.serve(),
             context.watcher.lead(),
             context.resolver.serve(),
-            reuser.serve(),
+            *(serve() for serve in work),
             deployer.serve(),
             context.approval_timeouts.serve(),
             context.notifier.serve(),

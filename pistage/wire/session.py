@@ -180,6 +180,7 @@ class Assign(Tagged, tag="assign"):
     scheduled: ScheduledTime | None = None
     keeps_service_logs: bool = False  # all masters take output under the ids of services
     shows_pulls: bool = False  # all masters take `AttemptWaits.is_pull`
+    is_traced: bool = False  # the leader exports the spans of its steps
 
 
 class UnknownAssign(Tagged, tag="assign"):

@@ -15,6 +15,7 @@ from pistage.core.plans.plan import Step, Task, When
 from pistage.core.plans.plugin_variables import OF_COMMITS, OF_STEPS, PluginFacts, plugin_variables
 from pistage.value import replace
 from pistage.wire import Assign
+from pistage.wire.trace_ids import traceparent_of
 
 _RESERVED = "PISTAGE_"
 _NOTED_MAX = 10
@@ -49,6 +50,8 @@ def step_environment(
     is_reusable = assign.task.reuse is not None  # then it gets nothing that its key does not cover
     fixed = OF_COMMITS if step.is_plugin and assign.git is not None and not is_reusable else frozenset()
     own = facts | {name: value for name, value in own.items() if name not in fixed}
+    if assign.is_traced and not is_reusable:
+        own.setdefault("TRACEPARENT", traceparent_of(assign.run_id, assign.attempt_id, step.id))
     known = {"PISTAGE_TASK": assign.task.name, "PISTAGE_STEP": step.name}
     known |= {matrix_variable_of(name): value for name, value in assign.matrix.items()}
     known |= {} if assign.git is None else {"CI": "true"}

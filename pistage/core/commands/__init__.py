@@ -90,7 +90,7 @@ from pistage.core.commands.masters import (
     RegisterMaster,
     TurnBack,
 )
-from pistage.core.commands.notices import DeleteReceiver, NoticeCommand, PutReceiver, RecordTry
+from pistage.core.commands.notices import DeleteReceiver, NoticeCommand, PutReceiver, RecordTraced, RecordTry
 from pistage.core.commands.people import LapseGroups, LinkAccount, PersonCommand, RenameUser, UnlinkAccount
 from pistage.core.commands.projects import ProjectCommand, PutProject, RemoveProject
 from pistage.core.commands.queues import DeleteQueue, PutQueue, QueueCommand

@@ -1,4 +1,4 @@
-"""Commands that set receivers of notices, and record tries to deliver notices."""
+"""Commands that set receivers of notices, and record the delivery of notices and traces."""
 
 from __future__ import annotations
 
@@ -54,4 +54,11 @@ class RecordTry(Tagged, tag="record_try"):
             raise ValueError("expected `due_at` for a waiting notice, and for no other")
 
 
-NoticeCommand = PutReceiver | DeleteReceiver | RecordTry
+class RecordTraced(Tagged, tag="record_traced", since=5):
+    """Record that the traces of all runs that ended up to this event are exported or dropped."""
+
+    at: int = 0
+    event_id: int
+
+
+NoticeCommand = PutReceiver | DeleteReceiver | RecordTry | RecordTraced

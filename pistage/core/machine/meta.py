@@ -15,6 +15,8 @@ RESTORED_AT: Final = "restored_at"  # deployments from before this time may be l
 WAS_RESTORED: Final = "was_restored"  # environments that the state lacks may have had deployments
 #: When the last complete backup ended.
 BACKUP_AT: Final = "backup_at"
+#: The id of the event up to which traces are exported.
+TRACED_UNTIL: Final = "traced_until"
 
 
 class Position(Frozen):

@@ -9,7 +9,7 @@ from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.access import Role
 from pistage.core.commands import versions
-from pistage.core.machine import secrets
+from pistage.core.machine import meta, secrets
 from pistage.core.machine.access import owners
 from pistage.core.machine.health import last_results
 from pistage.core.machine.masters import command_version, has_allow_list
@@ -96,6 +96,9 @@ def carry_out(tx: Transaction, command: c.NoticeCommand) -> dict[str, object]:
             return delete(tx, command)
         case c.RecordTry():
             return record(tx, command)
+        case c.RecordTraced():
+            meta.put(tx.db, {meta.TRACED_UNTIL: str(command.event_id)})
+            return {}
         case _:
             assert_never(command)
 

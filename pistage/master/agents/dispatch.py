@@ -164,7 +164,9 @@ class Dispatcher:
         if not agent_of:
             return
         async with self._replica.reader.single() as snapshot:
-            messages, ends = await assignment_queries.assignments(snapshot, list(agent_of), self._sessions.url_of_run)
+            messages, ends = await assignment_queries.assignments(
+                snapshot, list(agent_of), self._sessions.url_of_run, is_traced=self._sessions.is_traced
+            )
         for message in messages:
             self._sessions.send(agent_of[message.attempt_id], message)
         if ends:

@@ -51,8 +51,9 @@ class Sessions:
         credentials: AgentCredentials | None = None,
         own_files: OwnFiles | None = None,
         url_of_run: assignment_queries.UrlOfRun | None = None,
+        is_traced: bool = False,
     ) -> None:
-        self.url_of_run = url_of_run
+        self.url_of_run, self.is_traced = url_of_run, is_traced
         self._replica = replica
         self._credentials = credentials or AgentCredentials(replica, None)
         self._own_files = own_files
@@ -288,7 +289,9 @@ class Sessions:
             fences = {attempt.attempt_id: attempt.fence for attempt in live}
             held_ids = {one.attempt_id for one in held if fences.get(one.attempt_id) == one.fence}
             untold = [one.attempt_id for one in live if one.attempt_id not in held_ids and not one.is_accepted]
-            assigns, ends = await assignment_queries.assignments(snapshot, untold, self.url_of_run)
+            assigns, ends = await assignment_queries.assignments(
+                snapshot, untold, self.url_of_run, is_traced=self.is_traced
+            )
         session.run_of |= {attempt.attempt_id: attempt.run_id for attempt in live}
         verdicts = tuple(
             wire.HeldVerdict(

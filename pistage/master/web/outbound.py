@@ -103,8 +103,7 @@ class OutboundHttp:
         except _ForbiddenAddressError as refused:
             return PostResult(verdict=NoticeState.GIVEN_UP, reason=str(refused))
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            reason = next(reason for kinds, reason in _FAULTS if isinstance(error, kinds))
-            return PostResult(verdict=NoticeState.WAITING, reason=reason)
+            return PostResult(verdict=NoticeState.WAITING, reason=reason_of_fault(error))
 
     def _client(self) -> aiohttp.ClientSession:
         if self._session is None:
@@ -179,10 +178,16 @@ def _result_of(response: aiohttp.ClientResponse) -> PostResult:
     reason = "" if verdict is NoticeState.DELIVERED else f"it answered {status}"
     if 300 <= status < 400:
         reason += ", and redirects are not followed"
-    return PostResult(verdict=verdict, status=status, retry_after_ms=_retry_after_ms(response), reason=reason)
+    return PostResult(verdict=verdict, status=status, retry_after_ms=retry_after_ms(response), reason=reason)
 
 
-def _retry_after_ms(response: aiohttp.ClientResponse) -> int | None:
+def reason_of_fault(error: Exception) -> str:
+    """Why a request got no answer, without its URL."""
+    return next(reason for kinds, reason in _FAULTS if isinstance(error, kinds))
+
+
+def retry_after_ms(response: aiohttp.ClientResponse) -> int | None:
+    """The delay that the header Retry-After asks for, at most an hour."""
     text = response.headers.get("Retry-After", "").strip()[:40]
     if text.isascii() and text.isdigit():
         return min(int(text) * 1000, limits.NOTICE_RETRY_AFTER_MAX_MS)

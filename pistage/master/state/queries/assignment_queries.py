@@ -38,7 +38,7 @@ UrlOfRun = Callable[[str, str], str]
 
 
 async def assignments(
-    snapshot: Snapshot, attempt_ids: Sequence[str], url_of_run: UrlOfRun | None = None
+    snapshot: Snapshot, attempt_ids: Sequence[str], url_of_run: UrlOfRun | None = None, *, is_traced: bool = False
 ) -> tuple[list[wire.Assign], list[Finished]]:
     """The messages that assign these attempts, and a `Finished` command for each that cannot be begun."""
     if not attempt_ids:
@@ -49,7 +49,7 @@ async def assignments(
         if isinstance(made, Result):
             ends.append(Finished(at=wire.now_ms(), attempt_id=row["id"], fence=row["fence"], result=made))
         else:
-            messages.append(made)
+            messages.append(replace(made, is_traced=True) if is_traced and _has(row["info"], Feature.TRACES) else made)
     return messages, ends
 
 

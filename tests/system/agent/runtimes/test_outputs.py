@@ -10,6 +10,7 @@ from pistage.core.commands import Finished
 from pistage.core.model import State
 from pistage.core.plans.late_values import Output
 from pistage.core.plans.plan import Compat, FailureClass, Step, When
+from pistage.wire.trace_ids import traceparent_of
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, nothing_left
 from tests.support.agent.runtimes.oci import (
@@ -172,3 +173,15 @@ async def test_a_variable_that_is_refused_fails_its_step(master: FakeMaster) -> 
     end = await master.run(task(script("echo 1 >$PISTAGE_ENV/PISTAGE_GIT_BRANCH"), names_env=True))
     assert (end.result.state, end.result.failure) == (State.FAILED, FailureClass.FAILURE)
     assert "the variable 'PISTAGE_GIT_BRANCH' in $PISTAGE_ENV is reserved" in end.result.reason
+
+
+async def test_steps_get_their_traceparent_unless_the_pipeline_sets_one(master: FakeMaster) -> None:
+    steps = (
+        script('echo "$TRACEPARENT" >$PISTAGE_OUTPUTS/given'),
+        script('[ "$TRACEPARENT" = own ]; echo handed >$PISTAGE_ENV/TRACEPARENT', id="2", env={"TRACEPARENT": "own"}),
+        script('[ "$TRACEPARENT" = handed ]', id="3"),
+    )
+    assign = await master.assign(task(*steps, outputs=declared(given={}), names_env=True), is_traced=True)
+    end = await master.finished(assign)
+    assert end.result.state is State.SUCCEEDED
+    assert values_of(end) == {"given": traceparent_of(assign.run_id, assign.attempt_id, "1")}

@@ -25,7 +25,7 @@ OTHER_COMMANDS = """
     StartBackfill CancelBackfill
     FireSchedules DeliverWebhook FireAfters MoveHeads BeginHeads NoteRepository FollowSchedules RecordStatus RecordTry
     LoseAgent PauseLosses RefreshCredentials NameAgent AdoptAdmissions RemoveArtifacts UseCaches RemoveCaches
-    DecideDeployments
+    DecideDeployments RecordTraced
     IdentifyRepository NotePushes SealAnew KeepGiven ForgetGiven ReplaceTexts ForgetLog
 """
 OTHER_TABLES = """

@@ -1,0 +1,1 @@
+"""Queries for the export of traces."""

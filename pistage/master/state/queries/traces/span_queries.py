@@ -1,0 +1,71 @@
+"""Queries for the runs that have ended, in that order, and for the parts of a run that become spans."""
+
+from __future__ import annotations
+
+from sqlite3 import Row
+from typing import Final
+
+from pistage.core import codec
+from pistage.core.machine import meta
+from pistage.core.plans.plan import Task
+from pistage.master.state.database import Snapshot
+
+_RUN: Final = """
+SELECT id, project, name, number, state, queue, retry_of, created_at, finished_at, repository, git_ref, git_commit,
+  pull_request, source
+FROM run WHERE id = ?
+"""
+_TASKS: Final = """
+SELECT task.position, name, task.state, leg_of, kept_from, task.finished_at, attempt.failure, task_values.matrix,
+  COALESCE(task.started_at, (
+    SELECT MIN(started_at) FROM task AS leg INDEXED BY task_leg WHERE leg.run_id = ?1 AND leg.leg_of = task.position
+  )) AS started_at
+FROM task LEFT JOIN attempt ON attempt.id = task.attempt_id
+LEFT JOIN task_values ON task_values.run_id = task.run_id AND task_values.position = task.position
+WHERE task.run_id = ?1 ORDER BY task.position
+"""
+_ATTEMPTS: Final = """
+SELECT attempt.id, number, attempt.state, failure, assigned_at AS started_at, finished_at, runtime, agent_id,
+  agent.name AS agent
+FROM attempt LEFT JOIN agent ON agent.id = agent_id WHERE run_id = ? AND position = ? ORDER BY number, fence
+"""
+_STEPS: Final = "SELECT id, state, failure, exit_code, started_at, finished_at FROM step WHERE attempt_id = ?"
+
+
+async def cursor(snapshot: Snapshot) -> int | None:
+    """The event up to which the traces of all ended runs are exported; None if tracing was never on."""
+    text = await snapshot.value("SELECT value FROM meta WHERE key = ?", (meta.TRACED_UNTIL,))
+    return None if text is None else int(text)
+
+
+async def last_event(snapshot: Snapshot) -> int:
+    """The id of the newest event; 0 if there is none."""
+    return int(await snapshot.value("SELECT MAX(id) FROM event") or 0)
+
+
+async def events_after(snapshot: Snapshot, event_id: int, count: int) -> list[Row]:
+    """The next events of all runs. `is_end` marks the end of a run."""
+    sql = "SELECT id, run_id, at, kind = 'run_finished' AS is_end FROM event WHERE id > ? ORDER BY id LIMIT ?"
+    return await snapshot.rows(sql, (event_id, count))
+
+
+async def run_with_tasks(snapshot: Snapshot, run_id: str) -> tuple[Row | None, list[Row]]:
+    """A run, unless it was removed, and its tasks. A matrix comes before its legs, and starts with the first."""
+    return await snapshot.row(_RUN, (run_id,)), await snapshot.rows(_TASKS, (run_id,))
+
+
+async def plan_of_task(snapshot: Snapshot, run_id: str, position: int) -> Task | None:
+    """The plan of a task that is no leg; None if it was removed or is damaged."""
+    spec = await snapshot.value("SELECT spec FROM task WHERE run_id = ? AND position = ?", (run_id, position))
+    task: Task | None = codec.from_json_or_none(Task, spec or "")
+    return task
+
+
+async def attempts(snapshot: Snapshot, run_id: str, position: int) -> list[Row]:
+    """The attempts that a task made in this run, oldest first."""
+    return await snapshot.rows(_ATTEMPTS, (run_id, position))
+
+
+async def steps(snapshot: Snapshot, attempt_id: str) -> list[Row]:
+    """The steps and services that an attempt has reported."""
+    return await snapshot.rows(_STEPS, (attempt_id,))

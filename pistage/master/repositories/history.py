@@ -45,13 +45,15 @@ class CommitHistory:
     async def changed_paths(self, since: str, commit: str) -> tuple[str, ...] | None:
         """As that of the mirror, but nothing is fetched."""
         mirror = self._parts.mirror_of(self._repository, GitRemote(url=self._repository.settings.url))
-        return await mirror.changed_paths(since, commit, from_merge_base=False) if await mirror.has(since) else None
+        with self._parts.mirror_space.reading(self._repository.id):
+            return await mirror.changed_paths(since, commit, from_merge_base=False) if await mirror.has(since) else None
 
     async def _read(self, read: Callable[[MasterMirror], Awaitable[T]], *needed: str) -> T:
         """What the mirror has is read without its lock, and without the server."""
         parts, repository = self._parts, self._repository
         try:
-            return await read(parts.mirror_of(repository, GitRemote(url=repository.settings.url)))
+            with parts.mirror_space.reading(repository.id):
+                return await read(parts.mirror_of(repository, GitRemote(url=repository.settings.url)))
         except PistageError:
             if (failure := next(filter(None, map(self._failures.get, needed)), None)) is not None:
                 raise failure from None

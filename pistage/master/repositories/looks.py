@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -28,6 +29,7 @@ from pistage.master.repositories.commit_reader import CommitReader
 from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.repositories.listing import HeadLister
 from pistage.master.repositories.mirror import MasterMirror
+from pistage.master.repositories.mirror_space import MirrorSpace
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.repositories.skipper import Skipper
 from pistage.master.repositories.witness import ForgeWitness
@@ -43,7 +45,7 @@ _IGNORED: Final = "it is from a fork, and the repository ignores these"
 _TOO_MANY: Final = f"the repository had more than {limits.EVENTS_A_MINUTE_MAX} events in a minute; push again"
 
 
-class LookParts(Frozen):
+class LookParts(Frozen, dict=True):
     """What all looks of a master use. `mirrors` is a directory."""
 
     replica: Replica
@@ -56,9 +58,15 @@ class LookParts(Frozen):
     #: By the id of a repository; held by whoever fetches into its mirror.
     mirror_locks: defaultdict[str, asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
 
+    @cached_property
+    def mirror_space(self) -> MirrorSpace:
+        return MirrorSpace(self.mirrors, self.free_bytes_min, self.mirror_locks)
+
     def mirror_of(self, repository: StoredRepository, remote: GitRemote) -> MasterMirror:
         """The mirror of a repository, which fetches from `remote`."""
-        return MasterMirror(self.mirrors / repository.id, remote, self.mirror_bytes_max, self.free_bytes_min)
+        return MasterMirror(
+            self.mirrors / repository.id, remote, self.mirror_bytes_max, self.free_bytes_min, self.mirror_space
+        )
 
 
 class Looker:

@@ -18,6 +18,7 @@ from pistage.core import limits
 from pistage.core.repositories.commits import DIRECTORY, ENDINGS, IS_A_LINK, refuse_unless_few, unreadable
 from pistage.errors import Code, PistageError
 from pistage.git.program import GitError, run_git
+from pistage.master.repositories.mirror_space import MirrorSpace
 from pistage.value import Frozen
 from pistage.wire.git import GitRemote
 
@@ -42,20 +43,24 @@ class CommitText(Frozen):
 class MasterMirror:
     """A bare repository in `directory`, for one user at a time. Calls raise PistageError, among them GitError."""
 
-    def __init__(self, directory: Path, remote: GitRemote, bytes_max: int, free_bytes_min: int) -> None:
-        self._directory, self._remote = directory, remote
+    def __init__(
+        self, directory: Path, remote: GitRemote, bytes_max: int, free_bytes_min: int, space: MirrorSpace | None = None
+    ) -> None:
+        self._directory, self._remote, self._space = directory, remote, space
         self._bytes_max, self._free_bytes_min = bytes_max, free_bytes_min
 
     async def fetch(self, git_ref: str) -> None:
         """Fetch a ref, or a commit by its id. PistageError `too_large` if the repository is, `storage` for the disk."""
-        is_old = self._directory.exists()
+        evictions, is_old = await self._make_room(), self._directory.exists()
         try:
             await self._fetch(git_ref)
         except PistageError as refusal:
+            # Git may fill the disk between two measurements. Half a pack still shows that.
+            has_more_room = refusal.code is not Code.TOO_LARGE and await self._make_room() > evictions
             if refusal.code not in {Code.TOO_LARGE, Code.STORAGE} and await self._is_sound():
                 raise
             await self._remove()
-            if not is_old:
+            if not (is_old or has_more_room):
                 raise
             await self.fetch(git_ref)  # it may have been full of what nobody needs any more
 
@@ -189,14 +194,22 @@ class MasterMirror:
         words = ("fetch", "--quiet", "--no-tags", "--", self._remote.url, f"+{git_ref}:{_local_name(git_ref)}")
         async with running(self._watch_size()):
             await self._git(*words, remote=self._remote, settings=_IN_PACKS, timeout_s=_FETCH_S)
-        self._refuse_unless_small()
+        await self._refuse_unless_small()
 
     async def _watch_size(self) -> None:
         while True:
             await asyncio.sleep(_MEASURE_EVERY_S)
-            self._refuse_unless_small()
+            await self._refuse_unless_small()
 
-    def _refuse_unless_small(self) -> None:
+    async def _make_room(self) -> int:
+        """Evict other mirrors if the disk is short. Returns how many were ever evicted."""
+        if self._space is None:
+            return 0
+        with self._space.reading(self._directory.name):
+            await self._space.make_room()
+        return self._space.evictions
+
+    async def _refuse_unless_small(self) -> None:
         size = 0
         for pack in (self._directory / "objects/pack").glob("*"):
             with suppress(OSError):
@@ -204,6 +217,7 @@ class MasterMirror:
         if size > self._bytes_max:
             message = f"the repository has more than the {self._bytes_max:,} bytes that a master reads"
             raise PistageError(Code.TOO_LARGE, message, hint="raise the masters' repository_max, or use Git LFS")
+        await self._make_room()
         if shutil.disk_usage(self._directory).free < self._free_bytes_min:
             hint = "free some space: a fetch leaves twice disk_free_min"
             raise PistageError(Code.STORAGE, "the master's disk has no space for its mirror", hint=hint)

@@ -8,7 +8,7 @@ from contextlib import aclosing, suppress
 from typing import Final, TypeVar
 from urllib.parse import urlsplit
 
-from pistage.background import run_in_thread
+from pistage.background import run_in_thread, running
 from pistage.core.machine import Outcome
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.repositories.commits import Commit
@@ -23,6 +23,7 @@ from pistage.master.state.queries.repositories import repository_queries
 
 T = TypeVar("T")
 _SWEEP_EVERY_S: Final = 3_600.0
+_MEASURE_EVERY_S: Final = 0.25
 
 
 class Watcher:
@@ -73,10 +74,16 @@ class Watcher:
         return CommitHistory(self._parts, repository)
 
     async def sweep(self) -> None:
-        """Until cancelled: a master that has led keeps its mirrors."""
+        """Until cancelled: a master that has led keeps its mirrors, unless logs, files or the state need the space."""
+        async with running(self._keep_space_free()):
+            while True:
+                await asyncio.sleep(_SWEEP_EVERY_S)
+                await self._remove_mirrors()
+
+    async def _keep_space_free(self) -> None:
         while True:
-            await asyncio.sleep(_SWEEP_EVERY_S)
-            await self._remove_mirrors()
+            await asyncio.sleep(_MEASURE_EVERY_S)
+            await self._parts.mirror_space.make_room()
 
     async def lead(self) -> None:
         """Until cancelled."""

@@ -1,0 +1,67 @@
+"""The disk space of a master's mirrors: idle ones are evicted, least recently used first, before work is refused."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import shutil
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from pistage.background import run_in_thread
+from pistage.core import limits
+
+log = logging.getLogger(__name__)
+
+
+class MirrorSpace:
+    """Keeps `free_bytes_min` free. A mirror is in use while its lock is held, or somebody is `reading` it."""
+
+    def __init__(self, directory: Path, free_bytes_min: int, locks: Mapping[str, asyncio.Lock]) -> None:
+        self._directory, self._locks = directory, locks
+        self._free_bytes_min = max(free_bytes_min, limits.MIB)  # a full disk seldom has exactly nothing
+        self._readers = Counter[str]()
+        self._turn = asyncio.Lock()
+        self.evictions = 0
+
+    @contextmanager
+    def reading(self, repository_id: str) -> Iterator[None]:
+        """Keep a mirror that is read without its lock: half a mirror would give wrong answers."""
+        with suppress(OSError):
+            os.utime(self._directory / repository_id)
+        self._readers[repository_id] += 1
+        try:
+            yield
+        finally:
+            self._readers -= Counter([repository_id])
+
+    async def make_room(self) -> None:
+        """Evict mirrors until enough is free, or all that remain are in use."""
+        async with self._turn:
+            for mirror in await run_in_thread(self._oldest_first) if self._is_short() else ():
+                if not (self._readers[mirror.name] or self._locks[mirror.name].locked()) and self._is_short():
+                    await self._evict(mirror)
+
+    async def _evict(self, mirror: Path) -> None:
+        async with self._locks[mirror.name]:
+            with suppress(OSError):
+                (mirror / "HEAD").unlink(missing_ok=True)  # first: without it, Git reads nothing of the rest
+                await run_in_thread(shutil.rmtree, mirror)
+                self.evictions += 1
+                log.info("mirror=%s was evicted to free disk space", mirror.name)
+
+    def _is_short(self) -> bool:
+        try:
+            return shutil.disk_usage(self._directory).free < self._free_bytes_min
+        except OSError:  # there is no mirror yet
+            return False
+
+    def _oldest_first(self) -> list[Path]:
+        used = []
+        for mirror in self._directory.glob("*"):
+            with suppress(OSError):
+                used.append((mirror.stat().st_mtime_ns, mirror))
+        return [mirror for _, mirror in sorted(used)]

@@ -61,13 +61,13 @@ class Admission:
                 break
         self._reopen("journal")
 
-    def note_trouble(self, trouble: str) -> None:
-        """Refuse work while the runtime has a `trouble`; "" ends it."""
+    def note_trouble(self, trouble: str, *, of: str = "runtime") -> None:
+        """Refuse work while the runtime, or the disk, has a `trouble`; "" ends it."""
         if not trouble:
-            self._reopen("runtime")
-        elif "runtime" not in self._refusals:
+            self._reopen(of)
+        elif of not in self._refusals:
             self._say_closed(trouble)
-            self._close("runtime", trouble)
+            self._close(of, trouble)
 
     def refusal_for_hello(self) -> str:
         """The refusal, which the master is told by the hello of a new session."""

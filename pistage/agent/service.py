@@ -16,15 +16,18 @@ from pistage.agent.attempt.secrets import login_fetcher, secret_fetcher
 from pistage.agent.checkout.checkouts import Checkouts
 from pistage.agent.description import described
 from pistage.agent.directory import lock_directory, renew_id
+from pistage.agent.disk_space import Housekeeper
 from pistage.agent.files.transfers import FileTransfers
 from pistage.agent.gpus import Gpu, GpuPool, offered
 from pistage.agent.housekeeping import log_errors
 from pistage.agent.journal.entries import Journal, JournalEntry, JournalError, journal_error_in
 from pistage.agent.journal.pending_assignments import PendingAssignment, PendingAssignments
+from pistage.agent.orphans import OrphanSweeper
 from pistage.agent.output.outbox import Outbox
 from pistage.agent.runs import RunsHere
 from pistage.agent.runtimes.common import devices
 from pistage.agent.runtimes.common.contract import Runtime
+from pistage.agent.runtimes.common.disk_caches import CachingRuntime, DiskCache
 from pistage.agent.runtimes.common.image_ids import ImageAnswers
 from pistage.agent.session.access import MasterAccess
 from pistage.agent.session.connection import MasterSession, Send
@@ -95,6 +98,10 @@ class AgentService:
         self._pending = PendingAssignments()
         self._admission, self._images = Admission(), ImageAnswers(self._runtime)
         self._runs = RunsHere(self._runtime, self._held, self._run_in_background, self._session.calls)
+        self._housekeeper = Housekeeper(
+            settings.data_dir, settings.disk_free_min, self._admission, lambda: self.attempt_count > 0
+        )
+        self._orphans = OrphanSweeper(self._runtime, self._session.calls)
         self._background: asyncio.TaskGroup | None = None
         self._gpus = GpuPool()
         self._offered: Sequence[Gpu] = ()
@@ -216,6 +223,8 @@ class AgentService:
                     devices.claim(self._gpus, entry.attempt_id, entry, entry.contexts_left())
                 group.create_task(self._lease.watch())
                 group.create_task(log_errors(self._checkouts.serve(), "tidying the mirrors"))
+                group.create_task(log_errors(self._housekeeper.serve(self._disk_caches()), "freeing disk space"))
+                group.create_task(log_errors(self._orphans.serve(), "removing orphans"))
                 self._is_open = True
                 self._admission.note_trouble("")
                 await (session or self._session.run())
@@ -239,6 +248,12 @@ class AgentService:
                 session = group.create_task(self._session.run())
         await opening
         return session
+
+    def _disk_caches(self) -> list[DiskCache]:
+        caches = [self._checkouts.mirrors.disk_cache(), self._transfers.disk_cache()]
+        if isinstance(self._runtime, CachingRuntime):
+            caches += self._runtime.disk_caches(lambda: {name for one in self._held() for name in one.task.images})
+        return caches
 
     def _offer(self, gpus: Sequence[Gpu]) -> None:
         self._gpus, self._offered = GpuPool(gpus), gpus
@@ -284,6 +299,7 @@ class AgentService:
             if not verdict.is_kept:
                 self._abandon(verdict.attempt_id, verdict.reason or "the masters do not know it any more")
         self._runs.tidy(welcome, self._entries.keys())
+        self._orphans.cluster_id = welcome.cluster_id
 
     def id_taken(self, reason: str) -> None:
         """Continue under a new id: another agent uses this one, because one data directory is a copy of the other.
@@ -378,14 +394,17 @@ class AgentService:
         """Record an assignment, start it, and carry out an order to stop that came meanwhile."""
         assert self._journal is not None, "assignments come over a session, and that begins after the journal"
         attempt_id = pending.assign.attempt_id
+        if pending.assign.number > 1:
+            await self._orphans.sweep_before_retry()
+        if shortage := await self._housekeeper.make_room():
+            self._pending.discard(pending)
+            self._refuse_pending(pending, shortage)
+            return
         try:
             entry = await self._pending.begin(pending, self._journal)
         except JournalError as error:
             self._suspend(error)
-            if not pending.is_abandoned:
-                self._refuse(pending.assign, str(error))
-            self._settled.set()
-            self._runs.release_if_free(pending.assign.run_id)
+            self._refuse_pending(pending, str(error))
             return
         self._entries[attempt_id] = entry
         if pending.is_abandoned:
@@ -394,6 +413,12 @@ class AgentService:
         self._start_runner(entry)
         if pending.stop is not None:
             self._stop(pending.stop)
+
+    def _refuse_pending(self, pending: PendingAssignment, reason: str) -> None:
+        if not pending.is_abandoned:
+            self._refuse(pending.assign, reason)
+        self._settled.set()
+        self._runs.release_if_free(pending.assign.run_id)
 
     def _stop(self, message: Cancel | Evict) -> None:
         runner = self._runners.get(message.attempt_id)
@@ -419,6 +444,7 @@ class AgentService:
             fetch_secrets=self._fetch_secrets,
             fetch_login=login_fetcher(self._session.calls, self._incarnation),
             checkouts=self._checkouts,
+            free_more=self._housekeeper.free_more,
         )
         for event in entry.events:
             self._reports.add(event)
@@ -512,6 +538,7 @@ class AgentService:
             self._runners.pop(entry.attempt_id, None)
             self._pending.settle(entry.attempt_id)
             entry.drop()
+            self._housekeeper.wake()
             self._settled.set()
             self._runs.release_if_free(entry.assign.run_id)
 

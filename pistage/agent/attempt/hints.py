@@ -20,6 +20,11 @@ _MISSING = re.compile(
     re.VERBOSE,
 )
 
+#: A full disk, as the C library, Node, Git and the runtimes put it.
+NO_SPACE = re.compile(
+    r"no space (?:left|for its log)|\bENOSPC\b(?!: System limit)|out of diskspace|git \S+ failed: unable to write",
+    re.IGNORECASE,
+)
 _NEEDS_GIT = re.compile(r"not a git repository|\.git\b|VCS status|setuptools.scm", re.IGNORECASE)
 _MISSES_SOMETHING = re.compile(
     r"not found|no such|no module|no rule|missing|not exist|ENOENT"
@@ -29,6 +34,11 @@ _MISSES_SOMETHING = re.compile(
 _WORKSPACE = "/workspace"
 #: Where people keep their own files, and images hardly any.
 _PLACES_OF_PEOPLE = ("/data", "/home", "/media", "/mnt", "/opt", "/srv", "/Users", "/var/lib", "/var/www")
+
+
+def of_full_disk(last_words: str) -> str:
+    """A hint if the step could not write for lack of space; else ""."""
+    return "it found no space left on a disk" if NO_SPACE.search(last_words) else ""
 
 
 def of_missing_file(task: Task, step: Step, last_words: str) -> str:

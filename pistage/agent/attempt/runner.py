@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
-from pistage.agent.attempt import environment, results
+from pistage.agent.attempt import environment, hints, results
 from pistage.agent.attempt.caches import StepCaches
 from pistage.agent.attempt.checkout import AttemptCheckout
 from pistage.agent.attempt.holds import AttemptHolds
@@ -65,7 +66,9 @@ class Runner:
         fetch_secrets: FetchSecrets = no_secrets,
         fetch_login: FetchLogin = no_login,
         checkouts: Checkouts | None = None,
+        free_more: Callable[[int], Awaitable[bool]] | None = None,
     ) -> None:
+        self._free_more, self._began_ns = free_more, time.time_ns()
         self._entry = entry
         self._assign = entry.assign
         self._runtime = runtime
@@ -211,7 +214,7 @@ class Runner:
                     )
                 )
             async with self._services.followed():
-                result = await self._execute()
+                result = await self._lost_if_crowded_out(await self._execute())
                 result = results.with_complaints(result, await self._services.stop(is_lost=result.state is State.LOST))
             result, outputs = await self._outputs.with_values(result)
             reports = await self._reports.summary(result)
@@ -341,6 +344,15 @@ class Runner:
         if stop is not None and not ended_by_itself:
             return stop.result()
         return Result(state=State.SUCCEEDED, exit_code=0) if is_ok else self._steps.first_failure()
+
+    async def _lost_if_crowded_out(self, result: Result) -> Result:
+        """A full disk is the machine's fault if a fetch has met it, or if the agent's idle caches had the space."""
+        is_possible = result.failure in {FailureClass.FAILURE, FailureClass.PULL, FailureClass.LOST}
+        if self._free_more is None or not is_possible or not hints.NO_SPACE.search(result.reason):
+            return result
+        if await self._free_more(self._began_ns):
+            return results.failed(FailureClass.LOST, f"{result.reason}; the agent has evicted caches to free space")
+        return results.failed(FailureClass.LOST, result.reason) if result.failure is FailureClass.PULL else result
 
     def _time_out(self) -> None:
         """Stop the attempt at the task's timeout; cleanup and `when: failure` steps get time of their own."""

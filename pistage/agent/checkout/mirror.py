@@ -107,7 +107,9 @@ class Mirror:
             draft.rename(self.repository)
 
     async def empty(self) -> None:
-        """Remove all that it has."""
+        """Remove all that it has. If that is interrupted, the rest is not taken for a mirror."""
+        with suppress(OSError):
+            self.repository.rename(self.directory / "removed")
         for directory in list(self.directory.iterdir()):
             await run_in_thread(remove_tree, directory)
 

@@ -9,12 +9,14 @@ import os
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 from weakref import WeakValueDictionary
 
 from pistage.agent.checkout.mirror import Mirror, MirrorLimits, size_of
 from pistage.agent.directory import has_locked
+from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache
 from pistage.background import run_in_thread
 from pistage.errors import PistageError
 from pistage.wire.git import CheckoutAccess
@@ -52,9 +54,10 @@ class Mirrors:
                 if is_new and name != trusted and not is_submodule and (self._directory / trusted).exists():
                     async with self._locked(trusted) as other:
                         await mirror.begin_as(other)
-                os.utime(mirror.directory)
                 yield mirror
             finally:
+                with suppress(OSError):
+                    os.utime(mirror.directory)
                 self._sizes.pop(name, None)
                 self._was_used.set()
 
@@ -92,15 +95,41 @@ class Mirrors:
         total = sum(sizes.values())
         for name in sorted(used_at, key=lambda name: (not name.startswith(_UNTRUSTED), used_at[name])):
             if total > self._bounds.bytes_max or used_at[name] < time.time() - _UNUSED_MAX_S:
-                async with self._locked(name) as mirror:
-                    await mirror.empty()
-                    mirror.directory.rmdir()
-                    self._sizes.pop(name, None)
+                await self._remove(name)
                 total -= sizes[name]
+
+    def disk_cache(self) -> DiskCache:
+        """Each item is a mirror with its last checkout."""
+        return DiskCache(directory=self._directory, list_unused=self._list_unused)
+
+    async def _list_unused(self) -> list[CachedItem]:
+        return [
+            CachedItem(name=f"mirror={one.name}", used_ns=one.stat().st_mtime_ns, evict=partial(self._evict, one.name))
+            for one in self._directory.glob("*")
+            if one.is_dir()
+        ]
+
+    async def _evict(self, name: str) -> bool:
+        if (lock := self._locks.get(name)) is not None and lock.locked():
+            return False
+        opened = os.open(self._directory / name, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        is_free = has_locked(opened)
+        os.close(opened)
+        if is_free:
+            await self._remove(name)
+        return is_free
+
+    async def _remove(self, name: str) -> None:
+        async with self._locked(name) as mirror:
+            await mirror.empty()
+            mirror.directory.rmdir()
+            self._sizes.pop(name, None)
 
     async def _size_of(self, name: str) -> int:
         if name in self._sizes:
             return self._sizes[name]
+        if not (self._directory / name).exists():  # it was evicted meanwhile
+            return 0
         async with self._locked(name) as mirror:
             with suppress(PistageError):  # the next checkout mends it
                 await mirror.compact()

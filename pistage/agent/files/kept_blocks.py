@@ -8,12 +8,17 @@ from __future__ import annotations
 import logging
 import os
 import threading
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from hashlib import sha256
 from itertools import count
 from pathlib import Path
 from typing import Final
 
+from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache
+from pistage.background import run_in_thread
 from pistage.core import limits
 from pistage.wire.bundles import FileBlock
 
@@ -32,6 +37,7 @@ class KeptBlocks:
         self._bytes_max = bytes_max
         self._size: int | None = None  # known once something was kept
         self._sound: set[str] = set()  # written or checked by this process
+        self._pins = Counter[str]()
         self._numbers = count()
         self._lock = threading.Lock()
 
@@ -79,6 +85,31 @@ class KeptBlocks:
             self._size = self._measured() if self._size is None else self._size + block.length
             if self._size > self._bytes_max:
                 self._size = self._trimmed()
+
+    @contextmanager
+    def pinned(self, names: Iterable[str]) -> Iterator[None]:
+        """Keep the housekeeper from these blocks, whose files are about to be read. Only for the event loop."""
+        self._pins += (pins := Counter(names))
+        try:
+            yield
+        finally:
+            self._pins -= pins
+
+    def disk_cache(self) -> DiskCache:
+        return DiskCache(directory=self._directory, list_unused=partial(run_in_thread, self._unused))
+
+    def _unused(self) -> list[CachedItem]:
+        return [
+            CachedItem(name=f"block={path.name}", used_ns=int(used_s * 1e9), evict=partial(self._evict, path.name))
+            for used_s, _, path in (self._known() if self._directory.exists() else ())
+            if path.suffix != _DRAFT
+        ]
+
+    async def _evict(self, name: str) -> bool:
+        if is_free := name not in self._pins:
+            (self._directory / name).unlink(missing_ok=True)
+            self._sound.discard(name)
+        return is_free
 
     def _measured(self) -> int:
         return sum(size for _, size, _ in self._known())

@@ -12,6 +12,7 @@ from pistage.agent.files.cutting import block_lengths
 from pistage.agent.files.kept_blocks import KeptBlocks
 from pistage.agent.files.requests import FileRequests
 from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.disk_caches import DiskCache
 from pistage.agent.runtimes.common.file_trees import Contents, FileTree, Piece
 from pistage.agent.session.connection import MasterSession
 from pistage.background import run_in_thread
@@ -64,6 +65,9 @@ class FileTransfers:
         """The transfers of an agent with these settings, to the masters that its session knows."""
         requests = FileRequests(session.calls, wait_s=settings.output_wait)
         return cls(requests, KeptBlocks(settings.data_dir / "files", bytes_max=settings.cache_max))
+
+    def disk_cache(self) -> DiskCache:
+        return self._kept.disk_cache()
 
     async def announce(self, upload: UploadRequest) -> None:
         """Ask whether these files may be stored; RefusedFilesError with the reason if not."""
@@ -162,8 +166,9 @@ class FileTransfers:
             raise ExecutionError(FailureClass.FAILURE, error.message) from None
 
     async def _bytes(self, name: str, is_kept: bool) -> bytes:
-        piece = await self._piece(name, is_kept)
-        return bytes(piece) if isinstance(piece, bytes | bytearray) else await run_in_thread(piece.read_bytes)
+        with self._kept.pinned([name]):
+            piece = await self._piece(name, is_kept)
+            return bytes(piece) if isinstance(piece, bytes | bytearray) else await run_in_thread(piece.read_bytes)
 
     async def put(
         self,
@@ -180,11 +185,15 @@ class FileTransfers:
             raise _damaged()
         above = root.top if directory is None else directory
         entries = _renamed(entries, (lambda path: f"{above}/{path}") if above else placed)
-        stored = StoredBundle(name=bundle, files=root.files, size=root.size)
+        with self._kept.pinned(block.name for block in root.contents):
+            await self._write(root, entries, tree, is_kept)
+        return StoredBundle(name=bundle, files=root.files, size=root.size)
+
+    async def _write(self, root: BundleRoot, entries: Sequence[BundleEntry], tree: FileTree, is_kept: bool) -> None:
         # Half a cache is worse than none, and a master may be gone soon: all of it is fetched before any is written.
         if is_kept and self._kept.could_hold(root.size) and await self._has_fetched(root.contents):
             await tree.write(entries, self._each_kept(root.contents))
-            return stored
+            return
         pieces: asyncio.Queue[asyncio.Task[Piece] | None] = asyncio.Queue(_FETCHED_AHEAD)
         async with _raising_one(), asyncio.TaskGroup() as group:
 
@@ -195,7 +204,6 @@ class FileTransfers:
 
             group.create_task(fetch())
             await tree.write(entries, _arriving(pieces))
-        return stored
 
     async def _has_fetched(self, blocks: Sequence[FileBlock]) -> bool:
         """Fetch the blocks that are not on this machine. Returns whether all are then: there may be no room."""

@@ -52,7 +52,10 @@ class PendingAssignments:
         try:
             return await journal.begin(pending.assign)
         finally:
-            del self._pending[pending.assign.attempt_id]
+            self.discard(pending)
+
+    def discard(self, pending: PendingAssignment) -> None:
+        del self._pending[pending.assign.attempt_id]
 
     def stop(self, message: Cancel | Evict) -> None:
         """Keep an order to stop a pending attempt; does nothing if it is not pending."""

@@ -38,7 +38,7 @@ def create(
         case "oci":
             from pistage.agent.runtimes.oci.runtime import OciRuntime  # noqa: PLC0415 - as above
 
-            return OciRuntime(settings)
+            return OciRuntime(settings, agent_id)
         case "kubernetes":
             from pistage.agent.runtimes.kubernetes.runtime import KubernetesRuntime  # noqa: PLC0415 - as above
 

@@ -154,6 +154,7 @@ async def _agent(home: Home, url: str, token: str, choice: RuntimeChoice | None)
         ignore_images=choice.ignores_images,
         allow_host_runtime=choice.runtime == "host",
         bind_paths=choice.open_paths,
+        disk_free_min=0,  # no other agent would take the task, which would wait for ever
         **(_kubernetes_settings() if choice.runtime == "kubernetes" else {}),
         **(_oci_settings(home, choice) if choice.runtime == "oci" else {}),
     )

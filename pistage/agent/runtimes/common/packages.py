@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 
+from pistage.agent.runtimes.common.disk_caches import CachedItem
 from pistage.core import limits
 
 _READY = ".ready"
@@ -49,18 +51,30 @@ class Packages:
                 if (lock := self._locks.get(key)) is not None and not lock.locked():
                     del self._locks[key]
 
+    async def list_unused(self) -> list[CachedItem]:
+        """See `DiskCache`."""
+        return [
+            CachedItem(
+                name=f"packages={one.stem}", used_ns=one.stat().st_mtime_ns, evict=partial(self._evict, one.stem)
+            )
+            for one in self._root.glob(f"*{_READY}")
+        ]
+
     async def _forget_old(self) -> None:
         marks = sorted(self._root.glob(f"*{_READY}"), key=lambda mark: mark.stat().st_mtime, reverse=True)
         for mark in marks[limits.PACKAGES_KEPT_MAX :]:
-            key = mark.name.removesuffix(_READY)
-            lock = self._locks.setdefault(key, asyncio.Lock())
-            if key not in self._holders and not lock.locked():
-                async with lock:  # requests in the meantime wait, and install it again
-                    await self._forget(key)
-            if key not in self._holders and not lock.locked():
-                self._locks.pop(key, None)
+            await self._evict(mark.stem)
 
-    async def _forget(self, key: str) -> None:
+    async def _evict(self, key: str) -> bool:
+        lock, is_removed = self._locks.setdefault(key, asyncio.Lock()), False
+        if key not in self._holders and not lock.locked():
+            async with lock:  # requests in the meantime wait, and install it again
+                is_removed = await self._forget(key)
+        if key not in self._holders and not lock.locked():
+            self._locks.pop(key, None)
+        return is_removed
+
+    async def _forget(self, key: str) -> bool:
         mark = self._mark(key)
         mark.unlink(missing_ok=True)  # a partly removed set is not complete
         is_removed = False
@@ -69,6 +83,7 @@ class Packages:
         finally:
             if not is_removed:
                 mark.touch()  # else it would never be tried again
+        return is_removed
 
     def _mark(self, key: str) -> Path:
         return self._root / f"{key}{_READY}"

@@ -38,6 +38,7 @@ from pistage.agent.runtimes.docker.failures import translated_errors
 from pistage.agent.runtimes.docker.inits import brings_init, is_missing
 from pistage.agent.runtimes.docker.kept_service import KeptService, needs_keeper
 from pistage.agent.runtimes.docker.main_process import MainProcess, wait_for_engine
+from pistage.agent.runtimes.docker.own_images import IMAGES_LABEL
 from pistage.agent.runtimes.docker.resources import DockerResources
 from pistage.agent.runtimes.docker.scripts import DockerPrograms
 from pistage.agent.runtimes.docker.services import Services, archive_of_links, refuse_links_over_volumes
@@ -80,6 +81,7 @@ class DockerExecutor:
             "pistage.task": assign.task.name,
             "pistage.attempt": assign.attempt_id,
             "pistage.fence": str(assign.fence),
+            IMAGES_LABEL: " ".join(assign.task.images),
         }
         self._gpus = AttemptGpus(pool, assign.attempt_id, notebook)
         self._made: set[str] = set()
@@ -167,8 +169,14 @@ class DockerExecutor:
         of_attempt = of_run | {"pistage.attempt": self._assign.attempt_id}
         if self._assign.task.services:
             await self._resources.objects.make_network(self._prefix, "bridge", of_attempt)
-        if self._assign.task.shares_workspace:
-            await self._resources.objects.make_volume(self._prefix, "local", of_attempt)
+        if self._has_volume:
+            labels = of_attempt | {IMAGES_LABEL: self._labels[IMAGES_LABEL]}
+            await self._resources.objects.make_volume(self._prefix, "local", labels)
+
+    @property
+    def _has_volume(self) -> bool:
+        """It has the shared workspace. Between two containers, only its label keeps other agents from the images."""
+        return self._assign.task.shares_workspace or len(self._assign.task.contexts) > 1
 
     async def start(self, context: Context, command: StepCommand) -> Running:
         command = output_files.with_directories(self._assign.task, command)
@@ -528,7 +536,7 @@ class DockerExecutor:
             removed = {name for name, task in removals.items() if not task.cancelled() and task.result()}
             for name in names - removed:
                 await self._engine.remove(name)
-            if self._assign.task.services or self._assign.task.shares_workspace:
+            if self._assign.task.services or self._has_volume:
                 await self._resources.objects.release({"attempt": self._assign.attempt_id})
         self._programs.let_go()
         self._resources.binds.unpin(self._assign.attempt_id)

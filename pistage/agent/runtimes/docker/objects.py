@@ -9,12 +9,14 @@ from typing import Any
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.engine.shortages import retry_during_shortage
+from pistage.core import ids
+from pistage.wire.orphans import ObjectOwner
 
 _NOT_FOUND = 404
 
 
 class Objects:
-    """Creates and removes networks and volumes; touches only those with this agent's labels.
+    """Creates and removes networks and volumes; touches only those with the labels that it is given.
 
     `whole` completes a call even if its caller is cancelled: otherwise its result could not be removed.
     """
@@ -62,6 +64,25 @@ class Objects:
         for kind in ("networks", "volumes"):
             await self._remove(kind, labels, lambda has: not _is_live(has, attempts, runs))
 
+    async def fetch_owners(self, cluster_id: str) -> set[ObjectOwner]:
+        """The owners of all containers, networks and volumes of a cluster."""
+        return {
+            owner
+            for kind in ("containers", "networks", "volumes")
+            for known in await self._engine.listed(kind, [f"pistage.cluster={cluster_id}"])
+            if ids.is_id((owner := _owner_in(known["Labels"])).agent_id) and ids.is_id(owner.run_id)
+            if kind != "containers" or _has_our_name(known)
+        }
+
+    async def remove_owned(self, owner: ObjectOwner) -> None:
+        """Remove all that has exactly this owner."""
+        labels = {"pistage.run": owner.run_id}
+        for container in await self._engine.listed("containers", _filters(labels)):
+            if _owner_in(container["Labels"]) == owner and _has_our_name(container):
+                await self._engine.remove(container["Id"])
+        for kind in ("networks", "volumes"):
+            await self._remove(kind, labels, lambda has: _owner_in(has) == owner)
+
     async def _remove(
         self, kind: str, labels: Mapping[str, str], is_wanted: Callable[[Mapping[str, str]], bool]
     ) -> None:
@@ -79,6 +100,16 @@ class Objects:
                     refusal = error  # in use; the others can still be removed
         if refusal is not None:
             raise refusal
+
+
+def _owner_in(labels: Mapping[str, str]) -> ObjectOwner:
+    keys = ("cluster", "agent", "run", "attempt")
+    return ObjectOwner(**{f"{key}_id": labels.get(f"pistage.{key}", "") for key in keys})
+
+
+def _has_our_name(container: Mapping[str, Any]) -> bool:
+    """Somebody else's container has our labels if its image was committed from one of ours."""
+    return any(name.lstrip("/").startswith("pistage-") for name in container.get("Names") or ())
 
 
 def _is_live(labels: Mapping[str, str], attempts: Collection[str], runs: Collection[str]) -> bool:

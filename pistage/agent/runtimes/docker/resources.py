@@ -19,6 +19,7 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.shortages import is_shortage
 from pistage.agent.runtimes.docker.objects import Objects
+from pistage.agent.runtimes.docker.own_images import OwnImages
 from pistage.agent.runtimes.docker.scripts import DockerPackages
 from pistage.background import begin_in, finish_even_if_cancelled
 from pistage.config.opened import opened_paths
@@ -36,7 +37,8 @@ class DockerResources:
 
     def __init__(self, settings: AgentConfig, agent_id: Callable[[], str]) -> None:
         self.engine = Engine(settings.engine)
-        self.images = EngineImages(self.engine, timeout_s=settings.pull_timeout)
+        self.own_images = OwnImages(self.engine, settings.data_dir / "pulled_images.json")
+        self.images = EngineImages(self.engine, timeout_s=settings.pull_timeout, own=self.own_images)
         self.objects = Objects(self.engine, self.complete_call)
         self.binds = BindPolicy(
             settings.bind_paths,
@@ -100,8 +102,8 @@ async def _outcome(call: Coroutine[Any, Any, T]) -> T | Exception:
 class EngineImages:
     """Images that the engine is known to have."""
 
-    def __init__(self, engine: Engine, *, timeout_s: float) -> None:
-        self._engine = engine
+    def __init__(self, engine: Engine, *, timeout_s: float, own: OwnImages | None = None) -> None:
+        self._engine, self._own = engine, own
         self._timeout_s = timeout_s
         self._known: dict[str, tuple[float, dict[str, Any]]] = {}
         self._locks: dict[str, asyncio.Lock] = {}
@@ -124,16 +126,23 @@ class EngineImages:
                     name, auth if find_login is None else auth or await find_login()
                 )
                 self._known[name] = (time.monotonic(), image)
+            if self._own is not None:
+                self._own.note_use(image["Id"])
             return image
 
     def forget(self, name: str) -> None:
         """Forget an image that has been removed."""
         self._known.pop(name, None)
 
+    def forget_all(self) -> None:
+        """An image has been removed, which may be known by several names."""
+        self._known.clear()
+
     async def _pull(self, name: str, auth: RegistryAuth | None) -> dict[str, Any]:
         log.info("image=%s pull", name)
         (progress := self.progress_of(name)).begin()
         try:
+            foreign = () if self._own is None else await self._own.fetch_foreign_ids()
             await self._engine.pull(name, auth, timeout_s=self._timeout_s, on_line=partial(_note_line, progress))
             image = await self._engine.image(name)
         except EngineError as error:
@@ -144,6 +153,8 @@ class EngineImages:
             ) from None
         if image is None:
             raise ExecutionError(FailureClass.PULL, f"image {name} was pulled, but the engine does not have it")
+        if self._own is not None and image["Id"] not in foreign:
+            self._own.note_pull(name, image["Id"])
         return image
 
 

@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections.abc import Collection, Sequence
+from functools import partial
+from pathlib import Path
 from typing import TypeVar
 
 from pistage.agent import gpus
 from pistage.agent.gpus import Gpu, GpuPool
 from pistage.agent.runtimes.common.contract import Executor, FetchLogin, Notebook, RuntimeOffer, no_login
+from pistage.agent.runtimes.common.disk_caches import DiskCache, NeededImages
 from pistage.agent.runtimes.docker import mounts
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.executor import DockerExecutor
 from pistage.agent.runtimes.docker.failures import translated_errors
 from pistage.agent.runtimes.docker.resources import DockerResources
 from pistage.wire import Assign
+from pistage.wire.orphans import ObjectOwner
 
 T = TypeVar("T")
 
@@ -35,6 +40,7 @@ class DockerRuntime(DockerResources):
     name = "docker"
     is_lasting = True
     offer = RuntimeOffer()
+    _data_root = ""  # the engine's directory, on its machine
 
     @property
     def trouble(self) -> str:
@@ -47,7 +53,8 @@ class DockerRuntime(DockerResources):
         while True:
             try:
                 version = await self.engine.connect()
-                self.cores = int((await self.engine.info()).get("NCPU") or 0)
+                about = await self.engine.info()
+                self.cores, self._data_root = int(about.get("NCPU") or 0), str(about.get("DockerRootDir") or "")
                 break
             except (EngineGoneError, EngineError) as error:
                 self.engine.note_absence()  # matters for containers of an earlier agent process
@@ -104,6 +111,22 @@ class DockerRuntime(DockerResources):
         self, assign: Assign, notebook: Notebook, gpus: GpuPool, fetch_login: FetchLogin = no_login
     ) -> Executor:
         return DockerExecutor(self, assign, notebook, gpus, fetch_login)
+
+    def disk_caches(self, needed: NeededImages) -> Sequence[DiskCache]:
+        is_visible = self.engine.socket_path is not None and os.access(self._data_root, os.F_OK)
+        root = Path(self._data_root) if is_visible else None
+        return [
+            DiskCache(directory=root, list_unused=partial(self.own_images.list_unused, needed, self.images.forget_all)),
+            DiskCache(directory=root, list_unused=self.packages.shelf.list_unused),
+        ]
+
+    async def other_owners(self, cluster_id: str) -> Collection[ObjectOwner]:
+        with translated_errors():
+            return [one for one in await self.objects.fetch_owners(cluster_id) if one.agent_id != self.agent_id]
+
+    async def remove_owned(self, owner: ObjectOwner) -> None:
+        with translated_errors():
+            await self.objects.remove_owned(owner)
 
     async def sweep(self, cluster_id: str, attempts: Collection[str], runs: Collection[str]) -> None:
         self.binds.sweep(attempts)

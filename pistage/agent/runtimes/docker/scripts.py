@@ -14,6 +14,7 @@ from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.engine.loglines import untimed
+from pistage.agent.runtimes.docker.failures import translated_errors
 from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import Context, FailureClass, Program, RegistryAuth
 from pistage.value import replace
@@ -56,13 +57,14 @@ class DockerPackages:
 
     async def removed(self, key: str) -> bool:
         """Remove the volume; False if a container uses it."""
-        try:
-            await self._engine.remove_volume(self.volume_of(key))
-        except EngineError as error:
-            if error.status == _IN_USE:
-                return False
-            if error.status != 404:
-                raise
+        with translated_errors():
+            try:
+                await self._engine.remove_volume(self.volume_of(key))
+            except EngineError as error:
+                if error.status == _IN_USE:
+                    return False
+                if error.status != 404:
+                    raise
         return True
 
 

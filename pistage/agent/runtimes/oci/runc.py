@@ -10,7 +10,7 @@ import asyncio
 import os
 import re
 import signal
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -22,7 +22,7 @@ from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.specification import DirectoryMount
 from pistage.agent.runtimes.oci.tools import find_tool, said_by, tool_environment
 from pistage.core.plans.plan import FailureClass
-from pistage.value import Frozen
+from pistage.value import Frozen, field
 
 _LISTENER: Final = 3  # as in keep.c
 _ERRORS: Final = "errors"
@@ -40,6 +40,7 @@ class Runc(Frozen):
     path: str
     state: Path
     privileges: Privileges
+    marks: Mapping[str, str] = field(default_factory=dict)  # variables of the runc of each container
 
     @property
     def words(self) -> list[str]:
@@ -55,7 +56,7 @@ class Runc(Frozen):
         return os.posix_spawn(
             find_tool(argv[0]) or argv[0],
             argv,
-            tool_environment() | {"GOMAXPROCS": "1"},  # more threads of runc only cost time
+            tool_environment() | {"GOMAXPROCS": "1", **self.marks},  # more threads of runc only cost time
             file_actions=[
                 (os.POSIX_SPAWN_DUP2, listener, _LISTENER),
                 (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
@@ -19,8 +19,10 @@ from pistage.agent.runtimes.common.contract import (
     RuntimeOffer,
     no_login,
 )
+from pistage.agent.runtimes.common.disk_caches import DiskCache, NeededImages
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
 from pistage.agent.runtimes.common.volumes import OURS
+from pistage.agent.runtimes.oci import owners
 from pistage.agent.runtimes.oci.best_effort import notes_of_effort, with_possible_drivers
 from pistage.agent.runtimes.oci.cgroups import NO_CGROUPS, ContainerGroups
 from pistage.agent.runtimes.oci.container import OciContainer
@@ -43,6 +45,7 @@ from pistage.errors import Code, PistageError
 from pistage.value import replace
 from pistage.wire import Assign, new_id
 from pistage.wire.clock import boot_id
+from pistage.wire.orphans import ObjectOwner
 
 log = logging.getLogger(__name__)
 
@@ -53,8 +56,15 @@ class OciRuntime:
     name = "oci"
     is_lasting = True
 
-    def __init__(self, settings: AgentConfig, *, logs_lacks: bool = True, is_trial: bool = False) -> None:
-        self._settings, self._is_trial = settings, is_trial
+    def __init__(
+        self,
+        settings: AgentConfig,
+        agent_id: Callable[[], str] = str,
+        *,
+        logs_lacks: bool = True,
+        is_trial: bool = False,
+    ) -> None:
+        self._settings, self._agent_id, self._is_trial = settings, agent_id, is_trial
         self._logs_lacks = logs_lacks and not settings.oci_best_effort  # then the attempts that it concerns say it
         self._root = settings.data_dir.absolute() / "oci"
         self._opened: tuple[OciMachine, OciPackages] | None = None
@@ -174,7 +184,26 @@ class OciRuntime:
         self, assign: Assign, notebook: Notebook, gpus: GpuPool, fetch_login: FetchLogin = no_login
     ) -> Executor:
         assert self._opened is not None, "work comes after `open`"
-        return OciExecutor(*self._opened, with_possible_drivers(assign, self._machine), notebook, fetch_login)
+        machine, packages = self._opened
+        owner = ObjectOwner(
+            cluster_id=assign.cluster_id, agent_id=self._agent_id(), run_id=assign.run_id, attempt_id=assign.attempt_id
+        )
+        machine = replace(machine, runc=replace(machine.runc, marks=owners.variables_of(owner)))
+        return OciExecutor(machine, packages, with_possible_drivers(assign, machine), notebook, fetch_login)
+
+    def disk_caches(self, needed: NeededImages) -> Sequence[DiskCache]:
+        assert self._opened is not None, "they are asked for after `open`"
+        machine, packages = self._opened
+        shelf = DiskCache(directory=machine.packages, list_unused=packages.shelf.list_unused)
+        return [machine.images.disk_cache(needed), shelf]
+
+    async def other_owners(self, cluster_id: str) -> Collection[ObjectOwner]:
+        found = (await run_in_thread(owners.find_owners)).values()
+        return {one for one in found if one.cluster_id == cluster_id and one.agent_id != self._agent_id()}
+
+    async def remove_owned(self, owner: ObjectOwner) -> None:
+        """See `OrphanFinder`. Their files and volumes are in the other agent's directory, or gone with it."""
+        await owners.end_containers(owner)
 
     async def sweep(self, cluster_id: str, attempts: Collection[str], runs: Collection[str]) -> None:
         machine = self._machine

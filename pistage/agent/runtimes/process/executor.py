@@ -22,6 +22,7 @@ from pistage.agent.runtimes.common.contract import (
     TellWaiting,
 )
 from pistage.agent.runtimes.common.devices import AttemptGpus
+from pistage.agent.runtimes.common.disk_caches import DiskCache, NeededImages
 from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.common.pulls import AttemptPulls
 from pistage.agent.runtimes.process.child import ChildProcess
@@ -88,6 +89,9 @@ class ProcessRuntime:
 
     async def image_id(self, name: str) -> str | None:
         return None
+
+    def disk_caches(self, needed: NeededImages) -> Sequence[DiskCache]:
+        return [self._programs.disk_cache()]
 
     async def sweep(self, cluster_id: str, attempts: Collection[str], runs: Collection[str]) -> None:
         await self._programs.sweep()

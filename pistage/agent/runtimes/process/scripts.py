@@ -10,6 +10,7 @@ from pathlib import Path
 
 from pistage.agent.runtimes.common import programs
 from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand
+from pistage.agent.runtimes.common.disk_caches import DiskCache
 from pistage.agent.runtimes.common.packages import Packages
 from pistage.agent.runtimes.process.child import ChildProcess
 from pistage.agent.runtimes.process.interpreters import Interpreters
@@ -17,6 +18,7 @@ from pistage.agent.runtimes.process.trees import remove_tree
 from pistage.config.services import AgentConfig, Interpreter
 from pistage.core.plans.plan import FailureClass, Program
 from pistage.value import replace
+from pistage.wire import new_id
 
 #: Starts an installer: its command, a directory of its own, and volumes as in `SandboxMounts`.
 StartInstaller = Callable[[Sequence[str], Path, Sequence[tuple[Path, str, bool]]], Awaitable[ChildProcess]]
@@ -69,6 +71,9 @@ class ProcessPrograms:
             binds=tuple(binds) if self._is_sandboxed else (),
             input=programs.input_of(program, seen),
         )
+
+    def disk_cache(self) -> DiskCache:
+        return DiskCache(directory=self._root, list_unused=self._packages.list_unused)
 
     def let_go(self, holder: str) -> None:
         """Release the attempt's packages."""
@@ -125,8 +130,7 @@ class ProcessPrograms:
         files = self._root / key
         if files.exists():
             # Moved aside first: the caller may be cancelled before all is removed, and another may install it again.
-            aside = Path(tempfile.mkdtemp(prefix="removing-", dir=self._root))
-            files.rename(aside / key)
+            aside = files.rename(self._root / f"removing-{new_id()}")
             await asyncio.to_thread(remove_tree, aside)
         return True
 

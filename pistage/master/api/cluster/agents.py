@@ -12,6 +12,7 @@ from pistage import wire
 from pistage.api_types.cluster import Agent, RemovedAgent, TaskOnAgent
 from pistage.api_types.requests.cluster import AgentProjectsBody, DrainBody
 from pistage.api_types.runs import RunReference
+from pistage.core import limits
 from pistage.core.commands import AssignAgent, RemoveAgent, SetAgentDrain
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
@@ -21,11 +22,14 @@ from pistage.master.api.known_projects import refuse_unknown_projects
 from pistage.master.api.pagination import page
 from pistage.master.group.replica import Replica
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries import agent_queries
+from pistage.master.state.queries import agent_queries, attempt_queries, cluster_queries
+from pistage.master.state.queries.restore_queries import unconfirmed_restore
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
 from pistage.value import Mutable
+from pistage.wire.orphans import ORPHANS_PATH, ObjectOwners
+from pistage.wire.stored_files import pack_fields, unpack_fields
 
 
 class AgentHandlers(Mutable, kw_only=False):
@@ -109,6 +113,17 @@ class AgentHandlers(Mutable, kw_only=False):
     @summary("The WebSocket of an agent: msgpack messages of the session protocol.")
     async def session(self, request: web.Request) -> web.WebSocketResponse:
         return await self.sessions.serve(request)
+
+    @Route("POST", ORPHANS_PATH, Permission.AGENT, By.READ)
+    @summary("Tell an agent which containers, networks and volumes of lost agents it can remove from its machine.")
+    async def orphans(self, request: web.Request) -> web.Response:
+        asked = unpack_fields(ObjectOwners, await http.read_body(request, bytes_max=limits.MIB)).owners
+        is_restored = await unconfirmed_restore(self.replica.reader) is not None  # the state may lack live work
+        async with self.replica.reader.snapshot() as snapshot:
+            cluster_id = await cluster_queries.cluster_id(snapshot)
+            ours = () if is_restored else (one for one in asked if one.cluster_id == cluster_id)
+            found = [one for one in ours if await attempt_queries.is_orphaned(snapshot, one)]
+        return web.Response(body=pack_fields(ObjectOwners(owners=tuple(found))))
 
     async def _set_drain(self, request: web.Request, *, is_draining: bool, until: int | None = None) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:

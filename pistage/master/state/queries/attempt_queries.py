@@ -14,6 +14,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.value import Frozen
 from pistage.wire.git import CheckoutRequest
+from pistage.wire.orphans import ObjectOwner
 from pistage.wire.secrets import RegistryLoginRequest, SecretsRequest
 
 
@@ -63,6 +64,18 @@ async def live_runs(snapshot: Snapshot, agent_id: str) -> list[str]:
         (agent_id,),
     )
     return [row[0] for row in rows]
+
+
+async def is_orphaned(snapshot: Snapshot, owner: ObjectOwner) -> bool:
+    """Whether its attempt, or without one its run, is over, and its agent is not there to clean up."""
+    return bool(await snapshot.value(_IS_ORPHANED, (owner.agent_id, owner.attempt_id, owner.run_id)))
+
+
+_IS_ORPHANED: Final = """
+SELECT NOT EXISTS (SELECT 1 FROM agent WHERE id = ?1 AND state = 'up')
+  AND NOT EXISTS (SELECT 1 FROM attempt WHERE id = ?2 AND state IN ('queued', 'running'))
+  AND NOT EXISTS (SELECT 1 FROM run WHERE ?2 = '' AND id = ?3 AND state IN ('pending', 'queued', 'running'))
+"""
 
 
 async def run_of_attempt(snapshot: Snapshot, attempt_id: str, agent_id: str, *, is_live: bool = False) -> str | None:

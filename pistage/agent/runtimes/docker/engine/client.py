@@ -349,6 +349,22 @@ class Engine:
         """The image, or None if the engine does not have it."""
         return await self._or_none("image inspect", lambda docker: docker.images.inspect(name))
 
+    async def image_ids(self) -> set[str]:
+        """The ids of all images."""
+        async with self._calling("the list of images") as docker:
+            return {str(image["Id"]) for image in await docker.images.list()}
+
+    async def remove_image(self, name: str) -> bool:
+        """Remove a name, and with its last name an image; False if a container or another image needs it."""
+        try:
+            async with self._calling("image remove") as docker:
+                await docker.images.delete(name, noprune=True)
+        except EngineError as error:
+            if error.status not in {404, 409}:
+                raise
+            return error.status == 404
+        return True
+
     async def ask_registry(self, name: str) -> None:
         """EngineError unless the registry offers this image to the engine without a login. Nothing is pulled."""
         async with self._request("GET", f"distribution/{name}/json", timeout_s=_CALL_TIMEOUT_S):

@@ -169,6 +169,18 @@ class ImageDirectory:
             if named is None or not keys.issuperset(map(key_of, named.contents.layers)):
                 file.unlink()
 
+    def unheld(self) -> dict[str, int]:
+        """When the layers that nobody holds were last used, in nanoseconds, by their keys. Call it while `locked`."""
+        held = self._held_keys()
+        return {file.stem: file.stat().st_mtime_ns for file in self.layers.glob("*.json") if file.stem not in held}
+
+    def evict_layer(self, key: str) -> list[Path]:
+        """Turn a layer into rubbish, and return all rubbish; nothing if it is held. Call it while `locked`."""
+        if key in self._held_keys():
+            return []
+        self._discard(key)
+        return self.rubbish()
+
     def rubbish(self) -> list[Path]:
         """What may be removed, at any time from now on. Call it while `locked`."""
         found = []

@@ -15,12 +15,14 @@ import os
 import time
 from collections.abc import Collection, Hashable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 from weakref import WeakValueDictionary
 
 from pistage.agent.capacity import architecture
-from pistage.agent.runtimes.common.contract import SHORTAGE_ERRNOS
+from pistage.agent.runtimes.common.contract import SHORTAGE_ERRNOS, ExecutionError
+from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache, NeededImages
 from pistage.agent.runtimes.common.pulls import PullProgress
 from pistage.agent.runtimes.common.registry.attempt_images import FindLogin, failed_pull, require_image
 from pistage.agent.runtimes.common.registry.client import RegistryClient
@@ -158,12 +160,15 @@ class ImageStore:
 
     async def id_of(self, name: str) -> str | None:
         """The id of the image in an archive, else of the one that was last pulled. Nothing is unpacked or held."""
+        return None if (contents := await self._contents_of(name)) is None else contents.id
+
+    async def _contents_of(self, name: str) -> ImageContents | None:
         try:
             archived = await self._archives.find(reference := parse_reference(name))
             record = self._directory.image(reference)
         except (RegistryError, OSError) as error:
             raise failed_pull(name, str(error), None) from None
-        return archived[0].id if archived is not None else None if record is None else record.contents.id
+        return archived[0] if archived is not None else None if record is None else record.contents
 
     async def ask_registry(self, name: str) -> None:
         """RegistryError unless the registry offers this image without a login. No layer is fetched."""
@@ -181,14 +186,42 @@ class ImageStore:
         try:
             async with directory.locked():
                 rubbish, unsynced = await run_in_thread(survey)
-            for first in range(0, len(rubbish), 100):
-                await self.privileges.remove(*rubbish[first : first + 100])
+            await self._remove(rubbish)
             if unsynced:
                 await call_tool(["sync", "-f", str(self._root)], timeout_s=_TIDY_EVERY_S)
                 async with directory.locked():
                     await run_in_thread(directory.mark_synced, unsynced)
         except (OSError, ToolError) as error:
             log.warning("images=%s could not be tidied: %s", self._root, error)
+
+    def disk_cache(self, needed: NeededImages) -> DiskCache:
+        """Each item is a layer."""
+        return DiskCache(directory=self._root, list_unused=partial(self._list_unused, needed))
+
+    async def _list_unused(self, needed: NeededImages) -> list[CachedItem]:
+        async with self._directory.locked():
+            unheld = await run_in_thread(self._directory.unheld)
+        return [
+            CachedItem(name=f"layer={key}", used_ns=used_ns, evict=partial(self._evict, key, needed))
+            for key, used_ns in unheld.items()
+        ]
+
+    async def _evict(self, key: str, needed: NeededImages) -> bool:
+        for name in needed():  # an attempt holds an image only from its first use on
+            with suppress(ExecutionError):
+                if (contents := await self._contents_of(name)) is not None and key in map(key_of, contents.layers):
+                    return False
+        async with self._directory.locked():
+            rubbish = await run_in_thread(self._directory.evict_layer, key)
+        try:
+            await self._remove(rubbish)
+        except ToolError as error:
+            raise OSError(str(error)) from None
+        return bool(rubbish)
+
+    async def _remove(self, rubbish: list[Path]) -> None:
+        for first in range(0, len(rubbish), 100):
+            await self.privileges.remove(*rubbish[first : first + 100])
 
     async def _keep_tidy(self) -> None:
         while True:

@@ -1,0 +1,75 @@
+"""Orphans: containers, networks and volumes on this machine whose work is over, and whose own agent is gone."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Final, Protocol, runtime_checkable
+
+from pistage.agent.runtimes.common.contract import ExecutionError, Runtime
+from pistage.agent.session.master_calls import MasterCalls
+from pistage.errors import PistageError
+from pistage.wire.orphans import ORPHANS_PATH, OWNERS_MAX, ObjectOwner, ObjectOwners
+from pistage.wire.stored_files import pack_fields, unpack_fields
+
+log = logging.getLogger(__name__)
+
+_SWEEP_EVERY_S: Final = 15.0
+_BEFORE_RETRY_S: Final = 10.0
+
+
+@runtime_checkable
+class OrphanFinder(Protocol):
+    """A runtime whose containers outlive a data directory. Processes end with their agent, pods with their lease."""
+
+    async def other_owners(self, cluster_id: str) -> Collection[ObjectOwner]:
+        """The owners of what other agents of the cluster have created here. ExecutionError if that fails."""
+
+    async def remove_owned(self, owner: ObjectOwner) -> None:
+        """Remove all that has exactly this owner. ExecutionError if some of it stays."""
+
+
+class OrphanSweeper:
+    """Removes what the masters call orphans. Run `serve` once the runtime is open."""
+
+    def __init__(self, runtime: Runtime, calls: MasterCalls) -> None:
+        self._finder, self._calls = runtime if isinstance(runtime, OrphanFinder) else None, calls
+        self.cluster_id = ""  # of the last session
+
+    async def serve(self) -> None:
+        """Sweep from time to time, until cancelled."""
+        while self._finder is not None:
+            await asyncio.sleep(_SWEEP_EVERY_S)
+            await self._sweep()
+
+    async def sweep_before_retry(self) -> None:
+        """Sweep now, for a bounded time: the lost attempt of a task may still be running here."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_BEFORE_RETRY_S):
+                await self._sweep()
+
+    async def _sweep(self) -> None:
+        if self._finder is None or not self.cluster_id:
+            return
+        try:
+            orphaned = await self._fetch_orphaned(tuple(await self._finder.other_owners(self.cluster_id)))
+        except (ExecutionError, PistageError) as error:  # masters of earlier versions have no such route
+            log.debug("orphans are looked for later: %s", error)
+            return
+        for owner in sorted(orphaned, key=lambda one: not one.attempt_id):  # containers use the volumes of their run
+            about = (owner.agent_id, owner.run_id, owner.attempt_id or "-")
+            try:
+                await self._finder.remove_owned(owner)
+                log.info("agent=%s run=%s attempt=%s left orphans, which were removed", *about)
+            except ExecutionError as error:
+                log.warning("agent=%s run=%s attempt=%s left orphans, which are removed later: %s", *about, error)
+
+    async def _fetch_orphaned(self, owners: tuple[ObjectOwner, ...]) -> set[ObjectOwner]:
+        orphaned: set[ObjectOwner] = set()
+        for first in range(0, len(owners), OWNERS_MAX):
+            asked = pack_fields(ObjectOwners(owners=owners[first : first + OWNERS_MAX]))
+            answer = await self._calls.ask("POST", ORPHANS_PATH, asked, wait_s=0)
+            orphaned.update(unpack_fields(ObjectOwners, answer).owners)
+        return orphaned.intersection(owners)

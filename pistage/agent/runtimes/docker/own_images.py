@@ -1,0 +1,103 @@
+"""The images that this agent has pulled into its engine. No other image is ever removed."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from pistage.agent.runtimes.common.disk_caches import CachedItem, NeededImages
+from pistage.agent.runtimes.docker.engine.client import Engine
+from pistage.agent.runtimes.docker.engine.errors import EngineError
+from pistage.agent.runtimes.docker.failures import translated_errors
+
+log = logging.getLogger(__name__)
+
+#: On the containers and the volume of an attempt: all images of its task, for other agents of the engine.
+IMAGES_LABEL: Final = "pistage.images"
+_SAVE_EVERY_NS: Final = 60 * 10**9  # if only times of use have changed
+
+
+class OwnImages:
+    """A record in `file`, since a pulled image cannot be given a label."""
+
+    def __init__(self, engine: Engine, file: Path) -> None:
+        self._engine, self._file = engine, file
+        self._pulled: dict[str, tuple[set[str], int]] = {}  # by id: the names that were pulled, and the last use
+        self._saved_ns = 0
+        with suppress(OSError, msgspec.DecodeError):
+            self._pulled = msgspec.json.decode(file.read_bytes(), type=dict[str, tuple[set[str], int]])
+
+    async def fetch_foreign_ids(self) -> set[str]:
+        """The engine's other images. Ask before a pull, which may only add a name to one of them."""
+        known = set(self._pulled)
+        there = await self._engine.image_ids()
+        for gone in known - there:
+            self._pulled.pop(gone, None)
+        return there - set(self._pulled)
+
+    def note_pull(self, name: str, image_id: str) -> None:
+        names, _ = self._pulled.get(image_id, (set(), 0))
+        self._pulled[image_id] = (names | {name}, time.time_ns())
+        self._save()
+
+    def note_use(self, image_id: str) -> None:
+        if image_id in self._pulled:
+            self._pulled[image_id] = (self._pulled[image_id][0], time.time_ns())
+            if time.time_ns() - self._saved_ns > _SAVE_EVERY_NS:
+                self._save()
+
+    async def list_unused(self, needed: NeededImages, on_removed: Callable[[], None]) -> list[CachedItem]:
+        """See `DiskCache`."""
+        with translated_errors():
+            used = await self._fetch_used_ids(needed) if self._pulled else set()
+        return [
+            CachedItem(name=f"image={min(names)}", used_ns=used_ns, evict=partial(self._evict, one, needed, on_removed))
+            for one, (names, used_ns) in self._pulled.items()
+            if one not in used
+        ]
+
+    async def _fetch_used_ids(self, needed: NeededImages) -> set[str]:
+        containers = await self._engine.listed("containers", ())
+        holders = (*containers, *await self._engine.listed("volumes", [IMAGES_LABEL]))
+        names = {name for one in holders for name in (one.get("Labels") or {}).get(IMAGES_LABEL, "").split()}
+        used = {str(one.get("ImageID")) for one in containers}
+        for name in names.union(needed()):
+            with suppress(EngineError):  # it is no name of an image
+                used.add(await self._fetch_id(name))
+        return used
+
+    async def _fetch_id(self, name: str) -> str:
+        return str((await self._engine.image(name) or {}).get("Id"))
+
+    async def _evict(self, image_id: str, needed: NeededImages, on_removed: Callable[[], None]) -> bool:
+        """Remove the names that were pulled. The image stays if somebody has given it another one."""
+        with translated_errors():
+            if image_id in await self._fetch_used_ids(needed) or image_id not in self._pulled:
+                return False
+            for name in self._pulled[image_id][0]:
+                if await self._fetch_id(name) == image_id and not await self._engine.remove_image(name):
+                    return False
+                on_removed()
+            left = await self._engine.image(image_id)
+            is_named = bool(left and left.get("RepoTags"))
+            if left and not is_named and not await self._engine.remove_image(image_id):  # a newer one has its name
+                return False
+        self._pulled.pop(image_id, None)
+        self._save()
+        return not is_named
+
+    def _save(self) -> None:
+        try:
+            (draft := self._file.with_suffix(".new")).write_bytes(msgspec.json.encode(self._pulled))
+            draft.replace(self._file)
+            self._saved_ns = time.time_ns()
+        except OSError as error:
+            self._saved_ns = 0
+            log.warning("%s is written later: %s", self._file, error.strerror)

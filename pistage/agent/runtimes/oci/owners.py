@@ -1,0 +1,50 @@
+"""The owners of running containers, found without a data directory: each runc has its owner in its environment."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import signal
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.background import run_in_thread
+from pistage.core.plans.plan import FailureClass
+from pistage.wire.orphans import ObjectOwner
+
+_VARIABLE: Final = "PISTAGE_CONTAINER_OWNER"
+_OWNER: Final = re.compile(
+    rf"\0{_VARIABLE}=(?P<cluster_id>\w+)/(?P<agent_id>\w+)/(?P<run_id>\w+)/(?P<attempt_id>\w+)\0", re.ASCII
+)
+_SIGNALS_MAX, _AGAIN_S = 50, 0.1
+
+
+def variables_of(owner: ObjectOwner) -> dict[str, str]:
+    """What marks the runc of a container. The container does not get it."""
+    return {_VARIABLE: f"{owner.cluster_id}/{owner.agent_id}/{owner.run_id}/{owner.attempt_id}"}
+
+
+def find_owners() -> dict[int, ObjectOwner]:
+    """The owners of the containers that this user may end, by the process id of their runc. It blocks."""
+    owners = {}
+    for process in Path("/proc").iterdir():
+        with suppress(OSError):
+            is_runc = process.name.isdigit() and b"\0run\0--preserve-fds\0" in (process / "cmdline").read_bytes()
+            if is_runc and (found := _OWNER.search("\0" + os.fsdecode((process / "environ").read_bytes()))):
+                owners[int(process.name)] = ObjectOwner(**found.groupdict())
+    return owners
+
+
+async def end_containers(owner: ObjectOwner) -> None:
+    """End its containers: runc passes the signal on, and removes their control groups. ExecutionError if one stays."""
+    for _ in range(_SIGNALS_MAX):
+        if not (pids := [pid for pid, one in (await run_in_thread(find_owners)).items() if one == owner]):
+            return
+        for pid in pids:
+            with suppress(OSError):
+                os.kill(pid, signal.SIGTERM)
+        await asyncio.sleep(_AGAIN_S)
+    raise ExecutionError(FailureClass.LOST, f"the container of process {pids[0]} does not end")

@@ -26,10 +26,11 @@ from pistage.wire.trace_ids import traceparent_of
 from tests.support import nightly
 from tests.support.chaos.group import until
 from tests.support.claims import each
+from tests.support.git.watched import a_watched
 from tests.support.master.backup.clusters import context_of, restore, save_snapshot
 from tests.support.master.fake_receiver import FakeReceiver, a_receiver
 from tests.support.master.fakes import HELLO_YAML, Api, a_master, an_agent
-from tests.support.master.reuse import a_real_agent, put, run
+from tests.support.master.reuse import Site, a_real_agent, put, run
 from tests.support.master.three_masters import three_masters
 from tests.support.master.triggers.traces import a_cancelled_run, spans_in, trace_of, traces_of
 
@@ -139,6 +140,19 @@ uses:
     assert list((trace / "legs").shape) == ["legs:plain", "legs:#2", "legs:#3"]
     assert (trace / "fail" / "step 1").about["process.exit.code"] == 127
     assert not any(b"private" in got.body for got in collector.got)
+
+
+async def test_the_run_of_a_commit_names_it(collector: FakeReceiver, tmp_path: Path) -> None:
+    text = "name: CI\non: push\nimage: busybox\ncheckout: false\nuses: {test: {matrix: {v: [3.13]}, run: 'true'}}"
+    async with (
+        a_watched(tmp_path, text, traces_url=collector.url) as watched,
+        a_real_agent([watched.api.url], tmp_path),
+    ):
+        commit = watched.tree.commit()
+        trace = await trace_of(collector, (await Site(watched).look()).shown["id"])
+    about = {key: value for key, value in trace.about.items() if key.startswith("vcs.")}
+    assert about == {"vcs.repository.name": "shop/prices", "vcs.ref.head.name": "main", "vcs.ref.head.revision": commit}
+    assert trace.shape == {"test": {"test:3.13": {"step 1": {}}}}
 
 
 async def test_tracing_changes_neither_the_inputs_nor_the_key_of_a_task_with_reuse(

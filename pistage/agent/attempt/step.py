@@ -190,7 +190,7 @@ class StepRunner:
         if result.failure is not FailureClass.FAILURE or not result.exit_code:
             return result
         about = (self._assign.task, step, output.last_words())
-        hint = hints.of_missing_file(*about) or hints.of_reuse(*about)
+        hint = hints.of_full_disk(about[2]) or hints.of_missing_file(*about) or hints.of_reuse(*about)
         return result if hint in result.reason else replace(result, reason=f"{result.reason}; {hint}")
 
     async def _with_outputs(self, step: Step, result: Result) -> Result:

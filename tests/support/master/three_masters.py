@@ -34,9 +34,7 @@ class Masters:
             peers=tuple(self.urls),
             disk_free_min=0,
             heartbeat=0.5,
-            lease=5.0,
-            election_timeout=0.5,
-            **self._settings,
+            **{"lease": 5.0, "election_timeout": 0.5} | self._settings,
         )
         async with Master(settings, token=TOKEN) as master:
             self.up[url] = master

@@ -47,3 +47,39 @@ groups:
         expr: pistage_output_damaged > 0
         for: 1h
         annotations: {summary: "Logs of {{ $value }} attempts are damaged on {{ $labels.instance }}: check its disk"}
+
+      - alert: PistageAgentsTakeNoWork
+        expr: max(pistage_agents_up{status="refusing"}) > 0
+        for: 10m
+        annotations: {summary: "{{ $value }} agents take no work: pistage agent ls says why"}
+
+      # Needs the agents' health ports.
+      - alert: PistageAgentDiskFills
+        expr: pistage_agent_data_free_bytes < 5e8
+        for: 15m
+        annotations: {summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B free in its data_dir"}
+
+      - alert: PistageTasksWaitLong
+        expr: histogram_quantile(0.9, sum by (le, project, queue) (rate(pistage_task_wait_seconds_bucket[30m]))) > 600
+        for: 30m
+        annotations: {summary: "Tasks of {{ $labels.project }} wait over 10 minutes in queue {{ $labels.queue }}: see pistage why RUN"}
+
+      - alert: PistageRepositoryFails
+        expr: max by (project, repository, reason) (pistage_repositories_failing) > 0
+        for: 15m
+        annotations: {summary: "{{ $labels.repository }} of {{ $labels.project }} is {{ $labels.reason }}: see pistage repo ls"}
+
+      - alert: PistageBackupOld
+        expr: min(pistage_backup_age_seconds) > 26 * 3600
+        for: 5m
+        annotations: {summary: "The last complete backup is over 26 hours old: check pistage cluster backup"}
+
+      - alert: PistageNoBackup
+        expr: max(pistage_leading) == 1 unless max(pistage_backup_age_seconds)
+        for: 1h
+        annotations: {summary: "No complete backup is recorded: run pistage cluster backup"}
+
+      - alert: PistageTracesFail
+        expr: max(pistage_trace_export_failing) == 1
+        for: 15m
+        annotations: {summary: "The collector at traces_url takes no traces: see the leader's server log"}

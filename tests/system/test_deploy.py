@@ -13,12 +13,15 @@ from typing import Any
 import pytest
 import yaml
 
+from pistage.agent.health import AGENT_METRICS
 from pistage.cli.root import declared, execute
 from pistage.config import DEFAULT_PORT, AgentConfig, ClientConfig, MasterConfig, load
 from pistage.core import limits
 from pistage.errors import PistageError
+from pistage.master.api.cluster.fleet_metrics import FLEET_METRICS
 from tests.support.master.fakes import a_master
 from tests.support.paths import ROOT
+from tests.support.prometheus import promtool
 
 DEPLOY = ROOT / "conf/deploy"
 SECTIONS = {"master": MasterConfig, "agent": AgentConfig}
@@ -114,11 +117,11 @@ def names_in(text: str) -> set[str]:
 async def test_what_is_watched_is_what_a_master_serves(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, api.session.get(f"{api.url}/metrics") as answer:
         served = await answer.text()
-    names, states = names_in(served), set(re.findall(r'state="(\w+)"', served))
+    names, states = names_in(served) | set(AGENT_METRICS), set(re.findall(r'state="(\w+)"', served))
     rules = yaml.safe_load((DEPLOY / "alerts.yaml").read_text(encoding="utf-8"))
     board = json.loads((DEPLOY / "grafana.json").read_text(encoding="utf-8"))
     asked = " ".join([*expressions(rules), *expressions(board)])
-    assert names_in(asked) <= names
+    assert names_in(asked) <= names | {f"{name}_bucket" for name in re.findall(r"TYPE (\w+) histogram", served)}
     assert {state for found in re.findall(r'state=~?"([\w|]+)"', asked) for state in found.split("|")} <= states
     page = (ROOT / "docs/reference/metrics.md").read_text(encoding="utf-8")
     assert set(re.findall(r"^\| `(pistage_\w+)` \|", page, re.MULTILINE)) == names
@@ -128,7 +131,21 @@ async def test_every_metric_says_what_it_is_and_only_counters_end_in_total(tmp_p
     async with a_master(tmp_path) as api, api.session.get(f"{api.url}/metrics") as answer:
         served = await answer.text()
     kinds = dict(re.findall(r"^# HELP (\w+) \w.*\n# TYPE \1 (counter|gauge)\n\1[ {]", served, re.MULTILINE))
-    assert kinds == {name: "counter" if name.endswith("_total") else "gauge" for name in names_in(served)}
+    may_be_empty = FLEET_METRICS.keys() - kinds.keys()
+    names = names_in(served) - may_be_empty
+    assert kinds == {name: "counter" if name.endswith("_total") else "gauge" for name in names}
+
+
+def test_the_alerts_fire_for_faults_and_only_for_them() -> None:
+    promtool("check", "rules", DEPLOY / "alerts.yaml")
+    promtool("test", "rules", Path(__file__).with_name("alerts_test.yaml"))
+
+
+def test_prometheus_takes_the_queries_of_the_dashboard(tmp_path: Path) -> None:
+    board = json.loads((DEPLOY / "grafana.json").read_text(encoding="utf-8"))
+    rules = [{"record": f"panel:{n}", "expr": query} for n, query in enumerate(expressions(board))]
+    (tmp_path / "rules.yaml").write_text(json.dumps({"groups": [{"name": "panels", "rules": rules}]}), encoding="utf-8")
+    promtool("check", "rules", tmp_path / "rules.yaml")
 
 
 def expressions(value: Any) -> Iterator[str]:

@@ -42,6 +42,7 @@ from pistage.core.attempt_events import Finished
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, OnPartition
 from pistage.errors import Code, PistageError
+from pistage.value import replace
 from pistage.wire import (
     AskImages,
     Assign,
@@ -53,6 +54,7 @@ from pistage.wire import (
     OpenShell,
     OutputAck,
     OutputRefused,
+    Recall,
     Release,
     Reported,
     ToAgent,
@@ -334,6 +336,8 @@ class AgentService:
                 self._stop(message)
             case EndHold(attempt_id=attempt_id) if attempt_id in self._runners:
                 self._runners[attempt_id].holds.take(message)
+            case Recall(attempt_id=attempt_id) if attempt_id in self._runners:
+                self._runners[attempt_id].recall()
             case OpenShell():
                 self._on_open_shell(message)
             case Reported(number=number, refused=refused):
@@ -387,7 +391,9 @@ class AgentService:
     def _refuse(self, assign: Assign | UnknownAssign, reason: str) -> None:
         """Reject an assignment before anything has begun, so that another agent may have it at once."""
         result = Result(state=State.LOST, failure=FailureClass.LOST, reason=reason)
-        self._reports.add(Finished(at=now_ms(), attempt_id=assign.attempt_id, fence=assign.fence, result=result))
+        lost = Finished(at=now_ms(), attempt_id=assign.attempt_id, fence=assign.fence, result=result)
+        # Without a closed admission, the masters would send a returned task here again at once.
+        self._reports.add(replace(lost, is_returned=self._admission.is_closed))
         self._pending.settle(assign.attempt_id)
 
     async def _begin(self, pending: PendingAssignment) -> None:

@@ -131,6 +131,7 @@ class Finished(Tagged, tag="finished"):
     reports: OutputsText = ""  # JSON: what the reports of its tests say
     notes: tuple[str, ...] = ()  # for people, such as "the cache was not stored: …"
     observed: Annotated[ObservedInputs | None, Since(5)] = None  # without it, a task with `reuse` leaves no result
+    is_returned: Annotated[bool, Since(5)] = False  # no step has begun, so another agent may have the task
 
     def __post_init__(self) -> None:
         _check_ended(self.result)

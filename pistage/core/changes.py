@@ -39,6 +39,7 @@ class WaitingTask(Frozen):
     is_untrusted: bool = False
     is_backfill: bool = False
     project: str = DEFAULT_PROJECT
+    refused_by: frozenset[str] = frozenset()  # agents that cannot start it
 
     @property
     def id(self) -> TaskId:
@@ -84,6 +85,14 @@ class AttemptEnded(Frozen, kw_only=False):
     """An attempt ended, and its reserved resources are free again."""
 
     attempt_id: str
+
+
+class GangBound(Frozen, kw_only=False):
+    """An attempt of a gang was returned, so the gang has the agent of an earlier attempt again, or none."""
+
+    run_id: str
+    gang: str
+    agent_id: str | None
 
 
 class RunBegun(Frozen, kw_only=False):
@@ -163,6 +172,7 @@ Change = (
     | RunReprioritised
     | AttemptBegun
     | AttemptEnded
+    | GangBound
     | RunBegun
     | RunEnded
     | AgentChanged

@@ -85,6 +85,7 @@ class Feature(StrEnum):
     REUSE = "reuse"  # it gives a task only what its key covers, and tells the ids of images
     PULLS = "pulls"  # it reports their progress
     TRACES = "traces"  # it gives steps TRACEPARENT
+    RECALLS = "recalls"  # it gives back attempts for which it has no place
 
 
 class Trait(StrEnum):

@@ -30,6 +30,7 @@ from pistage.wire.session import (
     OutputFrame,
     OutputGap,
     OutputRefused,
+    Recall,
     Release,
     Reported,
     ShellTerminal,

@@ -209,6 +209,12 @@ class Evict(Tagged, tag="evict"):
     reason: str
 
 
+class Recall(Tagged, tag="recall"):
+    """Give the attempt back if it still has no place. Only for an agent with `Feature.RECALLS`."""
+
+    attempt_id: str
+
+
 class EndHold(Tagged, tag="end_hold"):
     """End the hold `number` of a failed step like this, for the person `by`. A `HoldEnded` follows."""
 
@@ -311,6 +317,7 @@ ToAgent = (
     | UnknownAssign
     | Cancel
     | Evict
+    | Recall
     | EndHold
     | OpenShell
     | Reported
@@ -331,6 +338,7 @@ _MESSAGES: Mapping[str, type[Any]] = {
     "heartbeat_ack": HeartbeatAck,
     "cancel": Cancel,
     "evict": Evict,
+    "recall": Recall,
     "end_hold": EndHold,
     "open_shell": OpenShell,
     "reported": Reported,

@@ -78,6 +78,8 @@ class Runner:
         self.is_fenced = False  # the lease has expired
         self.is_done = False  # `run` has returned: nothing of it is left here
         self.is_acknowledged = False  # the masters have committed its end
+        self._is_unplaced = False  # the runtime has told this process that it has no place
+        self._returns: set[FailureClass] = set()  # with which another agent may have it, unless a step has begun
         self._masks = Masks(())  # set when the attempt begins
         self._secrets = AttemptSecrets(entry.assign, fetch_secrets, fetch_login)
         self._executor: Executor = runtime.executor(entry.assign, entry, gpus, self._secrets.login)
@@ -160,7 +162,14 @@ class Runner:
 
     def evict(self, reason: str) -> None:
         """Stop it as lost, without cleanup: it is retried on another agent."""
+        if self._is_unplaced:
+            self._returns.add(FailureClass.LOST)
         self._brake.request(Stop(state=State.LOST, failure=FailureClass.LOST, reason=reason, is_ordered=True))
+
+    def recall(self) -> None:
+        """Give it back if it still has no place."""
+        if self._is_unplaced:
+            self.evict(f"moved before it began: {self._waits_for()}"[: limits.REASON_CHARS_MAX])
 
     def fence_off(self, reason: str, *, grace_s: float) -> Awaitable[None]:
         """Stop it as lost because the lease has expired. `run` keeps its result and output for the next master.
@@ -234,6 +243,7 @@ class Runner:
                     reports=reports,
                     notes=self._remarks.of_run(),
                     observed=await self._inputs.end() if result.state is State.SUCCEEDED else None,
+                    is_returned=result.failure in self._returns and not self._steps.has_begun(self._assign.task.body),
                 )
             )
             reason = results.masked(result, self._masks).reason  # it may be cut, which the log cannot know
@@ -325,6 +335,9 @@ class Runner:
 
     async def _execute(self) -> Result:
         self._steps.resume_stop()
+        # A refused secret is the masters' decision, and an earlier agent process may have started a step unrecorded.
+        if self._brake.stop is None and not self._entry.is_inherited:
+            self._returns.add(FailureClass.REFUSED)
         if self._assign.shows_pulls:
             self._executor.pulls.tell = partial(self._tell_waiting, is_pull=True)
             if self._steps.has_begun(self._assign.task.body):  # an earlier agent process may have ended during a pull
@@ -398,6 +411,7 @@ class Runner:
 
     async def _tell_waiting(self, reason: str, *, is_pull: bool = False) -> None:
         reason = reason[: limits.REASON_CHARS_MAX]
+        self._is_unplaced = bool(reason) and not is_pull
         if reason != self._waits_for() and self.finished is None:
             waits = AttemptWaits(at=now_ms(), attempt_id=self.attempt_id, fence=self.fence, reason=reason)
             await self._report(replace(waits, is_pull=is_pull))

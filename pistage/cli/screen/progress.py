@@ -169,6 +169,7 @@ class RunProgress:
                 self._note([] if is_known else fields.get("notes") or [])
             case "attempt_waits":
                 task.reason = waits(str(fields["reason"])) if fields["reason"] else ""
+                task.state = "queued" if fields.get("is_unplaced") else "running"
             case "step_started":
                 step = task.steps.setdefault(str(fields["step"]), Work(str(fields.get("step_name") or fields["step"])))
                 step.state, step.started_at, step.finished_at = "running", at, None

@@ -56,6 +56,8 @@ CHATS_SINCE: Final = 5
 DATES_SINCE: Final = 5
 #: From this version on, the state has the time of the last backup, and when each attempt got its place.
 METRICS_SINCE: Final = 5
+#: From this version on, attempts that have not begun can move, and agents are retired.
+RETURNS_SINCE: Final = 5
 #: The version in which a kind of command was added, if it is not the first.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 

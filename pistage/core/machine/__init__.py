@@ -17,6 +17,7 @@ from pistage.core.machine.outcome import (
     Effect,
     Outcome,
     ReleaseRun,
+    SeekPlace,
     SendAssignment,
     SendHoldOutcome,
 )

@@ -53,7 +53,11 @@ class ReleaseRun(Frozen):
     agent_ids: tuple[str, ...]
 
 
-Effect = SendAssignment | CancelAttempt | SendHoldOutcome | ReleaseRun
+class SeekPlace(Frozen):
+    """An agent has no place for an attempt: look for another agent that has."""
+
+
+Effect = SendAssignment | CancelAttempt | SendHoldOutcome | ReleaseRun | SeekPlace
 
 
 class AccessChange(Frozen, kw_only=False):

@@ -297,6 +297,7 @@ CREATE TABLE task (
   attempts INTEGER NOT NULL,
   failures TEXT NOT NULL, -- JSON: failure class -> how often
   attempt_id TEXT, -- the current attempt, or the last one
+  unplaced_at INTEGER, -- since when the agent of its live attempt has no place for it; else NULL
   started_at INTEGER,
   finished_at INTEGER,
   spec TEXT NOT NULL, -- JSON of the Task; '' for a leg, which has that of its matrix
@@ -309,6 +310,7 @@ CREATE INDEX task_reused ON task (kept_from, kept_position, run_id) WHERE kept_p
 CREATE INDEX task_cleaning ON task (cleanup_until)
   WHERE cleanup_until IS NOT NULL AND cancel_reason IS NULL AND finished_at IS NULL;
 
+CREATE INDEX task_unplaced ON task (run_id, position) WHERE unplaced_at IS NOT NULL;
 CREATE INDEX task_leg ON task (run_id, leg_of, state) WHERE leg_of IS NOT NULL;
 CREATE INDEX task_matrix ON task (run_id, state) WHERE legs_max IS NOT NULL;
 CREATE INDEX task_due ON task (run_id, position) WHERE late_state = 'due' AND state = 'pending';
@@ -483,6 +485,7 @@ CREATE TABLE attempt (
   exit_code INTEGER,
   reason TEXT NOT NULL,
   runtime TEXT NOT NULL,
+  is_returned INTEGER, -- 1: its agent gave it back before it began, so it counts as no failure and binds no gang
   assigned_at INTEGER NOT NULL,
   started_at INTEGER,
   finished_at INTEGER,

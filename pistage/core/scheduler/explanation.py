@@ -123,6 +123,8 @@ class Explainer:
             return mismatches
         if shape.pin is not None and shape.pin != agent.info.id:
             return ["another agent has this run's networks and volumes"]
+        if shape.pin is None and agent.info.id in shape.refused_by:
+            return ["has refused this task"]
         return list(agent.obstacles(shape.demand.resources, task))
 
     def _holds(self, entry: QueuedTask) -> list[str]:

@@ -43,11 +43,12 @@ class Shape(Mutable, kw_only=False, eq=False):
     is_blocked: bool = False  # no agent has room for its tasks, and none has got more room since
     _rankings: dict[Placing, _Ranking] = field(default_factory=dict)
     project: ProjectLoad = field(default_factory=ProjectLoad)
+    refused_by: frozenset[str] = frozenset()
 
     def suits(self, agent: AgentLoad) -> bool:
         """Whether its tasks could run on the agent if it were idle."""
         return (
-            (self.pin is None or self.pin == agent.info.id)
+            (agent.info.id not in self.refused_by if self.pin is None else self.pin == agent.info.id)
             and agent.info.id in self.kind.agents
             and demands.is_large_enough(self.demand, agent.info.capacity)
             and self.project.may_use(agent)
@@ -113,7 +114,7 @@ class Shapes:
     """All shapes, also those without waiting tasks, since new tasks often resemble earlier ones."""
 
     def __init__(self) -> None:
-        self._shapes: dict[tuple[str, str | None, bool, str], Shape] = {}
+        self._shapes: dict[tuple[str, str | None, bool, str, frozenset[str]], Shape] = {}
         self._most = _IDLE_MAX
         self._sweep: Iterator[Shape | None] = iter(())
         self._is_swept = True
@@ -122,17 +123,24 @@ class Shapes:
         return iter(self._shapes.values())
 
     def of(
-        self, demand: str, pin: str | None, fleet: Fleet, *, is_untrusted: bool = False, project: str = DEFAULT_PROJECT
+        self,
+        demand: str,
+        pin: str | None,
+        fleet: Fleet,
+        *,
+        is_untrusted: bool = False,
+        project: str = DEFAULT_PROJECT,
+        refused_by: frozenset[str] = frozenset(),
     ) -> Shape:
         """The shape for a demand, which is JSON."""
-        shape = self._shapes.get((demand, pin, is_untrusted, project))
+        shape = self._shapes.get((demand, pin, is_untrusted, project, refused_by))
         if shape is None:
             if len(self._shapes) >= self._most:
                 self._shapes = {key: shape for key, shape in self._shapes.items() if shape.lines}
                 self._most = max(_IDLE_MAX, 2 * len(self._shapes))
             asked = replace(demands.from_json(demand), is_untrusted=is_untrusted)
-            shape = Shape(asked, fleet.kind_of(asked), pin, project=fleet.project_of(project))
-            self._shapes[demand, pin, is_untrusted, project] = shape
+            shape = Shape(asked, fleet.kind_of(asked), pin, project=fleet.project_of(project), refused_by=refused_by)
+            self._shapes[demand, pin, is_untrusted, project, refused_by] = shape
         return shape
 
     def which_may_fit(self, fleet: Fleet) -> Iterator[Shape]:

@@ -93,7 +93,14 @@ class View:
     def shape_of(self, task: WaitingTask) -> Shape:
         """The shape of a task, which knows the agents that could run it."""
         pin = self.gang_agent(task)
-        return self.shapes.of(task.demand, pin, self.fleet, is_untrusted=task.is_untrusted, project=task.project)
+        return self.shapes.of(
+            task.demand,
+            pin,
+            self.fleet,
+            is_untrusted=task.is_untrusted,
+            project=task.project,
+            refused_by=task.refused_by,
+        )
 
     # --- what happens ---------------------------------------------------------------------------------------------
 
@@ -112,6 +119,9 @@ class View:
             case ch.AttemptEnded(attempt_id=attempt_id):
                 if held := self._attempts.pop(attempt_id, None):
                     self._free(held)
+            case ch.GangBound(run_id=run_id, gang=gang, agent_id=bound):
+                self._gangs.setdefault(run_id, {})[gang] = bound or ""
+                self._move_gang((run_id, gang))
             case ch.RunBegun(run_id=run_id, queue=queue, group=group, project=project):
                 self._begun.add(run_id)
                 self._hold_place(run_id, queue, group, project)

@@ -14,17 +14,20 @@ from pistage import wire
 from pistage.core import scheduler
 from pistage.core.changes import AgentChanged, TaskId
 from pistage.core.commands import Assignment, AssignTasks, ExpireTask, RecordEvents
-from pistage.core.machine import CancelAttempt, Effect, Outcome, ReleaseRun, SendAssignment, SendHoldOutcome
+from pistage.core.machine import CancelAttempt, Effect, Outcome, ReleaseRun, SeekPlace, SendAssignment, SendHoldOutcome
 from pistage.core.scheduler import Explainer, Explanation, Placement, View
+from pistage.core.scheduler.recalls import to_recall
 from pistage.errors import Code, PistageError
 from pistage.master.agents.sessions import Sessions
 from pistage.master.group.replica import Replica
 from pistage.master.output.store import OutputStore
 from pistage.master.state.queries import assignment_queries, attempt_queries, scheduler_queries
+from pistage.master.state.queries.fleet import placement_queries
 
 log = logging.getLogger(__name__)
 
 _CHECK_EVERY_S = 1.0
+_RECALL_EVERY_S = 2.0
 _REFUSED_WAIT_S = 0.05  # before a refused task is scheduled again, as it may be refused again
 _EXPLAINED_FOR_S = 0.5  # explanations may be this old: in a busy cluster the view changes with every call
 
@@ -39,6 +42,7 @@ class Dispatcher:
         self._outcomes: deque[Outcome] = deque()
         self._effects: list[Effect] = []  # of the outcomes that the view has
         self._wake_up = asyncio.Event()
+        self._has_unplaced = asyncio.Event()
         self._view: View | None = None
         self._explainer: tuple[float, Explainer] | None = None
         self._have_sessions_changed = False
@@ -72,6 +76,7 @@ class Dispatcher:
             await self._carry_out(effects)
             async with asyncio.TaskGroup() as group:
                 self._view = view
+                group.create_task(self._recall(view))
                 await self._serve(view, group)
         finally:
             self._view = self._explainer = None
@@ -150,6 +155,8 @@ class Dispatcher:
                     released.append(run_id)
                     for agent_id in agent_ids:
                         self._sessions.send(agent_id, wire.Release(run_id=run_id))
+                case SeekPlace():
+                    self._has_unplaced.set()
                 case _:
                     assert_never(effect)
         await self._send_assignments(assigned)
@@ -217,6 +224,17 @@ class Dispatcher:
             log.info("run=%s task=%s not assigned: %s", made[attempt_id].run_id, made[attempt_id].task, reason)
             view.give_back((made[attempt_id].run_id, made[attempt_id].position))
         self._wake_up.set()
+
+    async def _recall(self, view: View) -> None:
+        """Ask agents for attempts that they cannot place and others could. They decide: a pod may just have started."""
+        while True:
+            self._has_unplaced.clear()
+            async with self._replica.reader.snapshot() as snapshot:
+                has_any = await placement_queries.has_unplaced(snapshot)
+                movable = await placement_queries.movable_attempts(snapshot) if has_any else []
+            for one in to_recall(view, movable, self._replica.now_ms()):
+                self._sessions.send(one.agent_id, wire.Recall(attempt_id=one.attempt_id))
+            await (asyncio.sleep(_RECALL_EVERY_S) if has_any else self._has_unplaced.wait())
 
     async def _expire(self, view: View, task: TaskId) -> None:
         try:

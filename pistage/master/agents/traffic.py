@@ -12,7 +12,8 @@ from functools import partial
 from aiohttp import WSMsgType, web
 
 from pistage import wire
-from pistage.core.commands import Finished, RecordEvents, versions
+from pistage.core.commands import AttemptEvent, Finished, RecordEvents, versions
+from pistage.core.plans.plan import FailureClass
 from pistage.errors import Code, PistageError
 from pistage.master.agents.credentials import InvitedAgent
 from pistage.master.agents.heartbeats import Heartbeats
@@ -22,7 +23,8 @@ from pistage.master.output.replication import OutputReplication
 from pistage.master.output.run_index import StreamKey
 from pistage.master.output.writer import Appended
 from pistage.master.state.queries import attempt_queries
-from pistage.value import Mutable, field
+from pistage.master.state.queries.fleet import placement_queries
+from pistage.value import Mutable, field, replace
 
 log = logging.getLogger(__name__)
 
@@ -150,7 +152,7 @@ class SessionTraffic:
         while True:
             report = await self._reports.get()
             foreign = [e.attempt_id for e in report.events if not await self._is_own(e.attempt_id)]
-            own = tuple(event for event in report.events if event.attempt_id not in foreign)
+            own = tuple([await self._checked_return(one) for one in report.events if one.attempt_id not in foreign])
             refused = list(foreign)
             if self._session.invited is not None and self._own_files is not None:
                 own, sent = await self._own_files.checked(self._session.invited, own), own
@@ -162,6 +164,16 @@ class SessionTraffic:
             for event in own:
                 if isinstance(event, Finished):
                     self._session.run_of.pop(event.attempt_id, None)
+
+    async def _checked_return(self, event: AttemptEvent) -> AttemptEvent:
+        """A refusal ends the task unless another agent fits. Older masters know no returns."""
+        if not (isinstance(event, Finished) and event.is_returned):
+            return event
+        is_returned = self._replica.command_version >= versions.RETURNS_SINCE
+        if is_returned and event.result.failure is FailureClass.REFUSED:
+            async with self._replica.reader.single() as snapshot:
+                is_returned = await placement_queries.fits_other_agent(snapshot, event.attempt_id)
+        return replace(event, is_returned=is_returned)
 
     async def _append(self, frame: wire.OutputFrame | wire.OutputGap) -> None:
         key = (frame.attempt_id, frame.step, frame.stream)

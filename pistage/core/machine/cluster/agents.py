@@ -13,6 +13,7 @@ from pistage.core.changes import AgentChanged, AgentRemoved
 from pistage.core.machine import meta
 from pistage.core.machine.environments import deployments
 from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.placement.gangs import GANG_AGENT
 from pistage.core.machine.runs import attempts, holds, states
 from pistage.core.model import AgentInfo, Result, State
 from pistage.core.plans.plan import FailureClass
@@ -77,8 +78,8 @@ def _fail_tasks_on_lost_volumes(tx: Transaction, agent_id: str, reason: str) -> 
         states.settle(tx, run_id)
 
 
-# A gang is on the agent of its latest attempt. Only succeeded tasks matter: others would run again anyway.
-_ON_LOST_VOLUMES = """
+# Only succeeded tasks matter: others would run again anyway.
+_ON_LOST_VOLUMES = f"""
 SELECT task.run_id, task.position, task.name, task.state FROM run
 JOIN task ON task.run_id = run.id
 WHERE run.state = 'running' AND task.has_volumes AND task.gang IS NOT NULL AND task.state IN ('pending', 'queued')
@@ -86,10 +87,7 @@ AND NOT (task.legs_max IS NOT NULL AND task.late_state IS 'known')
 AND EXISTS (
   SELECT 1 FROM task AS done WHERE done.run_id = task.run_id AND done.gang = task.gang AND done.has_volumes
   AND done.state = 'succeeded' AND done.attempt_id IS NOT NULL)
-AND ? = (
-  SELECT attempt.agent_id FROM attempt
-  JOIN task AS other ON other.run_id = attempt.run_id AND other.position = attempt.position
-  WHERE attempt.run_id = task.run_id AND other.gang = task.gang ORDER BY attempt.fence DESC, attempt.id DESC LIMIT 1)
+AND ? = {GANG_AGENT}
 ORDER BY task.run_id, task.position
 """
 

@@ -228,3 +228,6 @@ CREATE TRIGGER run_total_emptied AFTER UPDATE ON run_total WHEN new.count = 0 BE
   DELETE FROM run_total WHERE state = new.state;
 END;
 INSERT INTO run_total (state, count) SELECT state, SUM(count) FROM run_count GROUP BY state;
+ALTER TABLE task ADD COLUMN unplaced_at INTEGER;
+CREATE INDEX task_unplaced ON task (run_id, position) WHERE unplaced_at IS NOT NULL;
+ALTER TABLE attempt ADD COLUMN is_returned INTEGER;

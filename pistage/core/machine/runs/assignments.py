@@ -9,6 +9,7 @@ from pistage.core import commands as c
 from pistage.core.changes import AttemptBegun
 from pistage.core.machine.access.walls import has_walls
 from pistage.core.machine.outcome import SendAssignment, Transaction
+from pistage.core.machine.placement.gangs import GANG_AGENT
 from pistage.core.machine.runs import states
 from pistage.core.machine.runs.project_rooms import ProjectRoom
 from pistage.core.machine.runs.strangers import IS_APART
@@ -33,11 +34,8 @@ _IN_QUEUE = f"""
 SELECT COUNT(*) FROM run WHERE queue = ? AND state = 'running' AND COALESCE(project = ?, 1) AND (? OR NOT {IS_APART})
 """
 # The networks and volumes of a gang are on the agent of its latest attempt, as long as that agent is up.
-_GANG_AGENT = """
-SELECT attempt.agent_id, agent.state FROM attempt
-JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position
-LEFT JOIN agent ON agent.id = attempt.agent_id
-WHERE attempt.run_id = ? AND task.gang = ? ORDER BY attempt.fence DESC, attempt.id DESC LIMIT 1
+_GANG_AGENT = f"""
+SELECT id, state FROM agent WHERE id = (SELECT {GANG_AGENT} FROM (SELECT ? AS run_id, ? AS gang) AS task)
 """
 
 

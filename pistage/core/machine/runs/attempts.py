@@ -11,10 +11,12 @@ from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core import demand as demands
 from pistage.core.changes import AttemptEnded
+from pistage.core.commands import versions
 from pistage.core.machine import task_results
 from pistage.core.machine.health import timings
 from pistage.core.machine.masters import command_version
-from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.outcome import SeekPlace, TaskKey, Transaction
+from pistage.core.machine.placement import returns
 from pistage.core.machine.runs import cancellation, debug_marks, holds, kept_files, legs, queued_tasks, states
 from pistage.core.machine.runs.cancellation import CANCEL_REASON
 from pistage.core.model import Result, State, StreamEnd, check_transition
@@ -87,8 +89,13 @@ def _wait(tx: Transaction, event: c.AttemptWaits, run_id: str, task: str) -> Non
     """A running task has a reason only while its attempt waits."""
     reason = event.reason[: limits.REASON_CHARS_MAX]
     if tx.db.execute(_WAIT, {"reason": reason, "attempt": event.attempt_id, "is_pull": event.is_pull}).rowcount:
-        tx.record(run_id, "attempt_waits", task=task, attempt=event.attempt_id, reason=reason)
         timings.note_wait(tx, event)
+        is_unplaced = bool(reason) and not event.is_pull and command_version(tx.db) >= versions.RETURNS_SINCE
+        tx.db.execute(_NOTE_PLACE, (is_unplaced, tx.at, event.attempt_id))
+        more = {"is_unplaced": True} if is_unplaced else {}
+        tx.record(run_id, "attempt_waits", task=task, attempt=event.attempt_id, reason=reason, **more)
+        if is_unplaced:
+            tx.effects.append(SeekPlace())
 
 
 # An agent that was restarted repeats its events: only pulls count once a step has begun.
@@ -96,6 +103,10 @@ _WAIT = """
 UPDATE task SET reason = :reason
 WHERE (run_id, position) = (SELECT run_id, position FROM attempt WHERE id = :attempt) AND reason != :reason
 AND (:is_pull OR NOT EXISTS (SELECT 1 FROM step WHERE attempt_id = :attempt))
+"""
+_NOTE_PLACE = """
+UPDATE task SET unplaced_at = IIF(?1, ?2, NULL)
+WHERE (run_id, position) = (SELECT run_id, position FROM attempt WHERE id = ?3) AND (unplaced_at IS NULL) = ?1
 """
 
 
@@ -159,7 +170,15 @@ def _finish(tx: Transaction, event: c.Finished, run_id: str, task: str) -> None:
         tx.record(run_id, "attempt_noted", task=task, attempt=event.attempt_id, notes=list(event.notes))
     if event.reports:
         tx.db.execute(_KEEP_REPORT, (event.reports, event.attempt_id))
-    end(tx, event.attempt_id, event.result, at=event.at, outputs=event.outputs, observed=event.observed)
+    end(
+        tx,
+        event.attempt_id,
+        event.result,
+        at=event.at,
+        outputs=event.outputs,
+        observed=event.observed,
+        is_returned=event.is_returned,
+    )
 
 
 def end(
@@ -170,6 +189,7 @@ def end(
     at: int | None = None,
     outputs: str = "",
     observed: ObservedInputs | None = None,
+    is_returned: bool = False,
 ) -> None:
     """End a running attempt, and with it its task, unless the task is retried."""
     row = tx.db.execute(_ENDING, (attempt_id,)).fetchone()
@@ -178,6 +198,11 @@ def end(
     key = TaskKey(*key)
     _close(tx, attempt_id, result, at or tx.at)
     counted: dict[str, int] = json.loads(failures)
+    if is_returned and (ready_at := returns.take_back(tx, key, attempt_id, result)) is not None:
+        if cancel_reason is None:
+            _queue_again(tx, key, counted, attempt_id=attempt_id, result=result, ready_at=ready_at)
+            return
+        result = Result(state=State.CANCELLED, reason=cancel_reason)
     if result.failure is not None:
         counted[result.failure] = counted.get(result.failure, 0) + 1
         task = _task_to_retry(tx.db, key) if cancel_reason is None else None
@@ -231,11 +256,24 @@ def _retry(
     grown = with_more_memory(task, _largest_memory(tx.db)) if result.failure is FailureClass.OOM else None
     if grown is not None:
         _grow(tx, key, grown)
+    _queue_again(tx, key, counted, attempt_id=attempt_id, result=result, ready_at=ready_at, grown=grown)
+
+
+def _queue_again(
+    tx: Transaction,
+    key: TaskKey,
+    counted: dict[str, int],
+    *,
+    attempt_id: str,
+    result: Result,
+    ready_at: int,
+    grown: Task | None = None,
+) -> None:
     check_transition(str(key), State.RUNNING, State.QUEUED)
     tx.db.execute(
-        "UPDATE task SET state = 'queued', reason = ?, ready_at = ?, failures = ?"
+        "UPDATE task SET state = 'queued', reason = 'attempt ' || attempts || ?, ready_at = ?, failures = ?"
         " WHERE run_id = ? AND position = ? AND state = 'running'",
-        (f"attempt {tries} ended: {result.reason}", ready_at, json.dumps(counted, sort_keys=True), *key.id),
+        (f" ended: {result.reason}", ready_at, json.dumps(counted, sort_keys=True), *key.id),
     )
     tx.record(
         key.run_id,
@@ -310,6 +348,7 @@ def _close(tx: Transaction, attempt_id: str, result: Result, at: int) -> None:
         "UPDATE step SET state = ?, reason = ?, finished_at = ? WHERE attempt_id = ? AND state = 'running'",
         (State.LOST if result.state is State.SUCCEEDED else result.state, result.reason, at, attempt_id),
     )
+    tx.db.execute(_NOTE_PLACE, (False, at, attempt_id))
     holds.end_with_attempt(tx, attempt_id)
     tx.changes.append(AttemptEnded(attempt_id))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sqlite3
 from collections.abc import Iterable, Sequence
 from typing import Any
@@ -13,7 +14,10 @@ from pistage.core.machine.outcome import Transaction
 WAITING = """
 SELECT task.run_id, task.position, task.name, run.queue, run.owner, run.priority, run.created_at, task.ready_at,
   task.demand, task.queue_timeout_ms, task.gang, run.concurrency, run.concurrency_limit, run.is_untrusted,
-  run.is_backfill, run.project, task.attempts
+  run.is_backfill, run.project, IIF(task.attempts = 0, NULL, (
+    SELECT json_group_array(agent_id) FROM attempt
+    WHERE run_id = task.run_id AND position = task.position AND is_returned AND failure = 'refused')),
+  task.attempts
 FROM task JOIN run ON run.id = task.run_id
 """
 #: The agents that a task has been tried on.
@@ -23,7 +27,7 @@ TRIED_ON = "SELECT DISTINCT agent_id FROM attempt WHERE run_id = ? AND position 
 def waiting_task(row: Sequence[Any], tried_on: Iterable[str] = ()) -> WaitingTask:
     """The task in a row of `WAITING`. Pass `tried_on` if the task has had attempts."""
     run_id, position, name, queue, owner, priority, created_at, ready_at, demand, timeout_ms, gang, *more = row
-    group, group_limit, is_untrusted, is_backfill, project, _ = more
+    group, group_limit, is_untrusted, is_backfill, project, refused_by, _ = more
     return WaitingTask(
         run_id=run_id,
         position=position,
@@ -42,6 +46,7 @@ def waiting_task(row: Sequence[Any], tried_on: Iterable[str] = ()) -> WaitingTas
         is_untrusted=bool(is_untrusted),
         is_backfill=bool(is_backfill),
         project=project,
+        refused_by=frozenset(json.loads(refused_by) if refused_by else ()),
     )
 
 

@@ -62,6 +62,7 @@ class WhyHandlers(ClientHandlers, kw_only=False):
         attempts = facts.attempts.get(row["position"], [])
         approval = facts.approvals.get(row["position"])
         state = facts.states[row["name"]]
+        is_assigned = row["state"] == State.RUNNING and attempts
         explanation = self.dispatcher.explain((row["run_id"], row["position"])) if state == "queued" else None
         return {
             "name": row["name"],
@@ -73,7 +74,7 @@ class WhyHandlers(ClientHandlers, kw_only=False):
             "needs": [{"task": need, "state": facts.states[need]} for need in json.loads(row["needs"])],
             "waiting": None if explanation is None else _waiting(row, explanation),
             "approval": approval,
-            "running": self._running(attempts[-1], in_background) if state is State.RUNNING and attempts else None,
+            "running": self._running(attempts[-1], in_background) if is_assigned else None,
             "holds": hold_queries.held_now(facts.holds.get(attempts[-1]["id"], [])) if attempts else [],
             "cancelled": facts.cancelled_tasks.get(row["name"]) or _cancelled_with_run(row, facts),
             "attempts": [_attempt(attempt, facts.retries.get(attempt["id"], {})) for attempt in attempts],
@@ -182,6 +183,8 @@ async def _read_facts(snapshot: Snapshot, head: Row) -> _RunFacts:
 
 def _state_of(row: Row) -> State:
     """The state that is shown: a matrix runs while it has open legs, and no reason to hold them back."""
+    if row["unplaced_at"] is not None:
+        return State.QUEUED
     is_split = row["legs_open"] and row["state"] == State.PENDING and not row["reason"]
     return State.RUNNING if is_split else State(row["state"])
 

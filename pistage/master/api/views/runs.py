@@ -215,9 +215,12 @@ def _task(
 ) -> TaskAnswer:
     spec = with_late_values(codec.from_json(Task, row["spec"]), json.loads(row["late"] or "[]"))
     waiting, is_placeable = waits.get(row["position"], ("", True))
+    state = State.RUNNING if row["is_split"] and row["state"] == State.PENDING else row["state"]
+    if row["unplaced_at"] is not None:
+        state, waiting = State.QUEUED, row["reason"]
     return {
         "name": row["name"],
-        "state": State.RUNNING if row["is_split"] and row["state"] == State.PENDING else row["state"],
+        "state": state,
         "reason": row["reason"],
         "waiting": waiting,
         "is_placeable": is_placeable,

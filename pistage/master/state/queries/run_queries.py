@@ -262,10 +262,12 @@ async def run_titles(snapshot: Snapshot, texts: Iterable[str], project: str | No
 
 
 # From indexes, without the rows of the tasks. A matrix is counted only as long as it has no legs.
+_UNPLACED = "(SELECT COUNT(*) FROM task INDEXED BY task_unplaced WHERE unplaced_at IS NOT NULL AND run_id = run.id)"
 _COUNTED = ", ".join(
     f"'{state}', (SELECT COUNT(*) FROM task INDEXED BY task_by_state WHERE state = '{state}' AND run_id = run.id)"
     f" - (SELECT COUNT(*) FROM task AS matrix WHERE state = '{state}' AND run_id = run.id AND legs_max IS NOT NULL"
     " AND EXISTS (SELECT 1 FROM task AS leg WHERE leg.run_id = matrix.run_id AND leg.leg_of = matrix.position))"
+    + {State.QUEUED: f" + {_UNPLACED}", State.RUNNING: f" - {_UNPLACED}"}.get(state, "")
     for state in State
 )
 #: Whether a run waits for a person: for an approval, or paused on a failure.

@@ -83,7 +83,7 @@ JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position
 _LIVE_ATTEMPTS = f"{_ATTEMPTS} WHERE attempt.state IN ('queued', 'running') ORDER BY attempt.fence, attempt.id"
 # The latest attempt of a gang, live or not, tells which agent has its networks and volumes.
 _GANG_ATTEMPTS = f"""{_ATTEMPTS}
-WHERE run.state = 'running' AND task.gang IS NOT NULL ORDER BY attempt.fence, attempt.id
+WHERE run.state = 'running' AND task.gang IS NOT NULL AND attempt.is_returned IS NULL ORDER BY attempt.fence, attempt.id
 """
 
 

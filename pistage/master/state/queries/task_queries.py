@@ -27,7 +27,7 @@ _ANY_LENGTH = 1 << 62
 _OUTPUTS = "SELECT COUNT(*) AS count, COALESCE(SUM(LENGTH(outputs)), 0) AS size FROM task_values WHERE run_id = ?"
 _TO_SHOW = f"""
 SELECT task.run_id, task.position, name, state, reason, needs, queue_timeout_ms, cancel_reason, cleanup_until,
-  kept_from, reuse_state, started_at, finished_at, {SPEC} AS spec, task_values.late,
+  kept_from, reuse_state, unplaced_at, started_at, finished_at, {SPEC} AS spec, task_values.late,
   CASE WHEN LENGTH(task_values.outputs) <= ?3 THEN task_values.outputs END AS outputs,
   LENGTH(task_values.outputs) > ?3 AS has_more_outputs, task_values.matrix, may_fail,
   legs_max IS NOT NULL AND late_state IS 'known' AND task.reason = '' AS is_split, late_state IS NOT NULL AS is_late,
@@ -44,7 +44,7 @@ async def tasks_to_explain(snapshot: Snapshot, run_id: str) -> list[Row]:
 
 _TO_EXPLAIN = f"""
 SELECT run_id, position, name, state, reason, needs, queue_timeout_ms, kept_from, reuse_state, ready_at, leg_of,
-  reuse_state IS 'due' AND (SELECT {IS_HELD} FROM run WHERE id = task.run_id) AS is_held,
+  unplaced_at, reuse_state IS 'due' AND (SELECT {IS_HELD} FROM run WHERE id = task.run_id) AS is_held,
   CASE WHEN json_valid({SPEC}) THEN json_extract({SPEC}, '$.retry.limits') END AS retry_limits,
   (SELECT matrix.legs_max FROM task AS matrix WHERE matrix.run_id = task.run_id AND matrix.position = task.leg_of)
   AS legs_at_once,

@@ -1,0 +1,50 @@
+"""Decides which attempts are recalled from agents that have no place for them, because another agent has."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from pistage.core.changes import WaitingTask
+from pistage.core.scheduler.agents import AgentLoad, Reservation, reservation_for
+from pistage.core.scheduler.view import View
+from pistage.value import Frozen, replace
+
+#: How long a first attempt waits where it is. Each further one waits twice as long, so that no task moves for ever.
+RECALL_AFTER_MS: Final = 10_000
+#: It waits this many times as long for an agent that has had it before: new nodes take minutes to start.
+_TRIED_FACTOR: Final = 30
+
+
+class UnplacedAttempt(Frozen):
+    """The attempt `number` of a task, for which its agent has had no place `since` a time."""
+
+    attempt_id: str
+    agent_id: str
+    number: int
+    since: int
+    task: WaitingTask
+
+
+def to_recall(view: View, unplaced: Sequence[UnplacedAttempt], now: int) -> list[UnplacedAttempt]:
+    """The first attempts for which other agents have room together, with the rest of their gangs."""
+    held: list[Reservation] = []
+    gangs = set()
+    for one in unplaced:
+        task = replace(one.task, gang=None)
+        if (agent := _other_agent(view, one, task, now)) is not None:
+            held.append(reservation_for(view.shape_of(task).demand, agent.info.id, task.owner, task.id, task.project))
+            view.fleet.reserve(held[-1])
+            gangs.add((task.run_id, one.task.gang or task.position))
+    for reservation in held:
+        view.fleet.free(reservation)
+    return [one for one in unplaced if (one.task.run_id, one.task.gang or one.task.position) in gangs]
+
+
+def _other_agent(view: View, one: UnplacedAttempt, task: WaitingTask, now: int) -> AgentLoad | None:
+    patience_ms = RECALL_AFTER_MS << (one.number - 1)
+    if now - one.since < patience_ms:
+        return None
+    avoided = task.tried_on if now - one.since < _TRIED_FACTOR * patience_ms else {one.agent_id}
+    agent = view.shape_of(task).best(view.fleet, "spread", avoided)
+    return None if agent is None or agent.info.id in avoided else agent

@@ -1,0 +1,69 @@
+"""Queries for attempts that cannot begin where they are."""
+
+from __future__ import annotations
+
+import json
+from typing import Final
+
+from pistage.core import demand as demands
+from pistage.core.machine.cluster.agents import AGENTS, agent_in
+from pistage.core.machine.runs.queued_tasks import WAITING, waiting_task
+from pistage.core.model import Feature
+from pistage.core.quotas import takes_tasks_of
+from pistage.core.scheduler.recalls import UnplacedAttempt
+from pistage.master.state.database import Snapshot
+from pistage.value import replace
+
+_MOVABLE_MAX: Final = 2_000  # looked at in one round; younger ones follow when these have moved
+
+
+async def has_unplaced(snapshot: Snapshot) -> bool:
+    return await snapshot.row("SELECT 1 FROM task WHERE unplaced_at IS NOT NULL LIMIT 1") is not None
+
+
+async def movable_attempts(snapshot: Snapshot) -> list[UnplacedAttempt]:
+    """The attempts without a place that their agents would give back, those of the oldest runs first."""
+    found = []
+    for attempt_id, agent_id, since, tried_on, *row in await snapshot.rows(_MOVABLE):
+        task = waiting_task(row, json.loads(tried_on))
+        found.append(UnplacedAttempt(attempt_id=attempt_id, agent_id=agent_id, number=row[-1], since=since, task=task))
+    return found
+
+
+async def fits_other_agent(snapshot: Snapshot, attempt_id: str) -> bool:
+    """Whether an agent that has not refused the task of an attempt could run it, now or when it has room."""
+    row = await snapshot.row(_TASK_OF, (attempt_id,))
+    if row is None:
+        return False
+    task = waiting_task(tuple(row))
+    demand = replace(demands.from_json(task.demand), is_untrusted=task.is_untrusted)
+    is_shared = await snapshot.value("SELECT uses_shared_agents FROM project WHERE name = ?", (task.project,)) != 0
+    others = (agent_in(tuple(one)) for one in await snapshot.rows(_OTHERS, (attempt_id,)))
+    return any(
+        agent.info.id not in task.refused_by
+        and takes_tasks_of(agent.projects, task.project, uses_shared_agents=is_shared)
+        and not any(demands.mismatches(demand, agent.info))
+        for agent in others
+    )
+
+
+_OTHERS: Final = f"""{AGENTS}
+WHERE state = 'up' AND NOT is_draining AND json_valid(info) AND id != (SELECT agent_id FROM attempt WHERE id = ?)
+"""
+#: Whether no other attempt of the gang of `task` has had a place.
+_IS_FREE: Final = """(task.gang IS NULL OR NOT EXISTS (
+  SELECT 1 FROM attempt AS earlier JOIN task AS other USING (run_id, position)
+  WHERE earlier.run_id = task.run_id AND other.gang = task.gang AND earlier.is_returned IS NULL
+  AND earlier.id != task.attempt_id AND (earlier.id != other.attempt_id OR other.unplaced_at IS NULL)))
+"""
+_MOVABLE: Final = f"""
+SELECT attempt.id, attempt.agent_id, task.unplaced_at,
+  (SELECT json_group_array(agent_id) FROM attempt WHERE run_id = task.run_id AND position = task.position), waiting.*
+FROM task INDEXED BY task_unplaced CROSS JOIN ({WAITING}) AS waiting USING (run_id, position)
+CROSS JOIN attempt ON attempt.id = task.attempt_id CROSS JOIN agent ON agent.id = attempt.agent_id
+WHERE task.unplaced_at IS NOT NULL AND instr(agent.info, '"{Feature.RECALLS}"') AND {_IS_FREE}
+ORDER BY task.run_id, task.position LIMIT {_MOVABLE_MAX}
+"""
+_TASK_OF: Final = f"""{WAITING}
+WHERE (task.run_id, task.position) = (SELECT run_id, position FROM attempt WHERE id = ?) AND {_IS_FREE}
+"""

@@ -83,6 +83,7 @@ nav:
           - operations/high-availability.md
           - operations/tls.md
           - operations/agents.md
+          - operations/autoscaling.md
           - operations/kubernetes.md
           - operations/helm.md
           - operations/rootless.md

@@ -15,6 +15,7 @@ class Code(StrEnum):
     UNAUTHENTICATED = "unauthenticated"
     FORBIDDEN = "forbidden"
     NOT_FOUND = "not_found"
+    GONE = "gone"  # the credential of a one-task agent that is retired
     CONFLICT = "conflict"  # the state does not allow it, or an idempotency key was reused with another body
     STALE_FENCE = "stale_fence"  # a report about an attempt that is no longer the task's current one
     TOO_LARGE = "too_large"
@@ -44,6 +45,7 @@ TABLE: dict[Code, _Mapping] = {
     Code.UNAUTHENTICATED: _Mapping(401, 4),
     Code.FORBIDDEN: _Mapping(403, 4),
     Code.NOT_FOUND: _Mapping(404, 5),
+    Code.GONE: _Mapping(410, 4),
     Code.CONFLICT: _Mapping(409, 2),
     Code.STALE_FENCE: _Mapping(412, 2),
     Code.TOO_LARGE: _Mapping(413, 2),

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from pistage.agent.journal.entries import Journal, JournalError
 from pistage.agent.session.connection import Send
-from pistage.wire import Leaving
+from pistage.wire import STOPPING, Leaving
 
 log = logging.getLogger(__name__)
 
@@ -30,7 +30,7 @@ class Admission:
     @property
     def refusal(self) -> str:
         """Why assignments are refused; "" while they are taken."""
-        return next(iter(self._refusals.values()), "")
+        return self._refusals.get("leaving") or next(iter(self._refusals.values()), "")
 
     @property
     def is_closed(self) -> bool:
@@ -45,7 +45,7 @@ class Admission:
     def leave(self) -> None:
         """Refuse work from now on, for good."""
         self.leaving.set()
-        self._close("leaving", "the agent is stopping")
+        self._close("leaving", STOPPING)
 
     def suspend(self, reason: str) -> None:
         """Refuse work until `resume_with` returns."""

@@ -39,6 +39,10 @@ class RunsHere:
         self._ended: set[str] = set()  # while attempts of theirs are still here
         self._released = asyncio.Event()
 
+    @property
+    def has_any(self) -> bool:
+        return bool(self._runs or self._live)
+
     def add(self, run_ids: Iterable[str]) -> None:
         """Know these runs from now on."""
         known = set(run_ids)

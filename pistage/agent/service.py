@@ -20,6 +20,7 @@ from pistage.agent.disk_space import Housekeeper
 from pistage.agent.files.transfers import FileTransfers
 from pistage.agent.gpus import Gpu, GpuPool, offered
 from pistage.agent.housekeeping import log_errors
+from pistage.agent.idleness import Idleness
 from pistage.agent.journal.entries import Journal, JournalEntry, JournalError, journal_error_in
 from pistage.agent.journal.pending_assignments import PendingAssignment, PendingAssignments
 from pistage.agent.orphans import OrphanSweeper
@@ -70,6 +71,7 @@ log = logging.getLogger(__name__)
 
 _OPENING_S = 5.0  # engines start with the machine, too
 _TIDY_S = 3.0  # when stopping: time to remove the networks and volumes of runs that have just ended
+_LAST_TIDY_S = 60.0  # the same for a retired agent, after which no other process comes
 _LAST_WORDS_S = 5.0  # after the stop grace: time for the last results to reach a master
 
 
@@ -91,7 +93,8 @@ class AgentService:
         self._reports = Reports()
         codec = codecs.named("raw" if settings.output_codec == "none" else settings.output_codec)
         self._access = MasterAccess.of(settings, token)
-        self._session = MasterSession(settings.masters, self, self._access, codec=codec)
+        self._idleness = Idleness(settings.exit_when_idle, lambda: self.attempt_count > 0)
+        self._session = MasterSession(settings.masters, self, self._access, codec=codec, is_idle=self._idleness.is_idle)
         self._fetch_secrets = secret_fetcher(self._session.calls, self._incarnation)
         self._transfers = FileTransfers.of_agent(settings, self._session)
         self._checkouts = Checkouts.of_agent(settings, self._session.calls, self._incarnation)
@@ -205,7 +208,7 @@ class AgentService:
     async def _wait_for_removals(self) -> None:
         """Give removals under way a few seconds; if work is still running, the next process does them."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(_TIDY_S):
+            async with asyncio.timeout(_LAST_TIDY_S if self._session.retirement else _TIDY_S):
                 await self._runs.until_released(
                     lambda: not self._pending and all(entry.is_over for entry in self._entries.values())
                 )
@@ -229,7 +232,7 @@ class AgentService:
                 group.create_task(log_errors(self._orphans.serve(), "removing orphans"))
                 self._is_open = True
                 self._admission.note_trouble("")
-                await (session or self._session.run())
+                await (session or self._keep_session())
         finally:
             await self._runtime.close()
             if self._journal is not None:
@@ -247,7 +250,7 @@ class AgentService:
             await asyncio.wait([opening], timeout=_OPENING_S)
             if not opening.done():
                 self._admission.note_trouble(self._runtime.trouble or "the agent is starting")
-                session = group.create_task(self._session.run())
+                session = group.create_task(self._keep_session())
         await opening
         return session
 
@@ -256,6 +259,26 @@ class AgentService:
         if isinstance(self._runtime, CachingRuntime):
             caches += self._runtime.disk_caches(lambda: {name for one in self._held() for name in one.task.images})
         return caches
+
+    async def _keep_session(self) -> None:
+        """Keep a session until the agent is retired, then remove all that it has and stop."""
+        if self._settings.exit_when_idle is not None:
+            self._run_in_background(self._stop_when_alone())
+        await self._session.run()
+        log.info("agent=%s exits: %s", self._id, self._session.retirement)
+        for assign in self._held():
+            if assign.attempt_id in self._entries.keys() - self._runners.keys():
+                self._start_runner(self._entries[assign.attempt_id])
+            self._runs.add((assign.run_id,))
+            self._abandon(assign.attempt_id, "its agent is retired")
+        self._runs.end_others(())
+        await self._wait_until_drained(_LAST_TIDY_S)
+        self.request_stop()
+
+    async def _stop_when_alone(self) -> None:
+        await self._idleness.until_alone(lambda: self._session.is_connected or self._runs.has_any)
+        log.warning("agent=%s exits: it has been idle for its exit_when_idle, and no master admits it", self._id)
+        self.request_stop()
 
     def _offer(self, gpus: Sequence[Gpu]) -> None:
         self._gpus, self._offered = GpuPool(gpus), gpus
@@ -545,6 +568,7 @@ class AgentService:
             self._pending.settle(entry.attempt_id)
             entry.drop()
             self._housekeeper.wake()
+            self._idleness.restart()
             self._settled.set()
             self._runs.release_if_free(entry.assign.run_id)
 

@@ -110,6 +110,7 @@ class Agent(TypedDict, total=False):
     refusal: NotRequired[str]  # why it takes no work now, although it is connected
     is_draining: bool
     is_invited: bool  # it joined by an invitation, which can be revoked
+    once: NotRequired[str | None]  # of a one-task agent: `fresh`, and `spent` from its first assignment on
     drain_until: str | None  # when its current work is stopped
     epoch: int
     version: str
@@ -144,6 +145,25 @@ class AgentToken(TypedDict):
     expires_at: str
 
 
+class WaitingWork(TypedDict, total=False):
+    """Tasks that wait only for a machine, with the sums of their reservations."""
+
+    project: str
+    agent: list[str]  # their label selectors
+    agent_size: dict[str, int]  # the least `cpus_milli`, `memory_bytes` and `gpus` of an agent for one of them
+    tasks: int
+    cpus_milli: int
+    memory_bytes: int
+    gpus: int
+
+
+class FleetDemand(TypedDict, total=False):
+    """All work that waits only for a machine."""
+
+    tasks: int
+    items: list[WaitingWork]
+
+
 class ListedInvitation(TypedDict, total=False):
     """An invitation, without its secret. Of one that has long ended only `id` and `joined` are known."""
 
@@ -158,6 +178,7 @@ class ListedInvitation(TypedDict, total=False):
     name: NotRequired[str | None]
     labels: NotRequired[dict[str, str]]
     projects: NotRequired[list[str] | None]  # to which its agents are given
+    is_once: NotRequired[bool]  # its agents get one task each
     joined: list[dict[str, str]]  # id and name of the agents that are in by it
 
 

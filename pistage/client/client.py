@@ -27,7 +27,7 @@ from pistage.errors import Code, PistageError
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from pistage.api_types.cluster import Agent, AgentToken, LoginLink, Queue
+    from pistage.api_types.cluster import Agent, AgentToken, FleetDemand, LoginLink, Queue
     from pistage.api_types.common import Page
     from pistage.api_types.runs import Retention, Run, Why
     from pistage.client.artifacts import SavedArtifact
@@ -441,11 +441,12 @@ class Client(
         name: str = "",
         labels: Mapping[str, str] | None = None,
         projects: Sequence[str] = (),
+        is_once: bool = False,
     ) -> AgentToken:
         """Make a join token that grants this name, labels and projects; by default for one agent in ten minutes."""
         body: dict[str, Any] = {"agents": agents} | ({} if age_s is None else {"age_s": age_s})
         body |= ({"name": name} if name else {}) | ({"labels": dict(labels)} if labels else {})
-        body |= {"projects": list(projects)} if projects else {}
+        body |= ({"projects": list(projects)} if projects else {}) | ({"is_once": True} if is_once else {})
         return cast("AgentToken", await self._post("/agents/invitations", body))
 
     async def fetch_invitations(self, *, with_ended: bool = False) -> list[dict[str, Any]]:
@@ -467,6 +468,12 @@ class Client(
     async def fetch_agents(self) -> Page:
         """Fetch all known agents."""
         return cast("Page", await self._get("/agents"))
+
+    async def fetch_demand(self, *, labels: Mapping[str, str] | None = None) -> FleetDemand:
+        """Fetch the work that waits only for a machine; with `labels`, only what an agent with these could take."""
+        parameters = {} if labels is None else {"labels": ",".join(f"{key}={text}" for key, text in labels.items())}
+        request = Request(method="GET", path=f"{API}/demand", parameters=parameters)
+        return cast("FleetDemand", await self._transport.fetch_json(request))
 
     async def drain_agent(self, agent_id: str, *, deadline_s: float | None = None) -> Agent:
         """Give an agent no new work; work still running after `deadline_s` is stopped and retried elsewhere."""

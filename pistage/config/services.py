@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 from msgspec import Meta
 
 from pistage.config.addresses import DEFAULT_PORT, DEFAULT_SERVER, is_loopback
-from pistage.config.texts import absolute_path, as_list, expand_home
+from pistage.config.texts import absolute_path, as_list, expand_home, labels_in
 from pistage.core.access import Role
 from pistage.core.limits import LEASE_MAX_S
 from pistage.core.plans.registries import registry_host
@@ -35,8 +35,7 @@ def _as_mapping(value: object) -> object:
     if isinstance(value, str):
         value = _as_document(value) if value.lstrip().startswith("{") else as_list(value)
     if isinstance(value, list | tuple):
-        pairs = (str(item).partition("=") for item in value)
-        return {key.strip(): text.strip() if equals else "true" for key, equals, text in pairs}
+        return labels_in(map(str, value))
     if isinstance(value, dict):  # a label without a value means true, as in a flag
         return {key: "true" if text is None else text for key, text in value.items()}
     return value

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
 
 
@@ -25,3 +26,9 @@ def expand_home(value: Path) -> Path:
 def absolute_path(value: Path) -> Path:
     """The path from the root, with `~` replaced. Sandboxes and engines start elsewhere, and need it so."""
     return expand_home(value).absolute()
+
+
+def labels_in(items: Iterable[str]) -> dict[str, str]:
+    """Labels that are written as `key=value`. A key alone means `key=true`."""
+    pairs = (item.partition("=") for item in items)
+    return {key.strip(): text.strip() if equals else "true" for key, equals, text in pairs}

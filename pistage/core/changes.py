@@ -12,6 +12,8 @@ from pistage.value import Frozen
 #: A task: the id of its run, and its position in it.
 TaskId = tuple[str, int]
 Placing = Literal["spread", "pack"]
+#: The state of a one-task agent: before its first assignment, and after it.
+Once = Literal["fresh", "spent"]
 
 
 class WaitingTask(Frozen):
@@ -121,6 +123,7 @@ class AgentChanged(Frozen):
     drain_until: int | None = None
     reason: str = ""
     projects: frozenset[str] | None = None
+    once: Once | None = None
 
 
 class AgentRemoved(Frozen, kw_only=False):

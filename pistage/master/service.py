@@ -30,6 +30,7 @@ from pistage.master.agents.credentials import AgentCredentials
 from pistage.master.agents.dispatch import Dispatcher
 from pistage.master.agents.failure_detector import FailureDetector
 from pistage.master.agents.own_files import OwnFiles
+from pistage.master.agents.retirement import Retirement
 from pistage.master.agents.sessions import Sessions
 from pistage.master.agents.shells import ShellRelay
 from pistage.master.api.access.audit import audited_routes
@@ -562,6 +563,7 @@ async def _lead(context: ApiContext, work: list[_Work]) -> None:
             context.failure_detector.serve(),
             context.retention.serve(),
             context.cleanup.serve(),
+            Retirement(replica, context.sessions).serve(),
             AuditRetention(replica, context.clock.earliest_ms, kept_s=context.settings.audit_kept).serve(),
             context.agent_credentials.serve(),
             context.files.retention.serve(),

@@ -25,6 +25,8 @@ from pistage.wire.codecs import Codec, compress, decompress
 from pistage.wire.packing import pack_value, pack_with_bytes, unpack_value
 
 PROTOCOL: Final = 2
+#: The refusal of an agent that is about to exit. After any other, it comes back.
+STOPPING: Final = "the agent is stopping"
 
 
 # --- agent -> master -------------------------------------------------------------------------------------
@@ -53,6 +55,7 @@ class AgentHeartbeat(Tagged, tag="heartbeat"):
 
     number: int
     clock_offset_ms: int | None = None  # how far its machine's clock is ahead of the masters' time, once it knows
+    is_idle: bool = False  # for its `exit_when_idle`: it asks to be retired
 
 
 class Leaving(Tagged, tag="leaving"):
@@ -307,6 +310,7 @@ class Goodbye(Tagged, tag="goodbye"):
     reason: str
     leader: str = ""  # the URL of the leader
     is_taken: bool = False  # another process has the agent's id: this one needs another id
+    is_final: bool = False  # the agent is retired: it removes what it has, and exits
 
 
 ToMaster = Hello | AgentHeartbeat | Leaving | EventReport | OutputFrame | OutputGap | ImageIds | Goodbye

@@ -88,12 +88,19 @@ class MasterSession:
     """Keeps a session with the leading master. Output is compressed with `codec` if that master supports it."""
 
     def __init__(
-        self, masters: Sequence[str], owner: SessionOwner, access: MasterAccess, *, codec: Codec = Codec.RAW
+        self,
+        masters: Sequence[str],
+        owner: SessionOwner,
+        access: MasterAccess,
+        *,
+        codec: Codec = Codec.RAW,
+        is_idle: Callable[[], bool] = lambda: False,
     ) -> None:
         self._masters = [URL(master) for master in masters]
         self._owner = owner
         self._access = access
-        self._codec = codec
+        self._codec, self._is_idle = codec, is_idle
+        self.retirement = ""  # why the masters have told the agent to exit
         self._random = random.Random()
         self._clock = AgentClock()
         self.is_connected = False
@@ -107,7 +114,7 @@ class MasterSession:
         return others if self._leader is None else [self._leader, *others]
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Until cancelled, or the agent is retired."""
         trace = aiohttp.TraceConfig()
         trace.on_request_redirect.append(_raise_redirect)
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=_CONNECT_TIMEOUT_S)
@@ -127,10 +134,15 @@ class MasterSession:
                 hint = await self._connect(http, master)
             except _LINK_ERRORS as error:
                 hint = None
-                is_denied = isinstance(error, aiohttp.WSServerHandshakeError) and error.status in {401, 403}
+                status = error.status if isinstance(error, aiohttp.WSServerHandshakeError) else None
+                is_denied = status in {401, 403}
+                if status == 410:
+                    self.retirement = "this one-task agent is retired, and needs a new join token"
                 self._warn_once(f"no session with {master}: {self._access.explain(error)}")
             finally:
                 was_connected, self.is_connected = self.is_connected, False
+            if self.retirement:
+                return
             if hint is None:
                 turn += 1
             if was_connected:
@@ -144,7 +156,7 @@ class MasterSession:
 
     def _warn_once(self, text: str) -> None:
         """Log a warning unless it repeats the last one: an agent that waits for its master must not fill the disk."""
-        if text != self._last_warning:
+        if text != self._last_warning and not self.retirement:
             log.warning(text)
         self._last_warning = text
 
@@ -198,7 +210,7 @@ class MasterSession:
         heartbeats = _Heartbeats(welcome.heartbeat_s, self._clock)
         silence_s = min(welcome.lease_s, _BEATS_MISSED_MAX * welcome.heartbeat_s)
         jobs: list[Awaitable[URL | None]] = [self._read(socket, master, silence_s, heartbeats)]
-        jobs += [_forever(job) for job in (heartbeats.run(send), *self._owner.pumps(send))]
+        jobs += [_forever(job) for job in (heartbeats.run(send, self._is_idle), *self._owner.pumps(send))]
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(_ending(job)) for job in jobs]
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -207,7 +219,8 @@ class MasterSession:
         ending = next(iter(done)).result()
         if isinstance(ending, Exception):
             raise ending
-        log.warning("master=%s session ended", master)
+        if not self.retirement:
+            log.warning("master=%s session ended", master)
         return ending
 
     async def _read(
@@ -232,6 +245,8 @@ class MasterSession:
                     self._owner.received(message)  # type: ignore[arg-type]  # the socket carries ToAgent only
 
     def _dismissed(self, master: URL, goodbye: Goodbye) -> URL | None:
+        if goodbye.is_final:
+            self.retirement = goodbye.reason
         self._warn_once(f"{master} closed the session: {goodbye.reason}")
         return URL(goodbye.leader).origin() if goodbye.leader else None
 
@@ -243,12 +258,12 @@ class _Heartbeats:
         self._interval_s, self._clock = interval_s, clock
         self._sent: dict[int, float] = {}
 
-    async def run(self, send: Send) -> None:
+    async def run(self, send: Send, is_idle: Callable[[], bool]) -> None:
         number = 0
         while True:
             number += 1
             self._sent[number] = boottime_s()
-            await send(AgentHeartbeat(number=number, clock_offset_ms=self._clock.offset_ms))
+            await send(AgentHeartbeat(number=number, clock_offset_ms=self._clock.offset_ms, is_idle=is_idle()))
             await asyncio.sleep(self._interval_s)
 
     def sent_at(self, number: int) -> float | None:

@@ -55,6 +55,7 @@ class InvitationBody(Body):
         default_factory=dict
     )
     projects: Annotated[list[str], Meta(max_length=limits.PROJECTS_MAX)] = field(default_factory=list)
+    is_once: bool = False
 
 
 class JoinBody(Body):

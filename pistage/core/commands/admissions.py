@@ -24,6 +24,7 @@ class InviteAgents(Tagged, tag="invite_agents", since=2):
     name: Annotated[str, Since(4)] = ""  # of its agents; "" for any that is free
     labels: Annotated[Mapping[str, str], Since(4)] = field(default_factory=dict)  # of its agents
     projects: Annotated[tuple[str, ...], Since(4)] = ()  # to which its agents are given; without any they are shared
+    is_once: Annotated[bool, Since(5)] = False  # each of its agents gets one task, or one gang, and is then retired
 
 
 class AdmitAgent(Tagged, tag="admit_agent", since=2):

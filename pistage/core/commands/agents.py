@@ -56,13 +56,15 @@ class AssignAgent(Tagged, tag="assign_agent", since=4):
 class RemoveAgent(Tagged, tag="remove_agent"):
     """Remove an agent. Refused while it has work, except with `is_forced`, which ends that work as lost.
 
-    With an `epoch` it is refused if the agent has come back since.
+    With an `epoch` it is refused if the agent has come back since. With `keeps_gangs` it is refused while unfinished
+    tasks need the agent's networks or volumes. A one-task agent loses its credential.
     """
 
     at: int = 0
     agent_id: str
     is_forced: bool = False
     epoch: Annotated[int | None, Since(2)] = None
+    keeps_gangs: Annotated[bool, Since(5)] = False
 
 
 AgentCommand = RegisterAgent | LoseAgent | PauseLosses | SetAgentDrain | AssignAgent | RemoveAgent

@@ -44,8 +44,8 @@ SHOWN: Final = {
         spec.untrusted_authors spec.authority standing""",
     "agent": "name is_draining info.labels info.runtimes info.refuses_untrusted info.refuses",
     "agent_projects": "projects",
-    "agent_invitation": "agents_max ends_at name labels projects",
-    "agent_credential": "granted_name labels revoked_at",
+    "agent_invitation": "agents_max ends_at name labels projects once",
+    "agent_credential": "granted_name labels once revoked_at",
 }
 #: For tables of which one command changes several rows: the SQL that tells these apart.
 _LABELS: Final = {

@@ -143,6 +143,7 @@ CREATE TABLE agent_invitation (
   agents_max INTEGER NOT NULL,
   token TEXT, -- a digest of the cluster's token at its time; NULL if older masters made it, until it is adopted
   maker TEXT, -- the digest of the credential that made it; NULL for the token itself
+  once TEXT, -- fresh, if its agents get one task each; else NULL
   name TEXT, -- that it grants; NULL for any that is free
   labels TEXT, -- JSON: those that it grants; NULL while the token is
   projects TEXT -- JSON list: to which its agents are given; NULL if they are shared
@@ -153,6 +154,7 @@ CREATE TABLE agent_credential (
   invitation TEXT NOT NULL,
   at INTEGER NOT NULL, -- of its admission, or a later time at which its agent was listed
   revoked_at INTEGER,
+  once TEXT, -- of a one-task agent: fresh, then spent; else NULL
   granted_from INTEGER, -- the log index from which it has a grant; NULL if older masters admitted it, until then
   name TEXT, -- of its agent; NULL until that has connected
   granted_name TEXT, -- as its invitation had them
@@ -160,6 +162,7 @@ CREATE TABLE agent_credential (
 ) WITHOUT ROWID;
 CREATE INDEX agent_credential_of ON agent_credential (agent_id);
 CREATE INDEX agent_credential_named ON agent_credential (name);
+CREATE INDEX agent_credential_valid ON agent_credential (granted_name) WHERE revoked_at IS NULL;
 CREATE INDEX agent_credential_by ON agent_credential (invitation);
 
 -- What was answered to a submission that came with a key.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from pistage.core.access import DEFAULT_PROJECT
-from pistage.core.changes import AgentChanged, Placing, TaskId
+from pistage.core.changes import AgentChanged, Once, Placing, TaskId
 from pistage.core.demand import Demand, gib
 from pistage.core.model import AgentInfo
 from pistage.core.plans.plan import Resources
@@ -86,6 +86,12 @@ class AgentLoad(Mutable, kw_only=False):
     used: Amounts = field(default_factory=Amounts)
     kept_for: TaskId | None = None  # a starving task for which it is kept free: nothing else is placed here
     projects: frozenset[str] | None = None  # to which it is given; None if it is shared
+    once: Once | None = None
+
+    @property
+    def is_spent(self) -> bool:
+        """Whether it is a one-task agent with its task, even if that placement is not committed yet."""
+        return self.once is not None and (self.once == "spent" or self.used.slots > 0)
 
     @property
     def takes_work(self) -> bool:
@@ -94,6 +100,7 @@ class AgentLoad(Mutable, kw_only=False):
     def change(self, change: AgentChanged) -> None:
         self.info, self.epoch, self.projects = change.info, change.epoch, change.projects
         self.is_up, self.is_draining, self.reason = change.is_up, change.is_draining, change.reason
+        self.once = change.once
 
     def has_room(self, want: Resources) -> bool:
         """Whether these resources are free now."""

@@ -125,6 +125,8 @@ class Explainer:
             return ["another agent has this run's networks and volumes"]
         if shape.pin is None and agent.info.id in shape.refused_by:
             return ["has refused this task"]
+        if shape.pin is None and agent.is_spent:
+            return ["has had its one task"]
         return list(agent.obstacles(shape.demand.resources, task))
 
     def _holds(self, entry: QueuedTask) -> list[str]:

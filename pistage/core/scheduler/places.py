@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections.abc import Iterator
 
 from pistage.core.changes import WaitingTask
 
@@ -22,6 +23,9 @@ class OrderedPlaces:
 
     def __len__(self) -> int:
         return len(self._places) - self._gap
+
+    def __iter__(self) -> Iterator[Place]:
+        return map(self._places.__getitem__, range(self._gap, len(self._places)))
 
     @property
     def first(self) -> Place:

@@ -48,7 +48,7 @@ class Shape(Mutable, kw_only=False, eq=False):
     def suits(self, agent: AgentLoad) -> bool:
         """Whether its tasks could run on the agent if it were idle."""
         return (
-            (agent.info.id not in self.refused_by if self.pin is None else self.pin == agent.info.id)
+            (self.pin == agent.info.id if self.pin else not agent.is_spent and agent.info.id not in self.refused_by)
             and agent.info.id in self.kind.agents
             and demands.is_large_enough(self.demand, agent.info.capacity)
             and self.project.may_use(agent)

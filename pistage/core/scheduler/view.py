@@ -392,6 +392,8 @@ class View:
                 self._free(tentative.held)
             self.fleet.reserve(held)
         self._attempts[change.attempt_id] = held
+        if (agent := self.fleet.agents.get(change.agent_id)) is not None and agent.once is not None:
+            agent.once = "spent"
         if change.gang is not None:
             gang = (change.run_id, change.gang)
             self._gangs.setdefault(change.run_id, {})[change.gang] = change.agent_id

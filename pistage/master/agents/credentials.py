@@ -107,7 +107,7 @@ class AgentCredentials:
         async with self._replica.reader.single() as snapshot:
             row = await admission_queries.credential(snapshot, digest)
         if row is not None and row["revoked_at"] is not None:
-            raise revoked_agent()
+            raise revoked_agent(is_once=row["once"] is not None)
         return None if row is None else str(row["agent_id"])
 
 

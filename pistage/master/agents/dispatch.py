@@ -17,6 +17,7 @@ from pistage.core.commands import Assignment, AssignTasks, ExpireTask, RecordEve
 from pistage.core.machine import CancelAttempt, Effect, Outcome, ReleaseRun, SeekPlace, SendAssignment, SendHoldOutcome
 from pistage.core.scheduler import Explainer, Explanation, Placement, View
 from pistage.core.scheduler.recalls import to_recall
+from pistage.core.scheduler.shortages import Shortage, shortages
 from pistage.errors import Code, PistageError
 from pistage.master.agents.sessions import Sessions
 from pistage.master.group.replica import Replica
@@ -58,6 +59,15 @@ class Dispatcher:
         if self._explainer is None or self._explainer[0] < now - _EXPLAINED_FOR_S:
             self._explainer = now, Explainer(self._view, self._replica.now_ms())
         return self._explainer[1].explain(task)
+
+    async def load_shortages(self) -> list[Shortage] | None:
+        """The work that waits only for a machine, here or on agents; None if this master does not lead (yet)."""
+        async with self._replica.reader.single() as snapshot:
+            unplaced = await placement_queries.unplaced_work(snapshot)
+        if self._view is None:
+            return None
+        self._update_view(self._view)
+        return shortages(self._view, self._replica.now_ms()) + unplaced
 
     def wake(self) -> None:
         """Schedule again now: an agent came or left."""

@@ -31,11 +31,13 @@ class Grants:
         """The agent with this credential as it is granted. PistageError `forbidden` if it was revoked."""
         async with self._replica.reader.single() as snapshot:
             grant = await admission_queries.grant(snapshot, credential)
-        if grant is None:
-            raise revoked_agent()
+            if grant is None:
+                known = await admission_queries.credential(snapshot, credential)
+                raise revoked_agent(is_once=known is not None and known["once"] is not None)
         name = grant["name"] or await self._named(claimed, credential, grant["granted_name"])
         found = {key: value for key, value in claimed.labels.items() if key in FOUND_LABELS}
-        return replace(claimed, name=name, labels=found | json.loads(grant["labels"]))
+        is_ephemeral = claimed.is_ephemeral or grant["once"] is not None
+        return replace(claimed, name=name, labels=found | json.loads(grant["labels"]), is_ephemeral=is_ephemeral)
 
     async def _named(self, claimed: AgentInfo, credential: str, granted: str | None) -> str:
         """Name an agent at its first connection. If the name is another's, the end of its id tells them apart."""
@@ -63,6 +65,8 @@ def note_on(claimed: AgentInfo, granted: AgentInfo) -> str:
     return f"its invitation does not grant the labels {labels}, so it does not have them; {hint}"
 
 
-def revoked_agent() -> PistageError:
-    """The error for an agent that is let in no more."""
+def revoked_agent(*, is_once: bool = False) -> PistageError:
+    """The error for an agent that is let in no more. A one-task agent exits when it gets it."""
+    if is_once:
+        return PistageError(Code.GONE, "this one-task agent is retired", hint="start a new agent with a new join token")
     return PistageError(Code.FORBIDDEN, "this agent was revoked", hint="`pistage agent token` lets it in again")

@@ -91,6 +91,16 @@ class Sessions:
         if session := self._sessions.get(agent_id):
             session.is_closing.set()
 
+    def retire(self, agent_id: str, epoch: int, reason: str) -> None:
+        """Tell an agent that was removed in this epoch to exit."""
+        if (session := self._sessions.get(agent_id)) and session.epoch == epoch:
+            session.retirement = reason
+            session.is_closing.set()
+
+    def idle(self) -> set[str]:
+        """The agents that ask to be retired."""
+        return {one.agent_id for one in self._sessions.values() if one.is_idle}
+
     def forget(self, agent_id: str) -> None:
         """Forget when an agent that is removed was heard: machines may come and go for years."""
         self._last_heard.pop(agent_id, None)
@@ -150,7 +160,7 @@ class Sessions:
         """Send if the agent is connected; if it is not, it gets the same from the state when it connects."""
         if session := self._sessions.get(agent_id):
             if isinstance(message, wire.Assign):
-                session.run_of[message.attempt_id] = message.run_id
+                session.run_of[message.attempt_id], session.is_idle = message.run_id, False
             try:
                 session.outgoing.put_nowait(message)
             except asyncio.QueueFull:
@@ -181,7 +191,8 @@ class Sessions:
             if socket.closed:
                 return socket
             goodbye = wire.Goodbye(reason=str(error) or "no hello came", is_taken=isinstance(error, TakenIdError))
-            await socket.send_bytes(wire.pack_message(goodbye))
+            is_final = isinstance(error, PistageError) and error.code is Code.GONE
+            await socket.send_bytes(wire.pack_message(replace(goodbye, is_final=is_final)))
             await socket.close()
             return socket
         log.info("agent=%s connected epoch=%d", session.name, session.epoch)
@@ -277,7 +288,9 @@ class Sessions:
         if self._sessions.get(session.agent_id) is session:
             del self._sessions[session.agent_id]
             self._on_change()
-            if session.is_leaving and session.is_ephemeral and not session.is_early:
+            if session.retirement:
+                self.forget(session.agent_id)
+            elif session.is_ephemeral and session.is_leaving and session.refusal in {"", wire.STOPPING}:
                 self._on_left(session.agent_id, session.epoch)
 
     async def _welcome(self, session: AgentSession, held: Sequence[wire.HeldAttempt], heard_at: int, note: str) -> None:

@@ -43,9 +43,11 @@ class AgentSession(Mutable, kw_only=False):
     run_of: dict[str, str] = field(default_factory=dict)  # attempt -> run, of this agent's own attempts
     is_closing: asyncio.Event = field(default_factory=asyncio.Event)
     leader: str = ""  # URL of the master to connect to next, sent when the session closes
+    retirement: str = ""  # why the agent is to exit, sent when the session closes
     is_leaving: bool = False  # it accepts no more work
     refusal: str = ""  # and why, if it said so
     is_ephemeral: bool = False  # once it has left, it does not come back
+    is_idle: bool = False  # it asks to be retired
     is_understated: bool = False  # registered without what masters of the first release do not know
     is_early: bool = False  # registered without its runtime, which not all masters know
     lease_s: float = 0.0
@@ -54,6 +56,12 @@ class AgentSession(Mutable, kw_only=False):
     answers: dict[str, asyncio.Future[wire.ImageIds]] = field(default_factory=dict)  # awaited, by question
     pongs: int = 0
     pong_or_end: asyncio.Event = field(default_factory=asyncio.Event)  # a ping was answered, or the session is over
+
+    def goodbye(self) -> wire.Goodbye | None:
+        """The last message of the session, if the agent is to do more than connect again."""
+        if self.retirement:
+            return wire.Goodbye(reason=self.retirement, is_final=True)
+        return wire.Goodbye(reason="another master leads now", leader=self.leader) if self.leader else None
 
     def take_answer(self, ids: wire.ImageIds) -> None:
         """Pass an answer to who still awaits it."""
@@ -100,8 +108,7 @@ class SessionTraffic:
             log.warning("agent=%s: %s", self._session.name, errors.exceptions[0])
         finally:
             with contextlib.suppress(ConnectionError):
-                if self._session.leader and not self._socket.closed:
-                    goodbye = wire.Goodbye(reason="another master leads now", leader=self._session.leader)
+                if (goodbye := self._session.goodbye()) is not None and not self._socket.closed:
                     await self._socket.send_bytes(wire.pack_message(goodbye))
             await self._socket.close()
 
@@ -122,8 +129,8 @@ class SessionTraffic:
                     await self._append(output)
                 case wire.EventReport() as report:
                     await self._reports.put(report)
-                case wire.AgentHeartbeat(number=number, clock_offset_ms=offset_ms):
-                    self._session.clock_offset_ms = offset_ms
+                case wire.AgentHeartbeat(number=number, clock_offset_ms=offset_ms, is_idle=is_idle):
+                    self._session.clock_offset_ms, self._session.is_idle = offset_ms, is_idle
                     if self._has_more_to_say():
                         self._session.is_closing.set()  # it connects again, and is registered with all that it can do
                     answer = partial(self._answer, wire.now_ms())

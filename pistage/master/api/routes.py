@@ -27,6 +27,7 @@ from pistage.master.api.access.tokens import TokenHandlers
 from pistage.master.api.access.users import UserHandlers
 from pistage.master.api.cluster.agents import AgentHandlers
 from pistage.master.api.cluster.backups import BackupHandlers
+from pistage.master.api.cluster.demand import DemandHandlers
 from pistage.master.api.cluster.health import HealthHandlers
 from pistage.master.api.cluster.peers import PeerHandlers
 from pistage.master.api.cluster.queues import QueueHandlers
@@ -110,7 +111,14 @@ ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
     "Users, members and tokens": (UserHandlers, MemberHandlers, TokenHandlers),
     "Audit": (AuditHandlers,),
     "Queues and retention": (QueueHandlers, RetentionHandlers),
-    "Agents and masters": (AgentHandlers, AdmissionHandlers, ClusterHandlers, BackupHandlers, PeerHandlers),
+    "Agents and masters": (
+        AgentHandlers,
+        DemandHandlers,
+        AdmissionHandlers,
+        ClusterHandlers,
+        BackupHandlers,
+        PeerHandlers,
+    ),
     "Browsers": (LoginHandlers, TerminalLoginHandlers),
     "Single sign-on": (SsoHandlers,),
     "Health": (HealthHandlers, OpenApiHandlers),

@@ -104,7 +104,7 @@ class KubernetesExecutor:
         """See `Executor`: until all containers of its pod run."""
         if self._running is not None:
             return False
-        state = await self._placement.place(tell)
+        state = await self._placement.place(tell, self.pulls.tell)
         settings = self._site.settings
         self._notebook.write(_POD, [state.uid, settings.kubernetes_lease, settings.kubernetes_security])
         await self._notebook.flush()  # else a later agent process could run the steps again, in a new pod

@@ -57,11 +57,16 @@ class PodPlacement:
         self._made_logins: set[str] = set()
         self._throttled: set[str] = set()  # containers
         self._tell: TellWaiting | None = None
+        self._tell_progress: TellWaiting | None = None
+        self._is_stuck = False  # by the last reason
         self._told = ("", 0, 0.0)  # the last reason, how many there were, and when
 
-    async def place(self, tell: TellWaiting | None) -> PodState:
-        """The pod, once all its containers run. ExecutionError if they never will."""
-        self._tell = tell
+    async def place(self, tell: TellWaiting | None, tell_progress: TellWaiting | None = None) -> PodState:
+        """The pod, once all its containers run. ExecutionError if they never will.
+
+        `tell` gets what holds the pod up, so that another agent may get the task. `tell_progress` gets the rest.
+        """
+        self._tell, self._tell_progress = tell, tell and (tell_progress or tell)
         specs.refuse_unless_possible(self._assign, self._site.settings)
         watched = self._site.watch.follow(self._name)
         if self._site.pending.locked():
@@ -74,12 +79,13 @@ class PodPlacement:
         self._site.begin(self._forget_logins_if_possible())
         return state
 
-    async def _say(self, reason: str) -> None:
+    async def _say(self, reason: str, *, is_stuck: bool = True) -> None:
         last, count, at = self._told
         now = asyncio.get_running_loop().time()
-        if self._tell is not None and reason != last and (count < _REASONS_OFTEN or now - at > _EVENTS_MAX_S):
-            self._told = (reason, count + 1, now)
-            await self._tell(reason)
+        is_due = count < _REASONS_OFTEN or now - at > _EVENTS_MAX_S or is_stuck != self._is_stuck
+        if (tell := self._tell if is_stuck else self._tell_progress) is not None and reason != last and is_due:
+            self._told, self._is_stuck = (reason, count + 1, now), is_stuck
+            await tell(reason)
 
     # --- creation -------------------------------------------------------------------------------------------
 
@@ -180,7 +186,8 @@ class PodPlacement:
                 reason = f"its pod did not start within the pull_timeout of {most_s:g} s: {self._told[0]}"
                 raise ExecutionError(FailureClass.PULL, reason)
             elif now() - looked_at >= wait_s:
-                await self._say(await self._reason_in_events(state))
+                reason, is_stuck = await self._reason_in_events(state)
+                await self._say(reason, is_stuck=is_stuck)
                 looked_at, wait_s = now(), min(2 * wait_s, _EVENTS_MAX_S)
             if state is watched.state:
                 await watched.wait(max(_RETRY_MIN_S, min(looked_at + wait_s, since + most_s) - now()))
@@ -232,29 +239,29 @@ class PodPlacement:
             self._throttled.discard(name)
         return name in self._throttled
 
-    async def _reason_in_events(self, state: PodState) -> str:
-        """A pod's status mostly says only that its containers are being created."""
+    async def _reason_in_events(self, state: PodState) -> tuple[str, bool]:
+        """What the pod waits for, and whether that is a fault. Its status mostly says only that it is being created."""
         starting = f"its pod is starting on the node {state.node}"
         awaited = {one.name: state.containers.get(one.name, ContainerState()) for one in self._containers}
         if state.blocker is not None:
             starting += f", and waits for the init container {state.blocker[0]}"
             awaited = dict([state.blocker])
         if put_off := next(filter(_is_put_off, awaited.values()), None):
-            return f"{starting}: {put_off.message}"
+            return f"{starting}: {put_off.message}", True
         try:
             events = await self._api.listed("events", fieldSelector=f"involvedObject.uid={state.uid}")
         except (KubernetesError, KubernetesGoneError):
-            return starting
+            return starting, False
         telling = [one for one in events if one.get("type") == "Warning" or one.get("reason") in _PROGRESS]
         telling = [one for one in telling if one.get("reason") not in {"FailedScheduling", "MissingClusterDNS"}]
         last = max(
             reversed(telling), key=lambda one: one.get("lastTimestamp") or one.get("eventTime") or "", default={}
         )
         if last.get("reason", "Pulled") == "Pulled":
-            return starting
+            return starting, False
         name = last["involvedObject"].get("fieldPath", "").partition("{")[2].removesuffix("}")
         about = f"container {name}: " if name and name not in awaited else ""
-        return f"{starting}: {about}{last.get('message', '')}"
+        return f"{starting}: {about}{last.get('message', '')}", last.get("type") == "Warning"
 
 
 def _cannot_start(container: ContainerState) -> bool:

@@ -1,4 +1,4 @@
-"""The verbs `agent ls|show|drain|resume|assign|rm|token|revoke`."""
+"""The verbs `agent ls|show|demand|drain|resume|assign|rm|token|revoke`."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from pistage.cli.screen import stdio
 from pistage.client import Client
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
+from pistage.config.texts import labels_in
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
@@ -66,6 +67,28 @@ async def list_agents(client: Client, *, fmt: str) -> None:
 @connected()
 async def show_agent(client: Client, *, name: str, fmt: str) -> None:
     stdio.print_value(await _find(client, name), fmt=fmt)
+
+
+@agent_verb.command("demand", help="List the tasks that wait only for a machine, by project, labels and size.")
+@click.option(
+    "--label",
+    "labels",
+    multiple=True,
+    metavar="LABEL=VALUE",
+    help="Only tasks for an agent with exactly these labels; repeatable.",
+)
+@stdio.format_option()
+@connected()
+async def list_demand(client: Client, *, labels: Sequence[str], fmt: str) -> None:
+    columns: dict[str, stdio.Cell] = {
+        "PROJECT": lambda one: str(one["project"]),
+        "AGENT": lambda one: ", ".join(one["agent"]) or "(any)",
+        "TASKS": lambda one: str(one["tasks"]),
+        "CPUS": lambda one: f"{one['cpus_milli'] / 1000:g}",
+        "MEMORY": lambda one: stdio.size(one["memory_bytes"]),
+        "GPUS": lambda one: str(one["gpus"]),
+    }
+    stdio.print_items((await client.fetch_demand(labels=labels_in(labels) or None))["items"], columns, fmt=fmt)
 
 
 @agent_verb.command(
@@ -215,6 +238,12 @@ async def remove_agent(client: Client, *, name: str, is_forced: bool, fmt: str =
     shell_complete=completion.complete_project,
     help="Dedicate the agents to this project; repeatable.",
 )
+@click.option(
+    "--once",
+    "is_once",
+    is_flag=True,
+    help="Give each agent one task, or the tasks that share its volumes. It is then revoked, and exits with 0.",
+)
 @stdio.result_option
 @options.client_options
 def make_token(
@@ -224,15 +253,14 @@ def make_token(
     name: str = "",
     labels: Sequence[str] = (),
     projects: Sequence[str] = (),
+    is_once: bool = False,
     config: Config[ClientConfig],
     fmt: str = "table",
 ) -> None:
-    pairs = (label.partition("=") for label in labels)
-    granted = {key.strip(): value.strip() if equals else "true" for key, equals, value in pairs}
     made = ask(
         config,
         lambda client: client.make_agent_token(
-            agents=agents, age_s=age_s, name=name, labels=granted, projects=projects
+            agents=agents, age_s=age_s, name=name, labels=labels_in(labels), projects=projects, is_once=is_once
         ),
     )
     stdio.print_result(made, fmt=fmt, text=made["line"])
@@ -288,6 +316,8 @@ def _state(agent: Any) -> str:
         state = "up, not connected"
     elif agent.get("refusal"):
         state = f"{state}, takes no work"
+    if agent.get("once"):
+        state = f"{state}, one task"
     if not agent.get("is_draining"):
         return state
     until = stdio.parse_time(agent.get("drain_until"))

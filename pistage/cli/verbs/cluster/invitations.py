@@ -36,6 +36,7 @@ async def list_invitations(client: Client, *, with_ended: bool, fmt: str) -> Non
         "PROJECTS": projects_of,
         "JOINED": _joined,
         "CREATOR": lambda one: str(one.get("owner") or "-"),
+        "ONCE": lambda one: "yes" if one.get("is_once") else "-",
     }
     stdio.print_items(await client.fetch_invitations(with_ended=with_ended), columns, fmt=fmt)
 

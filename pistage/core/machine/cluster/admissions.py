@@ -21,14 +21,15 @@ IS_OPEN: Final = f"""(
     OR EXISTS (SELECT 1 FROM login WHERE login.digest = maker AND login.ends_at > ?1)
     OR EXISTS (SELECT 1 FROM token WHERE token.digest = maker AND token.ends_at > ?1)))
 """
-_FIND: Final = f"SELECT name, labels, projects FROM agent_invitation WHERE digest = ?2 AND {IS_OPEN}"
+_FIND: Final = f"SELECT name, labels, projects, once FROM agent_invitation WHERE digest = ?2 AND {IS_OPEN}"
 _INVITE: Final = """
-INSERT OR REPLACE INTO agent_invitation (digest, owner, ends_at, agents_max, token, maker, name, labels, projects)
-VALUES (?, ?, ?, ?, NULLIF(?, ''), NULLIF(?, ''), NULLIF(?, ''), ?, ?)
+INSERT OR REPLACE INTO agent_invitation
+  (digest, owner, ends_at, agents_max, token, maker, name, labels, projects, once)
+VALUES (?, ?, ?, ?, NULLIF(?, ''), NULLIF(?, ''), NULLIF(?, ''), ?, ?, IIF(?, 'fresh', NULL))
 """
 _ADMIT: Final = """
-INSERT INTO agent_credential (digest, agent_id, invitation, at, granted_from, granted_name, labels)
-VALUES (?, ?, ?, ?, ?, ?, ?)
+INSERT INTO agent_credential (digest, agent_id, invitation, at, granted_from, granted_name, labels, once)
+VALUES (?, ?, ?, ?, ?, ?, ?, ?)
 """
 _ADOPT_CREDENTIALS: Final = """
 UPDATE agent_credential SET granted_from = ?,
@@ -36,9 +37,9 @@ UPDATE agent_credential SET granted_from = ?,
   labels = COALESCE((SELECT json_extract(info, '$.labels') FROM agent WHERE id = agent_id AND json_valid(info)), '{}')
 WHERE granted_from IS NULL
 """
-_AGENTS_BY: Final = (
-    "SELECT agent_id FROM agent_credential WHERE invitation = ? AND revoked_at IS NULL ORDER BY agent_id"
-)
+#: A retired agent has no credential to lose, but its results may still be reused.
+_IS_TRUSTED: Final = "(revoked_at IS NULL OR once IS NOT NULL)"
+_AGENTS_BY: Final = f"SELECT agent_id FROM agent_credential WHERE invitation = ? AND {_IS_TRUSTED} ORDER BY agent_id"
 _CREDENTIALS_OF: Final = "SELECT digest, revoked_at FROM agent_credential WHERE agent_id = ?"
 _STILL_KNOWN: Final = "UPDATE agent_credential SET at = ? WHERE digest = ? AND agent_id IN (SELECT id FROM agent)"
 #: An invitation counts its agents for as long as it is good.
@@ -66,7 +67,7 @@ def carry_out(tx: Transaction, command: c.AdmissionCommand) -> dict[str, object]
         case c.RevokeAgent():
             tx.db.execute(_END_ITS_INVITATION, (command.agent_id,))  # its machine may still have the line
             gone = tx.db.execute(
-                "UPDATE agent_credential SET revoked_at = ? WHERE agent_id = ? AND revoked_at IS NULL",
+                f"UPDATE agent_credential SET revoked_at = ? WHERE agent_id = ? AND {_IS_TRUSTED}",
                 (tx.at, command.agent_id),
             )
             task_results.forget_agent(tx, command.agent_id)
@@ -94,7 +95,7 @@ def _invite(tx: Transaction, command: c.InviteAgents) -> dict[str, object]:
     labels = json.dumps(dict(command.labels), sort_keys=True) if command.token else None
     about = (command.digest, command.owner, ends_at, command.agents_max, command.token, command.maker)
     projects = json.dumps(sorted(set(command.projects))) if command.projects else None
-    tx.db.execute(_INVITE, (*about, command.name, labels, projects))
+    tx.db.execute(_INVITE, (*about, command.name, labels, projects, command.is_once))
     return {"ends_at": ends_at}
 
 
@@ -136,12 +137,14 @@ def _admit(tx: Transaction, command: c.AdmitAgent) -> dict[str, object]:
         raise used_invitation()
     if command.former is not None:
         _take_id(tx, command.agent_id, command.former)
-    name, labels, projects = row
+    name, labels, projects, once = row
     # An agent that has proven its id keeps its projects, unless it is granted others. A new one inherits none.
     if projects is not None or command.former == "":
         agents.give(tx, command.agent_id, None if projects is None else json.loads(projects))
     granted_from = None if labels is None else tx.index
-    tx.db.execute(_ADMIT, (command.digest, command.agent_id, command.invitation, tx.at, granted_from, name, labels))
+    tx.db.execute(
+        _ADMIT, (command.digest, command.agent_id, command.invitation, tx.at, granted_from, name, labels, once)
+    )
     return {}
 
 

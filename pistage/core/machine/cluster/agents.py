@@ -13,7 +13,8 @@ from pistage.core.changes import AgentChanged, AgentRemoved
 from pistage.core.machine import meta
 from pistage.core.machine.environments import deployments
 from pistage.core.machine.outcome import TaskKey, Transaction
-from pistage.core.machine.placement.gangs import GANG_AGENT
+from pistage.core.machine.placement import one_task
+from pistage.core.machine.placement.gangs import AGENTS_OF_OPEN_GANGS, GANG_AGENT
 from pistage.core.machine.runs import attempts, holds, states
 from pistage.core.model import AgentInfo, Result, State
 from pistage.core.plans.plan import FailureClass
@@ -145,24 +146,27 @@ def remove(tx: Transaction, command: c.RemoveAgent) -> dict[str, object]:
             f"agent {row[0]} is at work on {len(live)} task{'s' * (len(live) != 1)}",
             hint=f"pistage agent drain {row[0]} first, or give its work up with --force",
         )
+    if command.keeps_gangs and (command.agent_id,) in tx.db.execute(AGENTS_OF_OPEN_GANGS).fetchall():
+        raise PistageError(Code.CONFLICT, f"agent {row[0]} has networks or volumes that unfinished tasks need")
     deployments.refuse_to_abandon(tx, row[0], live)
     _lose_attempts(tx, command.agent_id, f"agent {row[0]} was removed")
     tx.db.execute("DELETE FROM agent WHERE id = ?", (command.agent_id,))
+    one_task.revoke(tx.db, command.agent_id, tx.at)
     meta.put(tx.db, {_EPOCHS_GONE: str(max(row[1], int(meta.get(tx.db, _EPOCHS_GONE) or 0)))})
     tx.changes.append(AgentRemoved(command.agent_id))
     return {"lost": live}
 
 
 #: Agents as the scheduler knows them.
-AGENTS = """
-SELECT info, epoch, state, is_draining, drain_until, reason, projects
+AGENTS = f"""
+SELECT info, epoch, state, is_draining, drain_until, reason, projects, {one_task.ONCE}
 FROM agent LEFT JOIN agent_projects ON agent_projects.agent_id = agent.id
 """
 
 
 def agent_in(row: Sequence[Any]) -> AgentChanged:
     """The agent in a row of `AGENTS`; PistageError `internal` if the row is damaged."""
-    info, epoch, state, is_draining, drain_until, reason, projects = row
+    info, epoch, state, is_draining, drain_until, reason, projects, once = row
     return AgentChanged(
         info=_info_in(info),
         epoch=epoch,
@@ -171,6 +175,7 @@ def agent_in(row: Sequence[Any]) -> AgentChanged:
         drain_until=drain_until,
         reason=reason,
         projects=None if projects is None else frozenset(json.loads(projects)),
+        once=once,
     )
 
 

@@ -13,6 +13,7 @@ from pistage.core.machine.outcome import Transaction
 _WAITS: Final = (
     "UPDATE task SET ready_at = MAX(:at, ready_at - :by) WHERE state = 'queued' AND ready_at > :at",
     "UPDATE task SET cleanup_until = MAX(:at, cleanup_until - :by) WHERE cleanup_until > :at AND finished_at IS NULL",
+    "UPDATE task SET unplaced_at = :at WHERE unplaced_at > :at",
     "UPDATE approval SET until = until - :by, asked_at = :at WHERE state = 'waiting' AND asked_at > :at",
     "UPDATE run SET idle_since = :at WHERE state IN ('queued', 'running') AND idle_since > :at",
     "UPDATE delivery SET due_at = MAX(:at, due_at - :by) WHERE state = 'waiting' AND due_at > :at",

@@ -13,6 +13,7 @@ from pistage.core.machine import meta
 from pistage.core.machine.commit_statuses import IS_AT_HEAD
 from pistage.core.machine.environments import deployments
 from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.placement import one_task
 from pistage.core.machine.runs import attempts, cancellation, legs, outputs, stored_bytes
 from pistage.core.machine.times import backfill_rows
 from pistage.core.model import Result, State
@@ -56,6 +57,7 @@ def begin_again(db: sqlite3.Connection, mark: RestoreMark, *, skipped: int) -> N
     """Mark a state that no master has open, and let its counters go on `skipped` above the highest of them."""
     meta.put(db, {meta.RESTORE: codec.to_json(RestoreMark, mark)})
     db.execute("DELETE FROM task_result WHERE key != ''")  # a later failure or `cache rm` may have removed any of them
+    one_task.spend_all(db)
     if skipped:
         number = db.execute(_HIGHEST).fetchone()[0] + skipped
         meta.put(db, {meta.COUNTED_FROM: str(number), "epochs_gone": str(number)})

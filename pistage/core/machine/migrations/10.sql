@@ -231,3 +231,6 @@ INSERT INTO run_total (state, count) SELECT state, SUM(count) FROM run_count GRO
 ALTER TABLE task ADD COLUMN unplaced_at INTEGER;
 CREATE INDEX task_unplaced ON task (run_id, position) WHERE unplaced_at IS NOT NULL;
 ALTER TABLE attempt ADD COLUMN is_returned INTEGER;
+ALTER TABLE agent_invitation ADD COLUMN once TEXT;
+ALTER TABLE agent_credential ADD COLUMN once TEXT;
+CREATE INDEX agent_credential_valid ON agent_credential (granted_name) WHERE revoked_at IS NULL;

@@ -1,1 +1,1 @@
-"""Where tasks are: the agents of gangs, and attempts that have no place or are given back."""
+"""Where tasks are: the agents of gangs, one-task agents, and attempts that are given back."""

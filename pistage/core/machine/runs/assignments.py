@@ -9,6 +9,7 @@ from pistage.core import commands as c
 from pistage.core.changes import AttemptBegun
 from pistage.core.machine.access.walls import has_walls
 from pistage.core.machine.outcome import SendAssignment, Transaction
+from pistage.core.machine.placement import one_task
 from pistage.core.machine.placement.gangs import GANG_AGENT
 from pistage.core.machine.runs import states
 from pistage.core.machine.runs.project_rooms import ProjectRoom
@@ -28,6 +29,7 @@ FROM attempt JOIN task ON task.run_id = attempt.run_id AND task.position = attem
 WHERE attempt.agent_id = ? AND attempt.state IN ('queued', 'running')
 """
 _AGENT = "SELECT epoch, state, is_draining, cpus_milli, memory_bytes, gpus, slots FROM agent WHERE id = ?"
+_ONCE = f"SELECT (SELECT {one_task.ONCE} FROM agent WHERE id = ?)"
 _GIVEN_TO = "SELECT projects FROM agent_projects WHERE agent_id = ?"
 _IN_GROUP = "SELECT COUNT(*) FROM run WHERE concurrency = ? AND state = 'running'"
 _IN_QUEUE = f"""
@@ -60,11 +62,12 @@ class _Room:
     """The free resources of an agent, read once for all assignments of a command."""
 
     def __init__(self, db: sqlite3.Connection, agent_id: str) -> None:
-        self._agent_id = agent_id
+        self._db, self._agent_id = db, agent_id
         self._agent = db.execute(_AGENT, (agent_id,)).fetchone()
         self._used = list(db.execute(_USED, (agent_id,)).fetchone())
         row = db.execute(_GIVEN_TO, (agent_id,)).fetchone()
         self.given_to: list[str] | None = None if row is None else json.loads(row[0])
+        (self.once,) = db.execute(_ONCE, (agent_id,)).fetchone()
 
     def refuse_unless_free(self, epoch: int, wanted: tuple[int, int, int]) -> None:
         """PistageError `conflict` unless the agent is up in this epoch, not draining, and has these resources free.
@@ -79,6 +82,9 @@ class _Room:
 
     def take(self, wanted: tuple[int, int, int]) -> None:
         self._used = [used + want for used, want in zip(self._used, (*wanted, 1), strict=True)]
+        if self.once == "fresh":
+            self.once = "spent"
+            one_task.spend(self._db, self._agent_id)
 
 
 def _assign(
@@ -100,6 +106,8 @@ def _assign(
     project.refuse_unless_free(room.given_to, wanted, is_first=run_state == State.QUEUED, is_untrusted=bool(task[14]))
     if gang is not None:
         _refuse_unless_with_its_gang(tx.db, assignment, gang, gangs)
+    if room.once == "spent" and gangs.get((run_id, gang)) is None:
+        raise PistageError(Code.CONFLICT, f"agent {assignment.agent_id} has had its one task")
     if run_state == State.QUEUED:
         _refuse_unless_run_may_begin(tx.db, *task[10:14], is_untrusted=bool(task[14]))
     room.take(wanted)

@@ -60,8 +60,9 @@ class AdmissionHandlers(Mutable, kw_only=False):
         answers={201: AgentToken},
     )
     @summary("""Create a join token (`line` in the answer) that {"agents"} agents can use within {"age_s"} seconds.
-    These agents get the {"name"} and the {"labels"}, and are assigned to the {"projects"}. The token expires with
-    the token or session that created it, or when its creator is no longer a cluster administrator.""")
+    These agents get the {"name"} and the {"labels"}, and are assigned to the {"projects"}. With {"is_once"}, each
+    gets one task and is then retired. The token expires with the token or session that created it, or
+    when its creator is no longer a cluster administrator.""")
     async def invite(self, request: web.Request) -> web.Response:
         expected = '{"agents": number, "age_s": seconds, "name": text, "labels": {label: value}, "projects": [name]}'
         sent = await bodies.read(request, InvitationBody, expected=f"{expected}, or nothing")
@@ -79,6 +80,7 @@ class AdmissionHandlers(Mutable, kw_only=False):
             name=sent.name,
             labels=sent.labels,
             projects=tuple(sent.projects),
+            is_once=sent.is_once,
             maker=self._maker_of(request),
             token=self.agent_credentials.token_digest if knows_token else "",
         )
@@ -200,6 +202,7 @@ def _invitation(row: Row) -> ListedInvitation:
         "name": row["name"],
         "labels": json.loads(row["labels"] or "{}"),
         "projects": json.loads(row["projects"] or "null"),
+        "is_once": row["once"] is not None,
         "joined": [],
     }
 

@@ -161,6 +161,7 @@ def _agent(row: Row) -> Agent:
         "reason": row["reason"],
         "is_draining": bool(row["is_draining"]),
         "is_invited": bool(row["is_invited"]),
+        "once": row["once"],
         "drain_until": rfc3339(row["drain_until"]),
         "epoch": row["epoch"],
         "version": info["version"],

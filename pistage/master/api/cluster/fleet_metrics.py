@@ -8,15 +8,18 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from sqlite3 import Row
-from typing import Final
+from typing import Final, Literal
 
 from pistage.core import codec
 from pistage.core.demand import Demand, constraint_text
 from pistage.core.machine import Outcome
+from pistage.core.scheduler.shortages import Shortage
 from pistage.master.agents.sessions import Sessions
+from pistage.master.api.cluster.demand import waiting_work
 from pistage.master.group.replica import Replica
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import cluster_queries
+from pistage.wire import STOPPING
 from pistage.wire.metrics import Histogram, Metric, Samples
 
 _OF_TASK: Final = ("queue", "project", "agent")
@@ -35,8 +38,13 @@ _USES: Final = {
     "label_used": ("reserved on the agents with a label", ("label",)),
     "label_offered": ("that the agents with a label offer", ("label",)),
 }
+_DEMANDS: Final[dict[str, tuple[Literal["tasks", "cpus_milli", "memory_bytes"], int, str]]] = {
+    "tasks": ("tasks", 1, "Tasks"),
+    "cpus": ("cpus_milli", 1000, "CPUs of the tasks"),
+    "memory_bytes": ("memory_bytes", 1, "Memory of the tasks"),
+}
 #: Refusals that are no fault. Released agents send only the text.
-_ORDINARY: Final = {"": "accepting", "the agent is starting": "starting", "the agent is stopping": "stopping"}
+_ORDINARY: Final = {"": "accepting", "the agent is starting": "starting", STOPPING: "stopping"}
 _STATUSES: Final = (*_ORDINARY.values(), "draining", "disconnected", "refusing")
 
 FLEET_METRICS: Final = {
@@ -46,6 +54,10 @@ FLEET_METRICS: Final = {
         f"pistage_{use}_{resource}": Metric(f"{words} {meaning}.", labels=labels)
         for use, (meaning, labels) in _USES.items()
         for resource, (_, _, words) in _RESOURCES.items()
+    },
+    **{
+        f"pistage_demand_{name}": Metric(f"{words} that wait only for a machine.", labels=("project", "agent"))
+        for name, (_, _, words) in _DEMANDS.items()
     },
     "pistage_agents_up": Metric("Agents that are not lost, by whether they take work.", "Any `refusing`", ("status",)),
     "pistage_repositories_failing": Metric(
@@ -96,6 +108,15 @@ class FleetMetrics:
         if not self._sessions.is_connected(agent["id"]):
             return "disconnected"
         return _ORDINARY.get(self._sessions.refusal_of(agent["id"]), "refusing")
+
+
+def demand_values(found: Iterable[Shortage]) -> dict[str, Samples]:
+    """The gauges of the work that waits only for a machine."""
+    items = waiting_work(found)
+    return {
+        f"pistage_demand_{name}": [((one["project"], ",".join(one["agent"])), one[key] / unit) for one in items]
+        for name, (key, unit, _) in _DEMANDS.items()
+    }
 
 
 @lru_cache(maxsize=1024)

@@ -11,8 +11,9 @@ from aiohttp import web
 from pistage.config.services import MasterConfig
 from pistage.core.model import State
 from pistage.errors import Code, PistageError
+from pistage.master.agents.dispatch import Dispatcher
 from pistage.master.agents.sessions import Sessions
-from pistage.master.api.cluster.fleet_metrics import FLEET_METRICS, FleetMetrics
+from pistage.master.api.cluster.fleet_metrics import FLEET_METRICS, FleetMetrics, demand_values
 from pistage.master.api.declaration import TEXT, By, Route, summary
 from pistage.master.group.clock import MasterClock
 from pistage.master.group.replica import Replica
@@ -60,6 +61,7 @@ class HealthHandlers(Mutable, kw_only=False):
     inbox: Inbox
     sealer: Sealer
     trace_status: ExportStatus = field(default_factory=ExportStatus)
+    dispatcher: Dispatcher | None = None
     _fleet: FleetMetrics | None = None
 
     def __post_init__(self) -> None:
@@ -92,6 +94,8 @@ class HealthHandlers(Mutable, kw_only=False):
                 counts = dict.fromkeys(map(str, states), 0) | await cluster_queries.counts_by_state(snapshot, table)
                 values[f"pistage_{table}s"] = [((state,), count) for state, count in counts.items()]
             values |= await self._fleet.values(snapshot)
+        if self.dispatcher is not None:
+            values |= demand_values(await self.dispatcher.load_shortages() or ())
         return values | {
             "pistage_leading": self.replica.is_leading,
             "pistage_disk_free_bytes": shutil.disk_usage(self.settings.data_dir).free,

@@ -64,7 +64,7 @@ UNION ALL SELECT 1 FROM agent_credential WHERE digest = ?2
 """
 _INVITATIONS: Final = f"""
 SELECT digest, owner, ends_at, maker, (SELECT id FROM token WHERE token.digest = maker) AS maker_token,
-  agents_max, {AGENTS_LEFT} AS agents_left, name, labels, projects,
+  agents_max, {AGENTS_LEFT} AS agents_left, name, labels, projects, once,
   {IS_OPEN} AND COALESCE(token, ?2) = ?2 AS is_open
 FROM agent_invitation ORDER BY ends_at, digest
 """
@@ -100,9 +100,9 @@ OR EXISTS (SELECT 1 FROM agent_credential WHERE (agent_id = ?1 OR name = ?1) AND
 
 
 async def credential(snapshot: Snapshot, digest: str) -> Row | None:
-    """`agent_id`, `revoked_at` and `granted_from` of a credential."""
+    """`agent_id`, `revoked_at`, `granted_from` and `once` of a credential."""
     return await snapshot.row(
-        "SELECT agent_id, revoked_at, granted_from FROM agent_credential WHERE digest = ?", (digest,)
+        "SELECT agent_id, revoked_at, granted_from, once FROM agent_credential WHERE digest = ?", (digest,)
     )
 
 
@@ -145,7 +145,7 @@ OR EXISTS (SELECT 1 FROM agent_credential WHERE granted_from IS NULL)
 """
 #: Until its credential is adopted, an agent that older masters admitted has what it was last registered with.
 _GRANT: Final = """
-SELECT granted_name,
+SELECT granted_name, once,
   COALESCE(credential.name, CASE WHEN granted_from IS NULL THEN agent.name END) AS name,
   COALESCE(labels, CASE WHEN json_valid(info) THEN json_extract(info, '$.labels') END, '{}') AS labels
 FROM agent_credential AS credential LEFT JOIN agent ON agent.id = credential.agent_id

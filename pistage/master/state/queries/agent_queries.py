@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from sqlite3 import Row
 
+from pistage.core.machine.placement.one_task import ONCE
 from pistage.core.model import Feature
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
@@ -53,12 +54,12 @@ async def held_tasks(snapshot: Snapshot) -> list[Row]:
     return await snapshot.rows(_TASKS)
 
 
-_AGENTS = """
+_AGENTS = f"""
 SELECT agent.id, agent.name, agent.state, agent.reason, agent.is_draining, agent.drain_until, agent.epoch, agent.info,
   COALESCE(SUM(task.cpus_milli), 0) AS used_cpus_milli, COALESCE(SUM(task.memory_bytes), 0) AS used_memory_bytes,
   COALESCE(SUM(task.gpus), 0) AS used_gpus, COUNT(task.run_id) AS used_slots,
   EXISTS (SELECT 1 FROM agent_credential WHERE agent_id = agent.id AND revoked_at IS NULL) AS is_invited,
-  (SELECT projects FROM agent_projects WHERE agent_id = agent.id) AS projects
+  (SELECT projects FROM agent_projects WHERE agent_id = agent.id) AS projects, {ONCE} AS once
 FROM agent
 LEFT JOIN attempt ON attempt.agent_id = agent.id AND attempt.state IN ('queued', 'running')
 LEFT JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position

@@ -35,7 +35,12 @@ async def counts_by_state(snapshot: Snapshot, table: Literal["run", "task", "age
 
 _COUNTS: Final = {
     "run": "SELECT state, count FROM run_total",
-    "task": "SELECT state, count FROM task_count",
+    "task": """
+        WITH unplaced AS (SELECT COUNT(*) AS count FROM task WHERE unplaced_at IS NOT NULL)
+        SELECT state, SUM(count) FROM (
+          SELECT state, count FROM task_count
+          UNION ALL SELECT 'queued', count FROM unplaced UNION ALL SELECT 'running', -count FROM unplaced)
+        GROUP BY state""",
     "agent": "SELECT state, COUNT(*) FROM agent GROUP BY state",
 }
 

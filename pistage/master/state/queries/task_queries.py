@@ -75,7 +75,8 @@ task JOIN attempt ON (attempt.run_id, attempt.position) = {HOME}
 """
 #: The attempts of a run's tasks, in their order.
 ATTEMPTS: Final = f"""
-SELECT attempt.id, task.position, attempt.number, attempt.agent_id, agent.name AS agent_name, attempt.fence,
+SELECT attempt.id, task.position, attempt.number, attempt.agent_id, attempt.fence,
+  COALESCE(agent.name, (SELECT MAX(name) FROM agent_credential WHERE agent_id = attempt.agent_id)) AS agent_name,
   attempt.state, attempt.failure, attempt.exit_code, attempt.reason, attempt.runtime, attempt.assigned_at,
   attempt.started_at, attempt.finished_at
 FROM {_THEIR_ATTEMPTS} LEFT JOIN agent ON agent.id = attempt.agent_id

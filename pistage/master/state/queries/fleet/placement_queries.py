@@ -1,16 +1,20 @@
-"""Queries for attempts that cannot begin where they are."""
+"""Queries for attempts that cannot begin where they are, and for agents that are no longer needed."""
 
 from __future__ import annotations
 
 import json
+from collections.abc import Collection
 from typing import Final
 
 from pistage.core import demand as demands
 from pistage.core.machine.cluster.agents import AGENTS, agent_in
+from pistage.core.machine.placement.gangs import AGENTS_OF_OPEN_GANGS
+from pistage.core.machine.placement.one_task import ONCE
 from pistage.core.machine.runs.queued_tasks import WAITING, waiting_task
 from pistage.core.model import Feature
 from pistage.core.quotas import takes_tasks_of
 from pistage.core.scheduler.recalls import UnplacedAttempt
+from pistage.core.scheduler.shortages import Shortage
 from pistage.master.state.database import Snapshot
 from pistage.value import replace
 
@@ -47,6 +51,24 @@ async def fits_other_agent(snapshot: Snapshot, attempt_id: str) -> bool:
     )
 
 
+async def unplaced_work(snapshot: Snapshot) -> list[Shortage]:
+    """The attempts that wait on their agents, and could run on a new one."""
+    rows = await snapshot.rows(_UNPLACED)
+    return [Shortage(project=project, demand=demands.from_json(demand), tasks=count) for project, demand, count in rows]
+
+
+async def agents_to_retire(snapshot: Snapshot, idle: Collection[str]) -> list[tuple[str, int, bool]]:
+    """Of these agents and the one-task agents, those that nothing needs: id, epoch, and whether the agent is up."""
+    rows = await snapshot.rows(_UNUSED, (json.dumps(sorted(idle)),))
+    needed = {agent_id for (agent_id,) in await snapshot.rows(AGENTS_OF_OPEN_GANGS)} if rows else set()
+    return [(agent_id, epoch, bool(is_up)) for agent_id, epoch, is_up in rows if not is_up or agent_id not in needed]
+
+
+_UNUSED: Final = f"""
+SELECT id, epoch, state = 'up' FROM agent
+WHERE (id IN (SELECT value FROM json_each(?)) OR {ONCE} IN ('spent', IIF(state = 'lost', 'fresh', NULL)))
+AND NOT EXISTS (SELECT 1 FROM attempt WHERE agent_id = agent.id AND state IN ('queued', 'running')) ORDER BY id
+"""
 _OTHERS: Final = f"""{AGENTS}
 WHERE state = 'up' AND NOT is_draining AND json_valid(info) AND id != (SELECT agent_id FROM attempt WHERE id = ?)
 """
@@ -63,6 +85,10 @@ FROM task INDEXED BY task_unplaced CROSS JOIN ({WAITING}) AS waiting USING (run_
 CROSS JOIN attempt ON attempt.id = task.attempt_id CROSS JOIN agent ON agent.id = attempt.agent_id
 WHERE task.unplaced_at IS NOT NULL AND instr(agent.info, '"{Feature.RECALLS}"') AND {_IS_FREE}
 ORDER BY task.run_id, task.position LIMIT {_MOVABLE_MAX}
+"""
+_UNPLACED: Final = f"""
+SELECT run.project, task.demand, COUNT(*) FROM task INDEXED BY task_unplaced CROSS JOIN run ON run.id = task.run_id
+WHERE task.unplaced_at IS NOT NULL AND {_IS_FREE} GROUP BY 1, 2 ORDER BY 1, 2
 """
 _TASK_OF: Final = f"""{WAITING}
 WHERE (task.run_id, task.position) = (SELECT run_id, position FROM attempt WHERE id = ?) AND {_IS_FREE}

@@ -80,6 +80,7 @@ async def test_every_exchange_is_as_the_document_says(tmp_path: Path) -> None:
             working = group.create_task(work(agent))
             await run_and_read(api, waits["id"])
             await ask(api, "GET", "/api/v1/agents")
+            await ask(api, "GET", "/api/v1/demand?labels=os=linux")
             await ask(api, "POST", f"/api/v1/agents/{agent.id}/drain", json={"deadline_s": 60})
             await ask(api, "POST", f"/api/v1/agents/{agent.id}/resume")
             await ask(api, "PUT", f"/api/v1/agents/{agent.id}/projects", json={"projects": ["default"]})

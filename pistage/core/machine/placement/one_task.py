@@ -1,0 +1,29 @@
+"""One-task agents: each is `fresh` until its first assignment, and then `spent`, so that it gets only that gang."""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import Final
+
+#: That state of a row of `agent`, by its newest credential; NULL for other agents.
+ONCE: Final = """
+(SELECT once FROM agent_credential WHERE agent_id = agent.id ORDER BY granted_from DESC, digest LIMIT 1)
+"""
+_SPEND: Final = "UPDATE agent_credential SET once = 'spent' WHERE once = 'fresh'"
+_REVOKE: Final = """
+UPDATE agent_credential SET revoked_at = ? WHERE agent_id = ? AND once IS NOT NULL AND revoked_at IS NULL
+"""
+
+
+def spend(db: sqlite3.Connection, agent_id: str) -> None:
+    db.execute(f"{_SPEND} AND agent_id = ?", (agent_id,))
+
+
+def spend_all(db: sqlite3.Connection) -> None:
+    """For a state that is restored: any of these agents may have had its task since."""
+    db.execute(_SPEND)
+
+
+def revoke(db: sqlite3.Connection, agent_id: str, at: int) -> None:
+    """Revoke the credential of an agent if it is a one-task agent."""
+    db.execute(_REVOKE, (at, agent_id))

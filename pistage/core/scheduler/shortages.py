@@ -1,0 +1,57 @@
+"""Counts the tasks that would start now if there were enough agents: the demand that autoscalers read."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from pistage.core.demand import Demand
+from pistage.core.scheduler.projects import ProjectLoad, amounts_of
+from pistage.core.scheduler.shapes import Shape
+from pistage.core.scheduler.view import View
+from pistage.core.scheduler.waiting_lines import Gates, WaitingLine
+from pistage.value import Frozen
+
+
+class Shortage(Frozen):
+    """So many tasks of a project with the same demand wait only for a machine."""
+
+    project: str
+    demand: Demand
+    tasks: int
+
+
+def shortages(view: View, now: int) -> list[Shortage]:
+    """Of 100 runs with `concurrency: 1`, one counts. The cost depends on lines and limits, not on the tasks."""
+    lines = [line for band in view.bands.values() for line in band.all_lines() if line.shape.pin is None]
+    lines.sort(key=lambda line: (-line.band.level(now), line.first))
+    counts, begun = Counter[Shape](), list[str]()
+    reserved: dict[ProjectLoad, list[int]] = {}
+    try:
+        for line in lines:
+            project, want = line.shape.project, amounts_of(line.shape.demand.resources)
+            used = reserved.get(project, project.reserved)
+            amounts = zip(project.quota.resources, used, want, strict=True)
+            fitting = [max(0, most - taken) // each for most, taken, each in amounts if most is not None and each]
+            count = _let_through(view.gates, line, min([len(line), *fitting]), begun)
+            counts[line.shape] += count
+            reserved[project] = [taken + count * each for taken, each in zip(used, want, strict=True)]
+    finally:
+        for run_id in begun:
+            view.gates.release(run_id)
+    return [Shortage(project=one.project.name, demand=one.demand, tasks=n) for one, n in counts.items() if n]
+
+
+def _let_through(gates: Gates, line: WaitingLine, most: int, begun: list[str]) -> int:
+    """How many tasks of the line its limits admit. Their runs hold places in `gates`, and are added to `begun`."""
+    band, gate = line.band, line.gate
+    if gate.is_begun or (gate.group is None and band.queue.limit is None and band.project.quota.runs is None):
+        return most if gates.is_open(band, gate) else 0
+    for count, (_, run_id, _) in zip(range(most), line, strict=False):
+        if run_id not in gates.begun:
+            if not gates.is_open(band, gate):
+                return count
+            gates.hold(run_id, band.queue.name, gate.group, band.project.name)
+            begun.append(run_id)
+            if band.is_untrusted or band.is_backfill:
+                gates.apart.add(run_id)
+    return most

@@ -1,0 +1,57 @@
+"""Retires one-task agents whose task is over, and agents that have been idle for their `exit_when_idle`.
+
+The command that removes an agent also checks that it has no work. So an agent is told to exit only when no assignment
+can reach it any more.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Final
+
+from pistage.core.commands import RemoveAgent, versions
+from pistage.errors import Code, PistageError
+from pistage.master.agents.sessions import Sessions
+from pistage.master.group.replica import Replica
+from pistage.master.state.queries.fleet import placement_queries
+from pistage.value import Mutable
+
+log = logging.getLogger(__name__)
+
+_CHECK_EVERY_S: Final = 1.0
+
+
+class Retirement(Mutable, kw_only=False):
+    """Run `serve` while this master leads."""
+
+    replica: Replica
+    sessions: Sessions
+
+    async def serve(self) -> None:
+        """Check once a second, until cancelled."""
+        checked = None
+        while True:
+            await asyncio.sleep(_CHECK_EVERY_S)
+            index, idle = self.replica.applied_index, self.sessions.idle()
+            if (index, idle) == checked or self.replica.command_version < versions.RETURNS_SINCE:
+                continue
+            async with self.replica.reader.snapshot() as snapshot:
+                due = await placement_queries.agents_to_retire(snapshot, idle)
+            async with asyncio.TaskGroup() as group:
+                for agent_id, epoch, is_up in due:
+                    reason = "it has been idle for its exit_when_idle" if agent_id in idle else "its one task is over"
+                    group.create_task(self._retire(agent_id, epoch, reason if is_up else "it was lost", is_up=is_up))
+            checked = None if due else (index, idle)
+
+    async def _retire(self, agent_id: str, epoch: int, reason: str, *, is_up: bool) -> None:
+        try:
+            await self.replica.propose(RemoveAgent(agent_id=agent_id, epoch=epoch, keeps_gangs=is_up))
+        except PistageError as refusal:
+            log.info("agent=%s not retired: %s", agent_id, refusal)
+            if refusal.code is not Code.CONFLICT:  # the command may still commit, which a new session finds out
+                self.sessions.drop(agent_id)
+            return
+        log.info("agent=%s retired: %s", agent_id, reason)
+        self.sessions.retire(agent_id, epoch, reason)
+        self.sessions.forget(agent_id)

@@ -1,0 +1,69 @@
+"""The route that tells autoscalers which work waits only for a machine."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from aiohttp import web
+
+from pistage.api_types.cluster import FleetDemand, WaitingWork
+from pistage.config.texts import labels_in
+from pistage.core.definition.document.units import is_label, is_label_value
+from pistage.core.demand import constraint_text, is_met
+from pistage.core.scheduler.projects import amounts_of
+from pistage.core.scheduler.shortages import Shortage
+from pistage.errors import Code, PistageError
+from pistage.master.agents.dispatch import Dispatcher
+from pistage.master.api.declaration import By, Route, summary
+from pistage.master.web import http
+from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
+
+
+class DemandHandlers(Mutable, kw_only=False):
+    """The handler of /api/v1/demand."""
+
+    dispatcher: Dispatcher
+
+    @Route("GET", "/api/v1/demand", Permission.OPERATOR, By.LEADER_READ, query="labels", answers={200: FleetDemand})
+    @summary("""Count the tasks that wait only for a machine, by project, label selectors and size. With
+    ?labels=KEY=VALUE,… only those that an agent with exactly these labels could take.""")
+    async def demand(self, request: web.Request) -> web.Response:
+        found = await self.dispatcher.load_shortages()
+        if found is None:  # zero would scale a fleet down
+            raise PistageError(
+                Code.UNAVAILABLE, "only a leader that has loaded the queue knows the demand", hint="try again"
+            )
+        if "labels" in request.query:
+            labels = _labels_of(request)
+            found = [one for one in found if all(is_met(each, labels) for each in one.demand.constraints)]
+        return http.answer(FleetDemand(tasks=sum(one.tasks for one in found), items=waiting_work(found)))
+
+
+def waiting_work(found: Iterable[Shortage]) -> list[WaitingWork]:
+    """Sum the shortages with the same project, selectors and size of agent. Those with most tasks come first."""
+    sums: dict[tuple[str, tuple[str, ...], tuple[int, int, int]], list[int]] = {}
+    for one in found:
+        key = (one.project, tuple(sorted(map(constraint_text, one.demand.constraints))), amounts_of(one.demand.whole))
+        amounts = zip(sums.get(key, [0] * 4), (1, *amounts_of(one.demand.resources)), strict=True)
+        sums[key] = [total + one.tasks * each for total, each in amounts]
+    items = [
+        WaitingWork(
+            project=project,
+            agent=list(agent),
+            agent_size=dict(zip(("cpus_milli", "memory_bytes", "gpus"), size, strict=True)),
+            tasks=tasks,
+            cpus_milli=cpus_milli,
+            memory_bytes=memory_bytes,
+            gpus=gpus,
+        )
+        for (project, agent, size), (tasks, cpus_milli, memory_bytes, gpus) in sorted(sums.items())
+    ]
+    return sorted(items, key=lambda one: -one["tasks"])
+
+
+def _labels_of(request: web.Request) -> dict[str, str]:
+    labels = labels_in(one for text in request.query.getall("labels") for one in text.split(",") if one.strip())
+    if not all(is_label(key) and is_label_value(value) for key, value in labels.items()):
+        raise PistageError(Code.USAGE, "?labels= must be the labels of an agent", hint="write ?labels=os=linux,zone=a")
+    return labels

@@ -1,0 +1,81 @@
+"""An assignment that has not begun moves to another agent, and uses no retry."""
+
+import pytest
+
+from pistage import wire
+from pistage.core import commands as c
+from pistage.core.model import Feature, Result, State
+from pistage.core.plans.plan import FailureClass
+from pistage.core.scheduler import recalls
+from tests.support.master.fakes import a_master, an_agent
+
+NO_RETRY = "name: X\nimage: busybox\nretry: {limit: 0, on: [failure]}\n"
+ONE = NO_RETRY + "run: x"
+GANG = NO_RETRY + "volumes: ['data:/data']\nuses: {a: {run: x}, b: {needs: a, run: x}}"
+LOST = Result(state=State.LOST, failure=FailureClass.LOST, reason="moved")
+REFUSED = Result(state=State.FAILED, failure=FailureClass.REFUSED, reason="not here")
+
+
+def about(assign):
+    return {"at": wire.now_ms(), "attempt_id": assign.attempt_id, "fence": assign.fence}
+
+
+async def give_back(agent, assign, result):
+    await agent.report(c.Finished(**about(assign), result=result, is_returned=True))
+
+
+@pytest.mark.parametrize(("text", "tasks"), [(ONE, 1), (GANG, 2)])
+async def test_a_task_without_a_place_is_queued_and_goes_to_an_agent_with_room(tmp_path, monkeypatch, text, tasks):
+    monkeypatch.setattr(recalls, "RECALL_AFTER_MS", 0)
+    async with a_master(tmp_path, lease=600) as api, an_agent(api, features=tuple(Feature)) as (first, _):
+        run_id = (await api.submit(text))["id"]
+        assign = await first.receive(wire.Assign)
+        await first.report(c.Accepted(**about(assign)), c.AttemptWaits(**about(assign), reason="no node"))
+        run = await api.run(run_id)
+        assert (run["tasks"][0]["state"], run["tasks"][0]["waiting"]) == ("queued", "no node")
+        assert run["task_counts"]["queued"] == 1 and "running" not in run["task_counts"]
+        assert (await api.call("GET", f"/api/v1/runs/{run_id}/why"))[1]["tasks"][0]["state"] == "queued"
+        assert (await api.call("GET", "/api/v1/demand"))[1]["tasks"] == 1
+        async with an_agent(api) as (second, _):
+            assert (await first.receive(wire.Recall)).attempt_id == assign.attempt_id
+            await give_back(first, assign, LOST)
+            for _ in range(tasks):
+                await second.finish(await second.receive(wire.Assign))
+            assert (await api.ended(run_id))["state"] == "succeeded"
+
+
+async def test_a_refused_task_fails_once_every_agent_that_fits_has_refused_it(tmp_path):
+    async with a_master(tmp_path, lease=600) as api, an_agent(api) as (first, _):
+        run_id = (await api.submit(ONE))["id"]
+        assign = await first.receive(wire.Assign)
+        async with an_agent(api) as (second, _), an_agent(api, runtimes=("host",)):
+            await give_back(first, assign, REFUSED)
+            await give_back(second, await second.receive(wire.Assign), REFUSED)
+            run = await api.ended(run_id)
+    assert run["state"] == "failed" and "not here" in run["reason"]
+    assert [one["agent_id"] for one in run["tasks"][0]["attempts"]] == [first.id, second.id]
+
+
+async def test_a_refused_task_does_not_leave_the_volumes_that_its_run_has_used(tmp_path):
+    async with a_master(tmp_path, lease=600) as api, an_agent(api) as (first, _):
+        run_id = (await api.submit(GANG))["id"]
+        await first.finish(await first.receive(wire.Assign))
+        async with an_agent(api):
+            await give_back(first, await first.receive(wire.Assign), REFUSED)
+            assert (await api.ended(run_id))["state"] == "failed"
+
+
+async def test_a_task_that_has_begun_cannot_be_returned(tmp_path):
+    async with a_master(tmp_path, lease=600) as api, an_agent(api) as (agent, _):
+        run_id = (await api.submit(ONE))["id"]
+        await agent.accept(assign := await agent.receive(wire.Assign))
+        await give_back(agent, assign, LOST)
+        assert (await api.ended(run_id))["state"] == "lost"
+
+
+async def test_a_task_is_not_returned_for_ever(tmp_path):
+    async with a_master(tmp_path, lease=600) as api, an_agent(api) as (agent, _):
+        run_id = (await api.submit(ONE))["id"]
+        for _ in range(21):
+            await give_back(agent, await agent.receive(wire.Assign), LOST)
+        assert (await api.ended(run_id))["state"] == "lost"

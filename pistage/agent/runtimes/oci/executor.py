@@ -78,6 +78,8 @@ class OciExecutor:
     async def prepare(self) -> None:
         for context in self._assign.task.contexts:
             self._networks(context)  # for its refusals
+        if len(self._assign.task.containers) > 1:
+            await self._machine.images.reserve(self._assign.attempt_id, self._assign.task.images)
 
     async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
         await self._services[index].start(command, follow)

@@ -148,6 +148,14 @@ class ImageStore:
             is_shortage = error.errno in SHORTAGE_ERRNOS or isinstance(error, ChildProcessError | TimeoutError)
             raise failed_pull(name, why, auth, is_shortage=is_shortage) from None
 
+    async def reserve(self, holder: str, names: Collection[str]) -> None:
+        """Keep the layers of these images from all agents of the directory. That gives the holder no right to them."""
+        for name in names:
+            with suppress(ExecutionError, OSError):  # `ensure` tells what is wrong
+                if (contents := await self._contents_of(name)) is not None:
+                    async with self._directory.locked():
+                        self._directory.hold(holder, name, contents, is_given=False)
+
     async def is_there(self, holder: str, name: str) -> bool:
         """Whether `ensure` would ask no registry; then the holder has the image. RegistryError about an archive."""
         return await self._without_registry(holder, parse_reference(name)) is not None
@@ -207,7 +215,7 @@ class ImageStore:
         ]
 
     async def _evict(self, key: str, needed: NeededImages) -> bool:
-        for name in needed():  # an attempt holds an image only from its first use on
+        for name in needed():  # an attempt that waits for space holds nothing yet
             with suppress(ExecutionError):
                 if (contents := await self._contents_of(name)) is not None and key in map(key_of, contents.layers):
                     return False

@@ -17,6 +17,16 @@ sys.dont_write_bytecode = False
 pytest.register_assert_rewrite("tests.support.agent", "tests.support.core", "tests.support.e2e", "tests.support.master")
 
 
+@pytest.fixture(autouse=True)
+def modest_agents() -> Iterator[pytest.MonkeyPatch]:
+    """Agents in this process work and keep their caches on a nearly full machine. Disks up to 128 MiB are as usual."""
+    with pytest.MonkeyPatch.context() as patch:  # the fixture would be undone later than tests expect
+        if disk_space := sys.modules.get("pistage.agent.disk_space"):
+            patch.setattr(disk_space, "_MINIMUM_BYTES", 16 << 20)
+            patch.setattr(disk_space, "_HEADROOM_BYTES", 64 << 20)
+        yield patch
+
+
 @pytest.fixture
 def in_background() -> Iterator[None]:
     """Let tests that wait for other processes go first: this one has the processor for as long as it runs."""

@@ -20,6 +20,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from pistage.agent.runtimes.common.registry.documents import digest_of
+from pistage.agent.runtimes.oci.tools import find_tool
 from tests.support.agent.runtimes.registries import BASIC
 from tests.support.engine import REAL, require_engine
 from tests.support.image_archives import CONFIG, LAYER, MANIFEST
@@ -94,6 +95,13 @@ class Layer:
         tar = tar_of(*entries)
         blob = pack(tar)
         return cls(blob, digest_of(blob), digest_of(tar))
+
+
+def a_layer_with_a_shell(ballast_bytes: int) -> Layer:
+    """Busybox, and a file `/ballast` that no other layer has."""
+    shell = entry("bin/busybox", Path(str(find_tool("busybox"))).read_bytes(), mode=0o755)
+    link = entry("bin/sh", kind=tarfile.SYMTYPE, linkname="busybox")
+    return Layer.of(shell, link, entry("ballast", os.urandom(ballast_bytes)), pack=bytes)
 
 
 def blobs_of(layers: Sequence[Layer], config: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, bytes]]:

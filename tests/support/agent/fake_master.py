@@ -18,8 +18,9 @@ from pistage.core.model import AgentInfo, HoldOutcome
 from pistage.core.plans.plan import Block, Context, Network, Node, Program, Step, Task, Volume
 from pistage.errors import Code, PistageError
 from pistage.wire.git import CHECKOUT_PATH, CheckoutAccess
+from pistage.wire.orphans import ORPHANS_PATH, ObjectOwners
 from pistage.wire.shells import AGENT_SHELLS_PATH, ShellAnswer
-from pistage.wire.stored_files import pack_fields
+from pistage.wire.stored_files import pack_fields, unpack_fields
 from tests.support.agent.fake_files import FakeFiles
 from tests.support.agent.fake_store import FakeStore
 
@@ -41,6 +42,7 @@ class FakeMaster:
     hellos: list[wire.Hello] = field(default_factory=list)
     unwanted: set[str] = field(default_factory=set)
     refused: set[str] = field(default_factory=set)
+    orphans: set[str] = field(default_factory=set)  # ids of attempts, and of runs
     live_runs: list[str] = field(default_factory=list)
     log_refusal: wire.OutputRefused | None = None
     redirect_to: str = ""
@@ -63,6 +65,7 @@ class FakeMaster:
         self.files.changed = self._changed.set
         app.router.add_get("/agent/v1/session", self._serve)
         app.router.add_get(AGENT_SHELLS_PATH + "{id}", self._take_shell)
+        app.router.add_post(ORPHANS_PATH, self._tell_orphans)
         app.router.add_post(CHECKOUT_PATH, self._give_access)
         self._runner = web.AppRunner(app, shutdown_timeout=0.1)
         await self._runner.setup()
@@ -79,6 +82,11 @@ class FakeMaster:
         closing, self.sockets = self.sockets, []  # an agent comes back at once, and stays
         for socket in closing:
             await socket.close()
+
+    async def _tell_orphans(self, request: web.Request) -> web.Response:
+        asked = unpack_fields(ObjectOwners, await request.read()).owners
+        found = tuple(one for one in asked if (one.attempt_id or one.run_id) in self.orphans)
+        return web.Response(body=pack_fields(ObjectOwners(owners=found)))
 
     async def _give_access(self, _: web.Request) -> web.Response:
         return web.Response(body=pack_fields(self.access))

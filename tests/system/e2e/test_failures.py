@@ -1,7 +1,6 @@
 """What can go wrong does: each ends with a clear reason on the run, and nothing is left behind."""
 
 import asyncio
-import contextlib
 import hashlib
 import json
 import os
@@ -23,6 +22,7 @@ from tests.support.e2e.progress import nothing_left, printed
 from tests.support.e2e.watching import Engine
 from tests.support.master.fakes import Api
 from tests.support.paths import ROOT
+from tests.support.small_disks import a_small_disk
 
 pytestmark = [pytest.mark.engine]
 
@@ -87,18 +87,6 @@ async def test_a_line_larger_than_the_memory_of_a_master_arrives_whole(tmp_path:
             status = Path(f"/proc/{owned.running[role].pid}/status").read_text()
             assert int(status.split("VmHWM:")[1].split()[0]) < 200 * 1024, role
         await nothing_left(engine)
-
-
-@contextlib.contextmanager
-def a_small_disk(path: Path, size: str) -> Iterator[None]:
-    path.mkdir()
-    if os.geteuid() != 0:
-        pytest.skip("making a small file system needs root")
-    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", str(path)], check=True)
-    try:
-        yield
-    finally:
-        subprocess.run(["umount", "-l", str(path)], check=True)
 
 
 @pytest.mark.root

@@ -1,0 +1,139 @@
+"""Caches give way by the real free space, and an agent that is still short takes no work."""
+
+import asyncio
+import os
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from pistage.agent.admission import Admission
+from pistage.agent.checkout.mirror import MirrorLimits
+from pistage.agent.checkout.mirrors import Mirrors
+from pistage.agent.disk_space import Housekeeper
+from pistage.agent.files.kept_blocks import KeptBlocks
+from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache
+from pistage.agent.runtimes.common.packages import Packages
+from pistage.background import running
+from pistage.core.limits import GIB, MIB
+from pistage.core.model import State
+from pistage.wire.git import CheckoutAccess, GitRemote
+from tests.support.agent.fake_master import FakeMaster, script, task
+from tests.support.agent.fixtures import StartAgent
+from tests.support.small_disks import a_small_disk, leave_free
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.root
+
+
+@pytest.fixture
+def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """The agent's directory, of 40 MiB: it needs 4 to take work, and keeps 24 free for tasks."""
+    monkeypatch.setattr("pistage.agent.disk_space._CLOSED_MIN_S", 0)
+    with a_small_disk(tmp_path / "agent", "40m", "nr_inodes=1000") as path:
+        yield path
+
+
+def plant(disk: Path, kind: str, name: str, *, mib: int, age_s: int = 60) -> Path:
+    """The file with the content of an item that an earlier agent process has left."""
+    item = disk / kind / name
+    content = {"files": item, "mirrors": item / "tree/big", "packages": item / "big"}[kind]
+    content.parent.mkdir(parents=True, exist_ok=True)
+    content.write_bytes(bytes(mib * MIB))
+    (mark := item.with_suffix(".ready") if kind == "packages" else item).touch()
+    os.utime(mark, (used := mark.stat().st_mtime - age_s, used))
+    return content
+
+
+async def evict_all(cache: DiskCache) -> list[bool]:
+    return [await one.evict() for one in await cache.list_unused()]
+
+
+async def test_the_least_recently_used_of_all_kinds_go_before_a_task_and_no_more(
+    disk: Path, master: FakeMaster, start_agent: StartAgent
+) -> None:
+    kinds = ("packages", "files", "mirrors") * 2
+    items = [plant(disk, kind, f"n{n}", mib=5, age_s=100 - n) for n, kind in enumerate(kinds)]
+    await start_agent("host")
+    assert all(one.exists() for one in items)
+    assert (await master.run(task(script(f"test ! -e {items[2]}")))).result.state is State.SUCCEEDED
+    assert [one.exists() for one in items] == [False] * 3 + [True] * 3
+
+
+async def test_caches_give_way_while_a_step_writes(disk: Path, master: FakeMaster, start_agent: StartAgent) -> None:
+    item = plant(disk, "files", "idle", mib=14)
+    await start_agent("host")
+    text = f"test -e {item}; fallocate -l 15M a; while test -e {item}; do sleep 0.02; done; fallocate -l 15M b"
+    assert (await master.run(task(script(text)))).result.state is State.SUCCEEDED
+
+
+async def test_a_step_without_space_is_lost_only_if_idle_caches_had_it(
+    disk: Path, master: FakeMaster, start_agent: StartAgent
+) -> None:
+    plant(disk, "files", "idle", mib=14)
+    agent, states = await start_agent("host", disk_free_min=0), []
+    for text in ("false", "fallocate -l 30M a", "fallocate -l 30M a", "fallocate -l 50M a"):
+        states.append((await master.run(task(script(text)))).result.state)
+        await until(lambda: not agent.attempt_count)
+    assert states == [State.FAILED, State.LOST, State.SUCCEEDED, State.FAILED]
+
+
+@pytest.mark.parametrize("lack", ["less than 4.0 MiB", "too few inodes"])
+async def test_an_agent_that_stays_short_says_so_and_recovers(
+    disk: Path, master: FakeMaster, start_agent: StartAgent, tmp_path: Path, lack: str
+) -> None:
+    agent = await start_agent("host")
+    fillers = [leave_free(disk, 2)] if "MiB" in lack else [disk / f"filler{n}" for n in range(920)]
+    for one in fillers:
+        one.touch()
+    refused = (await master.run(task(script(f"touch {tmp_path}/ran")))).result
+    assert refused.state is State.LOST and not (tmp_path / "ran").exists()
+    assert refused.reason == agent.refusal == f"its disk is nearly full: {lack} free (disk_free_min) in {disk}"
+    await master.until(lambda: master.is_left)
+    for one in fillers:
+        one.unlink()
+    await master.until(lambda: len(master.hellos) == 2 and agent.session.is_connected)
+    assert not master.hellos[1].is_leaving
+    assert (await master.run(task(script("true")))).result.state is State.SUCCEEDED
+
+
+async def test_each_file_system_counts_alone_and_a_broken_cache_stops_no_other(disk: Path, tmp_path: Path) -> None:
+    async def broken() -> list[CachedItem]:
+        raise PermissionError
+
+    with a_small_disk(tmp_path / "other", "10m") as other:
+        items = [plant(disk, "files", "old", mib=1, age_s=900), plant(other, "files", "new", mib=8)]
+        caches = [KeptBlocks(one.parent, bytes_max=GIB).disk_cache() for one in items]
+        keeper = Housekeeper(disk, None, Admission(), lambda: True)
+        async with running(keeper.serve([DiskCache(directory=other, list_unused=broken), *caches])):
+            await until(lambda: not items[1].exists())
+            assert await keeper.make_room() == ""
+            leave_free(other, 0)
+            assert str(other) in await keeper.make_room()
+        assert items[0].exists()
+
+
+async def test_a_large_disk_with_a_few_gigabytes_keeps_its_caches_and_takes_work(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, modest_agents: pytest.MonkeyPatch
+) -> None:
+    modest_agents.undo()
+    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((GIB, GIB, 1000, 3, 3, 0, 0, 0, 0, 255)))
+    item, keeper = plant(tmp_path, "files", "idle", mib=0), Housekeeper(tmp_path, None, Admission(), lambda: True)
+    async with running(keeper.serve([KeptBlocks(item.parent, bytes_max=GIB).disk_cache()])):
+        assert await keeper.make_room() == "" and item.exists()
+
+
+async def test_mirrors_blocks_and_packages_stay_while_they_are_in_use(tmp_path: Path) -> None:
+    succeed = partial(asyncio.sleep, 0, True)
+    mirrors = Mirrors(tmp_path / "mirrors", MirrorLimits(bytes_max=GIB, timeout_s=60))
+    blocks = KeptBlocks(plant(tmp_path, "files", "block", mib=0).parent, bytes_max=GIB)
+    packages = Packages(tmp_path / "packages", lambda _: succeed())
+    caches = [mirrors.disk_cache(), blocks.disk_cache(), DiskCache(directory=None, list_unused=packages.list_unused)]
+    await packages.ensure("key", "attempt", is_there=succeed, make=succeed)
+    async with mirrors.held(CheckoutAccess(remote=GitRemote(url=""), repository_id="1"), is_submodule=False):
+        with blocks.pinned(["block"]):
+            assert [await evict_all(one) for one in caches] == [[False]] * 3
+    packages.let_go("attempt")
+    assert [await evict_all(one) for one in caches] == [[True]] * 3
+    assert [await evict_all(one) for one in caches] == [[]] * 3

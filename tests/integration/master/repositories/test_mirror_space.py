@@ -1,0 +1,82 @@
+"""A master's mirrors give way to other mirrors, and to all else that it stores."""
+
+import asyncio
+import os
+import random
+from collections import defaultdict
+from pathlib import Path
+
+import pytest
+
+from pistage.core.limits import GIB, MIB
+from pistage.errors import PistageError
+from pistage.master.repositories.mirror import MasterMirror
+from pistage.master.repositories.mirror_space import MirrorSpace
+from pistage.wire.git import GitRemote
+from tests.support.chaos.disks import fill
+from tests.support.git.server import a_git_server
+from tests.support.git.watched import a_watched
+from tests.support.master.fakes import HELLO_YAML, a_master
+from tests.support.small_disks import a_small_disk, leave_free
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.root
+
+
+def plant(disk: Path, *names: str) -> None:
+    """Mirrors of 2 MiB, the oldest first."""
+    for used, name in enumerate(names):
+        (disk / name).mkdir()
+        (disk / name / "pack").write_bytes(bytes(2 * MIB))
+        os.utime(disk / name, (used, used))
+
+
+async def test_the_oldest_idle_mirrors_go_and_those_in_use_stay(tmp_path: Path) -> None:
+    with a_small_disk(tmp_path / "mirrors", "10m") as disk:
+        plant(disk, "locked", "read", "old", "new")
+        space = MirrorSpace(disk, 3 * MIB, locks := defaultdict(asyncio.Lock))
+        async with locks["locked"]:
+            with space.reading("read"):
+                await space.make_room()
+                assert {one.name for one in disk.iterdir()} == {"locked", "read", "new"}
+                leave_free(tmp_path / "mirrors/locked", 0)
+                await space.make_room()
+                assert {one.name for one in disk.iterdir()} == {"locked", "read"}
+
+
+async def test_a_fetch_that_fills_the_disk_is_repeated_until_nothing_else_can_go(tmp_path: Path) -> None:
+    with a_small_disk(tmp_path / "mirrors", "10m") as disk:
+        plant(disk, "a", "b", "c", "d")
+        async with a_git_server(tmp_path / "git") as server:
+            tree, space = server.repository("r"), MirrorSpace(disk, MIB, defaultdict(asyncio.Lock))
+            mirror = MasterMirror(disk / "r", GitRemote(url=f"{server.url}/r"), GIB, MIB, space)
+            commit = tree.commit({"big": random.randbytes(6 * MIB)})
+            await mirror.fetch("refs/heads/main")
+            assert await mirror.has(commit) and {one.name for one in disk.iterdir()} == {"d", "r"}
+            tree.commit({"big": random.randbytes(5 * MIB)})
+            with pytest.raises(PistageError):
+                await mirror.fetch("refs/heads/main")
+
+
+async def test_a_mirror_gives_way_to_runs_and_is_fetched_again(tmp_path: Path) -> None:
+    with a_small_disk(tmp_path / "master", "64m") as disk:
+        async with a_watched(tmp_path, disk_free_min=4 * MIB) as watched:
+            watched.tree.commit({"big": random.randbytes(4 * MIB)})
+            await watched.look()
+            filler = leave_free(disk, 3)
+            await until(lambda: not any(disk.glob("mirrors/*")))
+            await watched.api.submit()
+            filler.unlink()
+            commit = watched.tree.commit()
+            assert [plan.git.commit for plan in await watched.look() if plan.git] == [commit]
+
+
+async def test_the_only_master_tells_readers_that_its_disk_is_full(tmp_path: Path) -> None:
+    with a_small_disk(tmp_path / "master", "32m") as disk:
+        async with a_master(disk) as api, asyncio.timeout(120):
+            fill(disk / "filler")
+            while api.master.context.replica.is_leading:
+                await api.call("POST", "/api/v1/runs", data=HELLO_YAML.encode())
+            status, problem = await api.call("GET", "/api/v1/runs")
+            (disk / "filler").unlink()
+    assert status == 507 and "disk is full" in problem["detail"]

@@ -1,0 +1,76 @@
+"""An agent with default settings works through images and repositories that are far larger than its disk."""
+
+import json
+import random
+from contextlib import AsyncExitStack
+
+import pytest
+
+from pistage.agent.service import AgentService
+from pistage.background import running, together
+from pistage.config import AgentConfig
+from pistage.core.limits import MIB
+from tests.support import nightly
+from tests.support.e2e.own_engine import OwnEngine
+from tests.support.git.server import WorkingTree, a_git_server
+from tests.support.master.fakes import TOKEN, Api, a_master
+from tests.support.oci_images import FakeRegistry, a_layer_with_a_shell
+from tests.support.small_disks import a_small_disk
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.engine, pytest.mark.root]
+
+IMAGE_MIB, REPOSITORY_MIB = 10, 3
+#: By night the images and repositories have five times the size of the disk.
+DISK_MIB, IMAGES, REPOSITORIES, TASKS, AT_ONCE = (100, 41, 30, 200, 2) if nightly.IS_NIGHTLY else (48, 5, 3, 6, 1)
+
+
+async def build(api: Api, tree: WorkingTree, repository_id: str, image: str) -> list[dict[str, str]]:
+    """The attempts of the task of a new commit."""
+    work = {"image": image, "retry": 0, "run": "test -s /ballast; busybox cp big copy; busybox cmp big copy"}
+    commit = tree.commit({".pistage/ci.yaml": json.dumps({"on": {"push": True}, "uses": {"t": work}})})
+    await api.master.context.watcher.look_now(repository_id)
+    (run,) = (one for one in (await api.call("GET", "/api/v1/runs"))[1]["items"] if one["git"]["commit"] == commit)
+    return (await api.ended(run["id"]))["tasks"][0]["attempts"]
+
+
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("runtime", ["oci", *nightly.only("docker")])
+async def test_no_task_fails_for_space(runtime: str, tmp_path_factory: pytest.TempPathFactory) -> None:
+    home, tasks = tmp_path_factory.mktemp("d"), []
+    async with AsyncExitStack() as stack:
+        disk = stack.enter_context(a_small_disk(home / "disk", f"{DISK_MIB}m"))
+        engine = OwnEngine(disk / "e")
+        if runtime == "docker":
+            stack.push_async_callback(engine.remove)
+            await engine.start()
+        api = await stack.enter_async_context(a_master(home / "master"))
+        registry = await stack.enter_async_context(FakeRegistry.serving())
+        server = await stack.enter_async_context(a_git_server(home / "git"))
+        images = [registry.push(f"i{n}", [a_layer_with_a_shell(IMAGE_MIB * MIB)]) for n in range(IMAGES)]
+        repositories = []
+        for n in range(REPOSITORIES):
+            (tree := server.repository(f"r{n}")).commit({"big": random.randbytes(REPOSITORY_MIB * MIB)})
+            await api.call("PUT", f"/api/v1/repositories/r{n}", json={"url": f"{server.url}/r{n}"})
+            async with api.master.context.replica.reader.single() as snapshot:
+                repositories.append(
+                    (tree, await snapshot.value("SELECT id FROM repository WHERE name = ?", (f"r{n}",)))
+                )
+        settings = AgentConfig(
+            data_dir=disk / "agent",
+            masters=(api.url,),
+            runtime=runtime,
+            engine=f"unix://{engine.socket}",
+            oci_outbound=False,
+        )
+
+        async def push(first: int) -> None:
+            for n in range(first, TASKS, AT_ONCE):
+                attempts = await build(api, *repositories[n % REPOSITORIES], images[n % IMAGES])
+                assert attempts[-1]["state"] == "succeeded", attempts
+                tasks.append(attempts)
+
+        async with running((agent := AgentService(settings, token=TOKEN)).run()):
+            await together(*map(push, range(AT_ONCE)))
+            await until(lambda: not agent.attempt_count)
+    print(f"{len(tasks)} tasks; lost attempts:", [one["reason"] for attempts in tasks for one in attempts[:-1]])

@@ -46,6 +46,7 @@ class Sessions:
     def __init__(self, world: World, master: Master) -> None:
         self._world, self._master = world, master
         self.url_of_run = None  # a simulated master has no address
+        self.is_traced = False
         self._sessions: dict[str, Session] = {}
         self._last_heard: dict[str, float] = {}
         self._listening_since = 0.0

@@ -163,3 +163,5 @@ def _logged(what: str) -> Iterator[None]:
         yield
     except (OSError, ExecutionError) as error:
         log.warning("%s cannot be evicted: %s", what, error)
+    except Exception:
+        log.exception("%s cannot be evicted", what)

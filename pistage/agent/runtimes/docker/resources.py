@@ -127,7 +127,7 @@ class EngineImages:
                 )
                 self._known[name] = (time.monotonic(), image)
             if self._own is not None:
-                self._own.note_use(image["Id"])
+                self._own.note_use(str(image.get("Id")))
             return image
 
     def forget(self, name: str) -> None:

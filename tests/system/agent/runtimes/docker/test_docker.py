@@ -79,6 +79,7 @@ async def test_the_engine_is_told_the_limits_and_whose_it_is(
         "pistage.task": "a task",
         "pistage.attempt": assign.attempt_id,
         "pistage.fence": str(assign.fence),
+        "pistage.images": "busybox",
         "pistage.context": "c1",
     }
     await master.send(Cancel(attempt_id=assign.attempt_id, reason="seen enough"))

@@ -10,7 +10,7 @@ from pistage.agent.runtimes.common.registry.logins import AttemptLogins
 from pistage.agent.runtimes.kubernetes import specs
 from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi
 from pistage.agent.runtimes.kubernetes.api.kubeconfig import ApiAccess, ServerEntry, UserEntry
-from pistage.agent.runtimes.kubernetes.api.pod_states import ContainerState, PodState
+from pistage.agent.runtimes.kubernetes.api.pod_states import ContainerState, PodState, state_of
 from pistage.agent.runtimes.kubernetes.placement import PodPlacement
 from pistage.agent.runtimes.kubernetes.site import PodSite
 from pistage.config import AgentConfig
@@ -29,7 +29,7 @@ class NoEvents(KubernetesApi):
         return []
 
 
-async def placed(*states: ContainerState | None, **settings: Any) -> PodState:
+async def placed(*states: PodState | ContainerState | None, **settings: Any) -> PodState:
     """The outcome for a pod that is there already, and whose container goes through these states."""
     api = NoEvents(ApiAccess(server=ServerEntry(server="https://kubernetes.invalid"), user=UserEntry(), namespace="n"))
     assign, config = an_assign(task(script("true"))), AgentConfig().model_copy(update=settings)
@@ -41,7 +41,8 @@ async def placed(*states: ContainerState | None, **settings: Any) -> PodState:
 
         async def change() -> None:
             for state in states:
-                watched.update(PodState(uid="u", node="n1", containers={} if state is None else {"c1": state}))
+                own = {"c1": state} if isinstance(state, ContainerState) else {}
+                watched.update(state if isinstance(state, PodState) else PodState(uid="u", node="n1", containers=own))
                 for _ in range(5):  # turns of the loop, in which the placement sees it
                     await asyncio.sleep(0)
 
@@ -78,3 +79,49 @@ async def test_a_pod_on_a_node_has_the_pull_timeout_to_start() -> None:
     with pytest.raises(ExecutionError, match="did not start within the pull_timeout") as failure:
         await placed(ContainerState(waits="ContainerCreating"), pull_timeout=0.1)
     assert failure.value.failure is FailureClass.PULL
+
+
+def with_init(*statuses: dict[str, Any]) -> PodState:
+    """A pod that has the sidecar `proxy`, and then the init container `setup`."""
+    inits = [{"name": "proxy", "restartPolicy": "Always"}, {"name": "setup"}]
+    status = {"initContainerStatuses": [one | said for one, said in zip(inits, statuses, strict=True)]}
+    return state_of({"metadata": {"uid": "u"}, "spec": {"nodeName": "n1", "initContainers": inits}, "status": status})
+
+
+def ended(code: int, restarts: int) -> dict[str, Any]:
+    return {"state": {"terminated": {"reason": "Error", "exitCode": code}}, "restartCount": restarts}
+
+
+async def test_only_an_init_container_that_keeps_blocking_ends_the_wait() -> None:
+    up, later = {"state": {"running": {}}, "started": True}, {"state": {"waiting": {"reason": "PodInitializing"}}}
+    harmless = with_init(up, ended(1, 1)), with_init(ended(1, 9), up), with_init(up, ended(0, 9))
+    assert (await placed(*harmless, ContainerState(is_running=True))).node == "n1"
+    for name, state in (("setup", with_init(up, ended(7, 2))), ("proxy", with_init(ended(0, 2), later))):
+        with pytest.raises(ExecutionError, match=f"init container {name} .* keeps ending: Error, exit code") as failure:
+            await placed(state, pull_timeout=60)
+        assert failure.value.failure is FailureClass.LOST
+
+
+async def test_a_container_that_ends_at_its_start_is_reported_with_its_code_and_output() -> None:
+    with pytest.raises(ExecutionError, match=r"could not be started: Error, exit code 255: exec format error$"):
+        await placed(ContainerState(ended="Error", exit_code=255, message="exec format error\n"))
+    with pytest.raises(ExecutionError, match="exit code 2; the pod must not have shareProcessNamespace"):
+        await placed(ContainerState(ended="Error", exit_code=2))
+
+
+@pytest.mark.parametrize(
+    ("message", "expected"),
+    [
+        ('Usage of EmptyDir volume "workspace-c1" exceeds the limit "5Mi". ', ("c1",)),
+        ('Usage of EmptyDir volume "other" exceeds the limit "5Mi". ', ()),
+        ('Container proxy exceeded its local ephemeral storage limit "5Mi". ', ("proxy",)),
+        ("Pod ephemeral local storage usage exceeds the total limit of containers 5Mi. ", ("proxy",)),
+        ("The node was low on resource: ephemeral-storage. Container c1 was using 5Mi, request is 0", ()),
+    ],
+)
+def test_an_eviction_is_traced_to_the_containers_that_have_the_limit(message: str, expected: tuple[str, ...]) -> None:
+    own = {"name": "c1", "volumeMounts": [{"name": "workspace-c1"}]}
+    proxy = {"name": "proxy", "resources": {"limits": {"ephemeral-storage": "5Mi"}}}
+    status = {"phase": "Failed", "reason": "Evicted", "message": message}
+    pod = {"metadata": {"uid": "u"}, "spec": {"containers": [proxy, own]}, "status": status}
+    assert state_of(pod).over_disk_limit == expected

@@ -263,10 +263,10 @@ def first_process_of(container_id: str) -> int:
 
 
 @pytest.mark.nightly("tests/system/agent/runtimes/kubernetes/test_traps.py")
-async def test_a_pod_that_is_evicted_for_a_full_workspace_is_lost_with_that_reason(
+async def test_a_pod_that_is_evicted_for_a_full_workspace_fails_with_that_reason(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace, tmp_path: Path
 ) -> None:
     template = template_file(tmp_path, {"volumes": [{"name": "workspace", "emptyDir": {"sizeLimit": "1Mi"}}]})
     await start_agent(**settings_in(restricted, kubernetes_template=template))
     result = (await master.run(task(script("head -c 5000000 /dev/zero >large; trap 'exit 0' TERM; sleep 1000")))).result
-    assert (result.state, "exceeds the limit" in result.reason) == (State.LOST, True), result.reason
+    assert (result.state, "exceeds the limit" in result.reason) == (State.FAILED, True), result.reason

@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
-from pistage.agent.runtimes.kubernetes.api.pod_states import ContainerState
+from pistage.agent.runtimes.kubernetes.api.pod_states import ContainerState, PodState, state_of
 from pistage.agent.runtimes.kubernetes.link import SILENCE_S, ContainerLink
 from pistage.agent.runtimes.kubernetes.pod_lease import PodLease
 from pistage.agent.runtimes.kubernetes.site import PodSite
@@ -244,7 +244,7 @@ class AttemptPod:
             async with asyncio.timeout(_REASON_S):
                 while self._expects_reason and not self._is_explained():
                     await self._watched.wait(_REASON_S)
-        state = self._watched.state
+        state = await self._last_state()
         if state and state.end and self._expects_reason and not self._is_deleted:
             self._trouble = state.end
         self._expects_reason = False
@@ -252,6 +252,18 @@ class AttemptPod:
             reason = f"the task exceeded a disk limit: {state.end}; write less, or raise it in kubernetes_template"
             return ExecutionError(FailureClass.FAILURE, reason, is_cut_off=is_cut_off)
         return ExecutionError(FailureClass.LOST, self._trouble, is_cut_off=is_cut_off)
+
+    async def _last_state(self) -> PodState | None:
+        """An evicted pod whose containers all exit with 0 has `Succeeded`, and then only an event has the reason."""
+        state, api = self._watched.state, self._site.api
+        if state and state.end and not (state.is_deleted or state.over_disk_limit):
+            with suppress(KubernetesError, KubernetesGoneError, TimeoutError):
+                async with asyncio.timeout(_REASON_S):
+                    events = await api.listed("events", fieldSelector=f"involvedObject.uid={self.uid},reason=Evicted")
+                    if events and (pod := await api.fetch("pods", self.name)):
+                        pod["status"] |= {"reason": "Evicted", "message": events[0].get("message", "")}
+                        return state_of(pod)
+        return state
 
     def _is_explained(self) -> bool:
         """The kubelet restarts no container of a pod that it is ending."""

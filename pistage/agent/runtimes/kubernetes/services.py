@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
@@ -36,6 +37,7 @@ from pistage.core.plans.plan import FailureClass, Service
 from pistage.core.plans.users import numbers_of
 
 _ASKING_S: Final = 30.0
+_ABOUT_USERS: Final = re.compile(r"permi(ssion|tted)|denied|owner|root|user", re.IGNORECASE)
 #: PostgreSQL refuses a data directory that its user does not own. One that holds a database is never passed over.
 _NEEDS_OWN_PGDATA: Final = 'cd "$PGDATA" && test -w . && test ! -O . && test ! -e PG_VERSION'
 
@@ -59,11 +61,14 @@ class PodService(SupervisedService):
         return None if self._service.user else self._pod.container(self._container.name).user or None
 
     async def start(self, command: StepCommand | None = None, follow: FollowService | None = None) -> None:
-        """See `SupervisedService`. A failure names the user, because many images expect their own."""
+        """See `SupervisedService`. A failure names the user if the image may expect its own."""
         try:
             await super().start(command, follow)
         except ExecutionError as failure:
             if failure.failure is not FailureClass.FAILURE or self._imposed_user is None:
+                raise
+            image = await self.image()
+            if not (image.user or image.volumes or _ABOUT_USERS.search(failure.reason)):
                 raise
             raise ExecutionError(failure.failure, f"{failure.reason}; {await self._user_hint()}") from None
 

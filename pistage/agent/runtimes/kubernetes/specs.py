@@ -259,7 +259,7 @@ def pod_of(
     }
     labels = {"cluster": assign.cluster_id, "run": assign.run_id, "attempt": assign.attempt_id}
     about = {f"{LABEL}run": f"{assign.run_name}#{assign.run_number}", f"{LABEL}task": task.name}
-    metadata = owner.metadata(pod_name(assign), **labels) | {"annotations": about}
+    metadata: Manifest = owner.metadata(pod_name(assign), **labels) | {"annotations": about}
     if owner.program_uid:
         # `kubectl drain` demands a controller. The Job cannot be one: it would release or delete the pod.
         controller = {"apiVersion": "v1", "kind": "ConfigMap", "name": owner.program, "uid": owner.program_uid}

@@ -167,6 +167,21 @@ async def test_a_limit_on_ephemeral_storage_fails_the_task_only_if_it_is_its_own
     assert (result.state, "Evicted" in result.reason) == (State.FAILED if is_own else State.LOST, True), result.reason
 
 
+@by_night
+async def test_an_eviction_for_a_disk_limit_is_recognized_though_the_pod_has_succeeded(
+    master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent, namespace: Namespace, tmp_path: Path
+) -> None:
+    template = template_file(tmp_path, {"volumes": [{"name": "workspace", "emptyDir": {"sizeLimit": "1Mi"}}]})
+    agent = await start_agent(**settings_in(namespace, kubernetes_template=template))
+    await printed(master, assign := await master.assign(task(script(UNTIL_GO))), b"on")
+    await stop_agent(agent)  # without its exec, the supervisor exits with 0
+    await in_pod(namespace, assign, "head -c 5000000 /dev/zero >/workspace/large")
+    await namespace.until("pods", lambda pods: pods[0]["status"]["phase"] != "Running")
+    await start_agent(**settings_in(namespace))
+    result = (await master.finished(assign)).result
+    assert (result.state, "exceeds the limit" in result.reason) == (State.FAILED, True), result.reason
+
+
 @pytest.mark.parametrize(
     ("items", "expected"),
     [

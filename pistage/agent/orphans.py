@@ -11,7 +11,7 @@ from typing import Final, Protocol, runtime_checkable
 from pistage.agent.runtimes.common.contract import ExecutionError, Runtime
 from pistage.agent.session.master_calls import MasterCalls
 from pistage.errors import PistageError
-from pistage.wire.orphans import ORPHANS_PATH, OWNERS_MAX, ObjectOwner, ObjectOwners
+from pistage.wire.orphans import ORPHANS_PATH, OWNERS_MAX, WorkOwner, WorkOwners
 from pistage.wire.stored_files import pack_fields, unpack_fields
 
 log = logging.getLogger(__name__)
@@ -24,10 +24,10 @@ _BEFORE_RETRY_S: Final = 10.0
 class OrphanFinder(Protocol):
     """A runtime whose containers outlive a data directory. Processes end with their agent, pods with their lease."""
 
-    async def other_owners(self, cluster_id: str) -> Collection[ObjectOwner]:
+    async def other_owners(self, cluster_id: str) -> Collection[WorkOwner]:
         """The owners of what other agents of the cluster have created here. ExecutionError if that fails."""
 
-    async def remove_owned(self, owner: ObjectOwner) -> None:
+    async def remove_owned(self, owner: WorkOwner) -> None:
         """Remove all that has exactly this owner. ExecutionError if some of it stays."""
 
 
@@ -66,10 +66,10 @@ class OrphanSweeper:
             except ExecutionError as error:
                 log.warning("agent=%s run=%s attempt=%s left orphans, which are removed later: %s", *about, error)
 
-    async def _fetch_orphaned(self, owners: tuple[ObjectOwner, ...]) -> set[ObjectOwner]:
-        orphaned: set[ObjectOwner] = set()
+    async def _fetch_orphaned(self, owners: tuple[WorkOwner, ...]) -> set[WorkOwner]:
+        orphaned: set[WorkOwner] = set()
         for first in range(0, len(owners), OWNERS_MAX):
-            asked = pack_fields(ObjectOwners(owners=owners[first : first + OWNERS_MAX]))
+            asked = pack_fields(WorkOwners(owners=owners[first : first + OWNERS_MAX]))
             answer = await self._calls.ask("POST", ORPHANS_PATH, asked, wait_s=0)
-            orphaned.update(unpack_fields(ObjectOwners, answer).owners)
+            orphaned.update(unpack_fields(WorkOwners, answer).owners)
         return orphaned.intersection(owners)

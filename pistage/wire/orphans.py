@@ -12,7 +12,7 @@ ORPHANS_PATH: Final = "/agent/v1/orphans"
 OWNERS_MAX: Final = 500
 
 
-class ObjectOwner(Frozen):
+class WorkOwner(Frozen):
     """For whom something was created. `attempt_id` is "" if it belongs to the whole run."""
 
     cluster_id: str
@@ -21,7 +21,7 @@ class ObjectOwner(Frozen):
     attempt_id: str
 
 
-class ObjectOwners(Frozen):
+class WorkOwners(Frozen):
     """The request. The answer has those whose objects can be removed."""
 
-    owners: Annotated[tuple[ObjectOwner, ...], Meta(max_length=OWNERS_MAX)]
+    owners: Annotated[tuple[WorkOwner, ...], Meta(max_length=OWNERS_MAX)]

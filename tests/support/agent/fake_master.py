@@ -18,7 +18,7 @@ from pistage.core.model import AgentInfo, HoldOutcome
 from pistage.core.plans.plan import Block, Context, Network, Node, Program, Step, Task, Volume
 from pistage.errors import Code, PistageError
 from pistage.wire.git import CHECKOUT_PATH, CheckoutAccess
-from pistage.wire.orphans import ORPHANS_PATH, ObjectOwners
+from pistage.wire.orphans import ORPHANS_PATH, WorkOwners
 from pistage.wire.shells import AGENT_SHELLS_PATH, ShellAnswer
 from pistage.wire.stored_files import pack_fields, unpack_fields
 from tests.support.agent.fake_files import FakeFiles
@@ -84,9 +84,9 @@ class FakeMaster:
             await socket.close()
 
     async def _tell_orphans(self, request: web.Request) -> web.Response:
-        asked = unpack_fields(ObjectOwners, await request.read()).owners
+        asked = unpack_fields(WorkOwners, await request.read()).owners
         found = tuple(one for one in asked if (one.attempt_id or one.run_id) in self.orphans)
-        return web.Response(body=pack_fields(ObjectOwners(owners=found)))
+        return web.Response(body=pack_fields(WorkOwners(owners=found)))
 
     async def _give_access(self, _: web.Request) -> web.Response:
         return web.Response(body=pack_fields(self.access))

@@ -10,7 +10,7 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.engine.shortages import retry_during_shortage
 from pistage.core import ids
-from pistage.wire.orphans import ObjectOwner
+from pistage.wire.orphans import WorkOwner
 
 _NOT_FOUND = 404
 
@@ -64,7 +64,7 @@ class Objects:
         for kind in ("networks", "volumes"):
             await self._remove(kind, labels, lambda has: not _is_live(has, attempts, runs))
 
-    async def fetch_owners(self, cluster_id: str) -> set[ObjectOwner]:
+    async def fetch_owners(self, cluster_id: str) -> set[WorkOwner]:
         """The owners of all containers, networks and volumes of a cluster."""
         return {
             owner
@@ -74,7 +74,7 @@ class Objects:
             if kind != "containers" or _has_our_name(known)
         }
 
-    async def remove_owned(self, owner: ObjectOwner) -> None:
+    async def remove_owned(self, owner: WorkOwner) -> None:
         """Remove all that has exactly this owner."""
         labels = {"pistage.run": owner.run_id}
         for container in await self._engine.listed("containers", _filters(labels)):
@@ -102,9 +102,9 @@ class Objects:
             raise refusal
 
 
-def _owner_in(labels: Mapping[str, str]) -> ObjectOwner:
+def _owner_in(labels: Mapping[str, str]) -> WorkOwner:
     keys = ("cluster", "agent", "run", "attempt")
-    return ObjectOwner(**{f"{key}_id": labels.get(f"pistage.{key}", "") for key in keys})
+    return WorkOwner(**{f"{key}_id": labels.get(f"pistage.{key}", "") for key in keys})
 
 
 def _has_our_name(container: Mapping[str, Any]) -> bool:

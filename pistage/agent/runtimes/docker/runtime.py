@@ -20,7 +20,7 @@ from pistage.agent.runtimes.docker.executor import DockerExecutor
 from pistage.agent.runtimes.docker.failures import translated_errors
 from pistage.agent.runtimes.docker.resources import DockerResources
 from pistage.wire import Assign
-from pistage.wire.orphans import ObjectOwner
+from pistage.wire.orphans import WorkOwner
 
 T = TypeVar("T")
 
@@ -120,11 +120,11 @@ class DockerRuntime(DockerResources):
             DiskCache(directory=root, list_unused=self.packages.shelf.list_unused),
         ]
 
-    async def other_owners(self, cluster_id: str) -> Collection[ObjectOwner]:
+    async def other_owners(self, cluster_id: str) -> Collection[WorkOwner]:
         with translated_errors():
             return [one for one in await self.objects.fetch_owners(cluster_id) if one.agent_id != self.agent_id]
 
-    async def remove_owned(self, owner: ObjectOwner) -> None:
+    async def remove_owned(self, owner: WorkOwner) -> None:
         with translated_errors():
             await self.objects.remove_owned(owner)
 

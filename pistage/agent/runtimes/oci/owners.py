@@ -13,7 +13,7 @@ from typing import Final
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.background import run_in_thread
 from pistage.core.plans.plan import FailureClass
-from pistage.wire.orphans import ObjectOwner
+from pistage.wire.orphans import WorkOwner
 
 _VARIABLE: Final = "PISTAGE_CONTAINER_OWNER"
 _OWNER: Final = re.compile(
@@ -22,23 +22,23 @@ _OWNER: Final = re.compile(
 _SIGNALS_MAX, _AGAIN_S = 50, 0.1
 
 
-def variables_of(owner: ObjectOwner) -> dict[str, str]:
+def variables_of(owner: WorkOwner) -> dict[str, str]:
     """What marks the runc of a container. The container does not get it."""
     return {_VARIABLE: f"{owner.cluster_id}/{owner.agent_id}/{owner.run_id}/{owner.attempt_id}"}
 
 
-def find_owners() -> dict[int, ObjectOwner]:
+def find_owners() -> dict[int, WorkOwner]:
     """The owners of the containers that this user may end, by the process id of their runc. It blocks."""
     owners = {}
     for process in Path("/proc").iterdir():
         with suppress(OSError):
             is_runc = process.name.isdigit() and b"\0run\0--preserve-fds\0" in (process / "cmdline").read_bytes()
             if is_runc and (found := _OWNER.search("\0" + os.fsdecode((process / "environ").read_bytes()))):
-                owners[int(process.name)] = ObjectOwner(**found.groupdict())
+                owners[int(process.name)] = WorkOwner(**found.groupdict())
     return owners
 
 
-async def end_containers(owner: ObjectOwner) -> None:
+async def end_containers(owner: WorkOwner) -> None:
     """End its containers: runc passes the signal on, and removes their control groups. ExecutionError if one stays."""
     for _ in range(_SIGNALS_MAX):
         if not (pids := [pid for pid, one in (await run_in_thread(find_owners)).items() if one == owner]):

@@ -45,7 +45,7 @@ from pistage.errors import Code, PistageError
 from pistage.value import replace
 from pistage.wire import Assign, new_id
 from pistage.wire.clock import boot_id
-from pistage.wire.orphans import ObjectOwner
+from pistage.wire.orphans import WorkOwner
 
 log = logging.getLogger(__name__)
 
@@ -185,7 +185,7 @@ class OciRuntime:
     ) -> Executor:
         assert self._opened is not None, "work comes after `open`"
         machine, packages = self._opened
-        owner = ObjectOwner(
+        owner = WorkOwner(
             cluster_id=assign.cluster_id, agent_id=self._agent_id(), run_id=assign.run_id, attempt_id=assign.attempt_id
         )
         machine = replace(machine, runc=replace(machine.runc, marks=owners.variables_of(owner)))
@@ -197,11 +197,11 @@ class OciRuntime:
         shelf = DiskCache(directory=machine.packages, list_unused=packages.shelf.list_unused)
         return [machine.images.disk_cache(needed), shelf]
 
-    async def other_owners(self, cluster_id: str) -> Collection[ObjectOwner]:
+    async def other_owners(self, cluster_id: str) -> Collection[WorkOwner]:
         found = (await run_in_thread(owners.find_owners)).values()
         return {one for one in found if one.cluster_id == cluster_id and one.agent_id != self._agent_id()}
 
-    async def remove_owned(self, owner: ObjectOwner) -> None:
+    async def remove_owned(self, owner: WorkOwner) -> None:
         """See `OrphanFinder`. Their files and volumes are in the other agent's directory, or gone with it."""
         await owners.end_containers(owner)
 

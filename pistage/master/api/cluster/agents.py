@@ -28,7 +28,7 @@ from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
 from pistage.value import Mutable
-from pistage.wire.orphans import ORPHANS_PATH, ObjectOwners
+from pistage.wire.orphans import ORPHANS_PATH, WorkOwners
 from pistage.wire.stored_files import pack_fields, unpack_fields
 
 
@@ -117,13 +117,13 @@ class AgentHandlers(Mutable, kw_only=False):
     @Route("POST", ORPHANS_PATH, Permission.AGENT, By.READ)
     @summary("Tell an agent which containers, networks and volumes of lost agents it can remove from its machine.")
     async def orphans(self, request: web.Request) -> web.Response:
-        asked = unpack_fields(ObjectOwners, await http.read_body(request, bytes_max=limits.MIB)).owners
+        asked = unpack_fields(WorkOwners, await http.read_body(request, bytes_max=limits.MIB)).owners
         is_restored = await unconfirmed_restore(self.replica.reader) is not None  # the state may lack live work
         async with self.replica.reader.snapshot() as snapshot:
             cluster_id = await cluster_queries.cluster_id(snapshot)
             ours = () if is_restored else (one for one in asked if one.cluster_id == cluster_id)
             found = [one for one in ours if await attempt_queries.is_orphaned(snapshot, one)]
-        return web.Response(body=pack_fields(ObjectOwners(owners=tuple(found))))
+        return web.Response(body=pack_fields(WorkOwners(owners=tuple(found))))
 
     async def _set_drain(self, request: web.Request, *, is_draining: bool, until: int | None = None) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:

@@ -14,7 +14,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.value import Frozen
 from pistage.wire.git import CheckoutRequest
-from pistage.wire.orphans import ObjectOwner
+from pistage.wire.orphans import WorkOwner
 from pistage.wire.secrets import RegistryLoginRequest, SecretsRequest
 
 
@@ -66,7 +66,7 @@ async def live_runs(snapshot: Snapshot, agent_id: str) -> list[str]:
     return [row[0] for row in rows]
 
 
-async def is_orphaned(snapshot: Snapshot, owner: ObjectOwner) -> bool:
+async def is_orphaned(snapshot: Snapshot, owner: WorkOwner) -> bool:
     """Whether its attempt, or without one its run, is over, and its agent is not there to clean up."""
     return bool(await snapshot.value(_IS_ORPHANED, (owner.agent_id, owner.attempt_id, owner.run_id)))
 

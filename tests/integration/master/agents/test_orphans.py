@@ -5,21 +5,21 @@ from pathlib import Path
 from pistage import wire
 from pistage.master import recovery
 from pistage.value import replace
-from pistage.wire.orphans import ORPHANS_PATH, ObjectOwner, ObjectOwners
+from pistage.wire.orphans import ORPHANS_PATH, WorkOwner, WorkOwners
 from pistage.wire.stored_files import pack_fields, unpack_fields
 from tests.support.master.fakes import Api, a_master, an_agent
 
 
-async def orphans_of(api: Api, *owners: ObjectOwner) -> tuple[ObjectOwner, ...]:
-    async with api.session.post(api.url + ORPHANS_PATH, data=pack_fields(ObjectOwners(owners=owners))) as answer:
-        return unpack_fields(ObjectOwners, await answer.read()).owners
+async def orphans_of(api: Api, *owners: WorkOwner) -> tuple[WorkOwner, ...]:
+    async with api.session.post(api.url + ORPHANS_PATH, data=pack_fields(WorkOwners(owners=owners))) as answer:
+        return unpack_fields(WorkOwners, await answer.read()).owners
 
 
 async def test_what_is_live_or_of_another_cluster_or_in_doubt_is_no_orphan(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, welcome):
         run = await api.submit()
         await agent.accept(assign := await agent.receive(wire.Assign))
-        of_run = ObjectOwner(cluster_id=welcome.cluster_id, agent_id=wire.new_id(), run_id=run["id"], attempt_id="")
+        of_run = WorkOwner(cluster_id=welcome.cluster_id, agent_id=wire.new_id(), run_id=run["id"], attempt_id="")
         live, unknown = replace(of_run, attempt_id=assign.attempt_id), replace(of_run, attempt_id=wire.new_id())
         asked = (of_run, live, unknown, replace(unknown, cluster_id="other"), replace(live, agent_id=agent.id))
         assert await orphans_of(api, *asked) == (unknown,)

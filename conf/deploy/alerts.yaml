@@ -28,8 +28,11 @@ groups:
         for: 5m
         annotations: {summary: "{{ $value }} agents are lost: see pistage agent ls"}
 
+      # Where each task waits for a new machine, short tasks can all run between two scrapes.
       - alert: PistageTasksStuck
-        expr: max(pistage_tasks{state="queued"}) > 0 and max(pistage_tasks{state="running"}) == 0
+        expr: >-
+          max(pistage_tasks{state="queued"}) > 0 and max(pistage_tasks{state="running"}) == 0
+          unless sum(rate(pistage_task_wait_seconds_count[5m])) > 0
         for: 15m
         annotations: {summary: "{{ $value }} tasks are queued and none is running: see pistage why RUN"}
 

@@ -46,6 +46,19 @@ tests:
           - {labels: '{alertname="PistageTracesFail"}', value: 1}
           - {labels: '{alertname="PistageTasksWaitLong"}', value: 1}
 
+  - name: one-task agents that boot for minutes and finish between two scrapes raise no alert, until none comes
+    interval: 1m
+    input_series:
+      - {series: 'pistage_tasks{state="queued"}', values: 0x59 9x120}
+      - {series: 'pistage_tasks{state="running"}', values: 0x180}
+      - {series: 'pistage_agents{state="lost"}', values: 0x70 1 0x108}
+      - {series: 'pistage_agents_up{status="accepting"}', values: 0x180}
+      - {series: 'pistage_agents_up{status="starting"}', values: 0x59 1x39 0x80}
+      - {series: pistage_task_wait_seconds_count, values: _x65 1x4 2x9 3x9 4x9 5x80}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[3h])', eval_time: 110m, exp_samples: []}
+      - {expr: *firing, eval_time: 2h, exp_samples: [{labels: '{alertname="PistageTasksStuck"}', value: 1}]}
+
   - name: a cluster without any backup raises an alert
     interval: 1m
     input_series:

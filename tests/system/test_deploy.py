@@ -121,7 +121,8 @@ async def test_what_is_watched_is_what_a_master_serves(tmp_path: Path) -> None:
     rules = yaml.safe_load((DEPLOY / "alerts.yaml").read_text(encoding="utf-8"))
     board = json.loads((DEPLOY / "grafana.json").read_text(encoding="utf-8"))
     asked = " ".join([*expressions(rules), *expressions(board)])
-    assert names_in(asked) <= names | {f"{name}_bucket" for name in re.findall(r"TYPE (\w+) histogram", served)}
+    histograms = re.findall(r"TYPE (\w+) histogram", served)
+    assert names_in(asked) <= names | {f"{name}_{part}" for name in histograms for part in ("bucket", "count")}
     assert {state for found in re.findall(r'state=~?"([\w|]+)"', asked) for state in found.split("|")} <= states
     page = (ROOT / "docs/reference/metrics.md").read_text(encoding="utf-8")
     assert set(re.findall(r"^\| `(pistage_\w+)` \|", page, re.MULTILINE)) == names

@@ -107,7 +107,7 @@ class TraceExporter:
     async def _send(self, session: aiohttp.ClientSession, batch: Sequence[TraceSpan], *, newest: Row) -> None:
         for tries in itertools.count(1):
             result = await self._endpoint.export(session, batch)
-            self._status.is_failing = bool(result.problem)
+            self._status.is_failing = result.is_retryable or result.rejected == len(batch)
             if not result.is_retryable or self._is_expired(newest):
                 break
             delay_s = retry_delay_ms(min(tries, _BACKOFF_STEPS), random.random(), result.retry_after_ms) / 1000

@@ -74,8 +74,12 @@ async def _below_task(
     for attempt in attempts:
         parent = task
         if len(attempts) > 1:
-            about = {**_placement(attempt), **_outcome("pistage.attempt.result", attempt["state"], attempt["failure"])}
+            key = "pistage.attempt.result"
+            result = {key: "moved"} if attempt["is_returned"] else _outcome(key, attempt["state"], attempt["failure"])
+            about = {**_placement(attempt), **result}
             yield (parent := _child(task, span_id_of(attempt["id"]), f"attempt {attempt['number']}", attempt, about))
+        if attempt["is_returned"]:  # no step has begun
+            continue
         async with reader.single() as snapshot:
             steps = await span_queries.steps(snapshot, attempt["id"])
         for step in steps:

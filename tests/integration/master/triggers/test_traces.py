@@ -33,6 +33,7 @@ from tests.support.master.fakes import HELLO_YAML, Api, a_master, an_agent
 from tests.support.master.reuse import Site, a_real_agent, put, run
 from tests.support.master.three_masters import three_masters
 from tests.support.master.triggers.traces import a_cancelled_run, spans_in, trace_of, traces_of
+from tests.support.prometheus import samples_in
 
 SPANS = [TraceSpan(trace_id="1" * 32, id=digit * 16, name="a", start=1, end=2, attributes={}) for digit in "123"]
 #: What an instrumented tool does.
@@ -205,6 +206,25 @@ async def test_a_step_ends_with_its_attempt_and_inside_its_task(api: Api, collec
             assert step.span.start_time_unix_nano <= step.span.end_time_unix_nano <= task.span.end_time_unix_nano
 
 
+async def test_an_attempt_that_moved_is_no_error_and_is_not_measured(api: Api, collector: FakeReceiver) -> None:
+    lost = Result(state=State.LOST, failure=FailureClass.LOST)
+    async with an_agent(api) as (agent, _):
+        await api.submit()
+        key = key_of(await agent.receive(wire.Assign))
+        await agent.report(
+            c.Accepted(**key),
+            c.StepFinished(**key, step="1", result=lost),
+            c.Finished(**key, result=lost, is_returned=True),
+        )
+        await agent.accept(assign := await agent.receive(wire.Assign))
+        await agent.finish(assign)
+    task = await trace_of(collector, assign.run_id) / "main"
+    assert [one.result for one in (task, *task.children)] == ["success", "moved", "success"]
+    assert task.shape == {"attempt 1": {}, "attempt 2": {"step 1": {}}}
+    samples = samples_in((await api.call("GET", "/metrics"))[1])
+    assert [count for series, count in samples.items() if "_seconds_count" in series] == [1, 1]
+
+
 @pytest.mark.parametrize("legs", [2, *nightly.only(40)])
 async def test_a_large_run_is_sent_in_small_requests(legs: int, api: Api, collector: FakeReceiver) -> None:
     task = {"matrix": {"n": list(range(legs))}, "steps": [{"name": "語" * 200, "run": "true"}] * 250}
@@ -269,6 +289,16 @@ async def test_the_operator_sees_an_outage_and_what_it_cost(
     await metrics_become(api, spans_dropped_total=4)
     await trace_of(collector, await a_cancelled_run(api))
     assert waiting not in traces_of(collector)
+
+
+async def test_a_collector_that_takes_some_spans_is_not_failing(api: Api, collector: FakeReceiver) -> None:
+    async def partly(request: web.Request) -> web.Response:
+        return web.json_response({"partialSuccess": {"rejectedSpans": "1"}})
+
+    collector.answer = partly
+    await a_cancelled_run(api)
+    await metrics_become(api, spans_sent_total=1, spans_dropped_total=1)
+    assert samples_in((await api.call("GET", "/metrics"))[1])["pistage_trace_export_failing"] == 0
 
 
 async def test_a_run_that_cannot_be_read_does_not_stop_the_export(
@@ -375,7 +405,7 @@ async def test_a_key_can_be_rotated_and_is_never_logged(collector: FakeReceiver,
     collector.answer = refuse
     (file := tmp_path / "headers").write_text("Authorization: Bearer first")
     endpoint = OtlpEndpoint(collector.url, file)
-    file.write_text("# rotated\r\n\r\nAuthorization: Bearer a:b\r\n")
+    file.write_text("# rotated\r\n\r\nAuthorization: Bearer a:b\r\n", encoding="utf-8-sig")
     assert (await export(endpoint)).problem == "it answered 401: 'unknown: Bearer ***'"
     assert "Bearer a:b" in collector.got[0].headers.values()
     file.unlink()

@@ -20,13 +20,13 @@ SELECT task.position, name, task.state, leg_of, kept_from, task.finished_at, att
   COALESCE(task.started_at, (
     SELECT MIN(started_at) FROM task AS leg INDEXED BY task_leg WHERE leg.run_id = ?1 AND leg.leg_of = task.position
   )) AS started_at
-FROM task LEFT JOIN attempt ON attempt.id = task.attempt_id
+FROM task LEFT JOIN attempt ON attempt.id = task.attempt_id AND attempt.is_returned IS NULL
 LEFT JOIN task_values ON task_values.run_id = task.run_id AND task_values.position = task.position
 WHERE task.run_id = ?1 ORDER BY task.position
 """
 _ATTEMPTS: Final = """
 SELECT attempt.id, number, attempt.state, failure, assigned_at AS started_at, finished_at, runtime, agent_id,
-  agent.name AS agent
+  agent.name AS agent, is_returned
 FROM attempt LEFT JOIN agent ON agent.id = agent_id WHERE run_id = ? AND position = ? ORDER BY number, fence
 """
 _STEPS: Final = "SELECT id, state, failure, exit_code, started_at, finished_at FROM step WHERE attempt_id = ?"

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from pistage.agent.journal.entries import Journal, JournalError
 from pistage.agent.session.connection import Send
-from pistage.wire import STOPPING, Leaving
+from pistage.wire import STARTING, STOPPING, Leaving
 
 log = logging.getLogger(__name__)
 
@@ -65,7 +65,7 @@ class Admission:
         """Refuse work while the runtime, or the disk, has a `trouble`; "" ends it."""
         if not trouble:
             self._reopen(of)
-        elif of not in self._refusals:
+        elif self._refusals.get(of) in {None, STARTING}:
             self._say_closed(trouble)
             self._close(of, trouble)
 

@@ -45,6 +45,7 @@ from pistage.core.plans.plan import FailureClass, OnPartition
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 from pistage.wire import (
+    STARTING,
     AskImages,
     Assign,
     Cancel,
@@ -249,7 +250,7 @@ class AgentService:
         if not self._entries:
             await asyncio.wait([opening], timeout=_OPENING_S)
             if not opening.done():
-                self._admission.note_trouble(self._runtime.trouble or "the agent is starting")
+                self._admission.note_trouble(self._runtime.trouble or STARTING)
                 session = group.create_task(self._keep_session())
         await opening
         return session
@@ -344,7 +345,7 @@ class AgentService:
         """Renew the lease from the time the answered heartbeat was sent, and look whether work can be taken."""
         assert self._lease is not None, "there is no session before there is a lease"
         self._lease.renew(sent_s)
-        if self._is_open:
+        if self._is_open or self._runtime.trouble:
             self._admission.note_trouble(self._runtime.trouble)
 
     def received(self, message: ToAgent) -> None:

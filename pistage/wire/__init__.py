@@ -10,6 +10,7 @@ from pistage.wire.codecs import available as available_codecs
 from pistage.wire.packing import continue_ids_after, new_id, pack_value, unpack_value
 from pistage.wire.session import (
     PROTOCOL,
+    STARTING,
     STOPPING,
     AgentHeartbeat,
     AskImages,

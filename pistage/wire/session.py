@@ -25,6 +25,8 @@ from pistage.wire.codecs import Codec, compress, decompress
 from pistage.wire.packing import pack_value, pack_with_bytes, unpack_value
 
 PROTOCOL: Final = 2
+#: The refusal of an agent whose runtime is not open yet, and has reported no fault.
+STARTING: Final = "the agent is starting"
 #: The refusal of an agent that is about to exit. After any other, it comes back.
 STOPPING: Final = "the agent is stopping"
 

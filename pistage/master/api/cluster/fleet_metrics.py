@@ -19,7 +19,7 @@ from pistage.master.api.cluster.demand import waiting_work
 from pistage.master.group.replica import Replica
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import cluster_queries
-from pistage.wire import STOPPING
+from pistage.wire import STARTING, STOPPING
 from pistage.wire.metrics import Histogram, Metric, Samples
 
 _OF_TASK: Final = ("queue", "project", "agent")
@@ -44,8 +44,8 @@ _DEMANDS: Final[dict[str, tuple[Literal["tasks", "cpus_milli", "memory_bytes"], 
     "memory_bytes": ("memory_bytes", 1, "Memory of the tasks"),
 }
 #: Refusals that are no fault. Released agents send only the text.
-_ORDINARY: Final = {"": "accepting", "the agent is starting": "starting", STOPPING: "stopping"}
-_STATUSES: Final = (*_ORDINARY.values(), "draining", "disconnected", "refusing")
+_ORDINARY: Final = {"": "accepting", STARTING: "starting", STOPPING: "stopping"}
+_STATUSES: Final = (*_ORDINARY.values(), "draining", "spent", "disconnected", "refusing")
 
 FLEET_METRICS: Final = {
     _TIMES["wait"]: Metric("Time that tasks waited for a place.", "A rising 90th percentile", _OF_TASK, _BUCKETS_S),
@@ -107,6 +107,8 @@ class FleetMetrics:
             return "draining"
         if not self._sessions.is_connected(agent["id"]):
             return "disconnected"
+        if agent["once"] == "spent":
+            return "spent"
         return _ORDINARY.get(self._sessions.refusal_of(agent["id"]), "refusing")
 
 

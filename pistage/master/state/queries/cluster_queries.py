@@ -9,6 +9,7 @@ from typing import Final, Literal
 
 from pistage.core.machine import meta
 from pistage.core.machine.access.owners import DependentKind
+from pistage.core.machine.placement.one_task import ONCE
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.access.dependent_queries import stop_reason
 
@@ -80,8 +81,8 @@ async def reservations(snapshot: Snapshot) -> list[Row]:
 
 
 _REPOSITORIES: Final = "SELECT project, name, owner, problem != '' FROM repository ORDER BY project, name"
-_OFFERS: Final = """
-SELECT id, is_draining, slots, cpus_milli, memory_bytes, projects,
+_OFFERS: Final = f"""
+SELECT id, is_draining, slots, cpus_milli, memory_bytes, projects, {ONCE} AS once,
   CASE WHEN json_valid(info) THEN json_extract(info, '$.labels') END AS labels
 FROM agent LEFT JOIN agent_projects ON agent_id = id WHERE state = 'up' ORDER BY id
 """

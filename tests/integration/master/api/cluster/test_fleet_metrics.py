@@ -11,6 +11,7 @@ from aiohttp.test_utils import make_mocked_request
 
 from pistage import wire
 from pistage.agent.admission import Admission
+from pistage.agent.runtimes.process.host import HostRuntime
 from pistage.core import commands as c
 from pistage.core.commands import versions
 from pistage.core.repositories.settings import Repository
@@ -24,8 +25,10 @@ from tests.support import nightly
 from tests.support.master.backup.clusters import a_build, back_up, context_of, restore
 from tests.support.master.costs import without_clocks
 from tests.support.master.fakes import HELLO_YAML, Api, a_master, an_agent
+from tests.support.master.invited import a_line, connected, join, shown
 from tests.support.master.people import a_user
 from tests.support.master.repositories import NOWHERE
+from tests.support.master.reuse import a_real_agent
 from tests.support.master.three_masters import three_masters
 from tests.support.prometheus import check_metrics, samples_in
 from tests.support.waiting import until
@@ -88,6 +91,30 @@ async def test_only_an_agent_with_a_fault_is_refusing(tmp_path: Path) -> None:
         assert await scraped(api, "pistage_agents{") == {'state="up"}': 1, 'state="lost"}': 0}
         await api.call("POST", f"/api/v1/agents/{agent.id}/drain")
         await until_shown(api, "pistage_agents_up", {'{status="draining"}': 1})
+
+
+async def test_an_agent_whose_runtime_fails_late_in_its_start_is_refusing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pistage.agent.service._OPENING_S", 0)
+    monkeypatch.setattr(HostRuntime, "open", lambda *_: asyncio.Event().wait())
+    (tmp_path / "agent" / "workspaces").mkdir(parents=True)
+    async with a_master(tmp_path / "m") as api, a_real_agent([api.url], tmp_path):
+        await until_shown(api, "pistage_agents_up", {'{status="starting"}': 1})
+        monkeypatch.setattr(HostRuntime, "trouble", "its server does not answer")
+        await until_shown(api, "pistage_agents_up", {'{status="refusing"}': 1})
+
+
+async def test_a_one_task_agent_offers_nothing_beyond_its_task(tmp_path: Path) -> None:
+    agent_id = wire.new_id()
+    async with a_master(tmp_path, lease=LEASE_S) as api, shown(api, agent_id) as own:
+        await join(api, await a_line(api, is_once=True), agent_id)
+        async with connected(own, agent_id) as (agent, _):
+            await until_shown(api, "pistage_agents_up", {'{status="accepting"}': 1})
+            await api.submit()
+            await agent.receive(wire.Assign)
+            assert await scraped(api, "pistage_offered_slots") == {'{projects=""}': 1}
+            await until_shown(api, "pistage_agents_up", {'{status="spent"}': 1})
 
 
 async def test_promtool_takes_the_metrics_whatever_the_labels_are(tmp_path: Path) -> None:

@@ -16,6 +16,8 @@ from pistage.core.scheduler.places import OrderedPlaces
 from pistage.core.scheduler.projects import ProjectLoad
 from pistage.value import Mutable, field, replace
 
+#: Queue, priority, owner, whether untrusted, whether of a backfill, and project.
+BandKey = tuple[str, int, str, bool, bool, str]
 _IDLE_MAX = 1_000
 _CHECKS_AT_ONCE = 20_000  # checks whether an agent has room for a shape; about ten milliseconds
 _CHECKS_IN_A_ROW = 32
@@ -44,6 +46,7 @@ class Shape(Mutable, kw_only=False, eq=False):
     _rankings: dict[Placing, _Ranking] = field(default_factory=dict)
     project: ProjectLoad = field(default_factory=ProjectLoad)
     refused_by: frozenset[str] = frozenset()
+    bands: dict[BandKey, None] = field(default_factory=dict)  # those of its lines
 
     def suits(self, agent: AgentLoad) -> bool:
         """Whether its tasks could run on the agent if it were idle."""

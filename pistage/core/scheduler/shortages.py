@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
 
 from pistage.core.demand import Demand
 from pistage.core.scheduler.projects import ProjectLoad, amounts_of
 from pistage.core.scheduler.shapes import Shape
 from pistage.core.scheduler.view import View
-from pistage.core.scheduler.waiting_lines import Gates, WaitingLine
+from pistage.core.scheduler.waiting_lines import Gate, Gates, WaitingLine
 from pistage.value import Frozen
+
+#: For each shape. There are more only if runs have a queue or a group each; those count once the first have started.
+LINES_MAX: Final = 100
+_UNGROUPED, _BEGUN = Gate(), Gate(is_begun=True)
 
 
 class Shortage(Frozen):
@@ -21,8 +28,8 @@ class Shortage(Frozen):
 
 
 def shortages(view: View, now: int) -> list[Shortage]:
-    """Of 100 runs with `concurrency: 1`, one counts. The cost depends on lines and limits, not on the tasks."""
-    lines = [line for band in view.bands.values() for line in band.all_lines() if line.shape.pin is None]
+    """Of 100 runs with `concurrency: 1`, one counts. The cost depends on shapes and limits, not on the tasks."""
+    lines = [line for one in view.shapes if one.pin is None for line in islice(_open_lines(view, one), LINES_MAX)]
     lines.sort(key=lambda line: (-line.band.level(now), line.first))
     counts, begun = Counter[Shape](), list[str]()
     reserved: dict[ProjectLoad, list[int]] = {}
@@ -41,11 +48,21 @@ def shortages(view: View, now: int) -> list[Shortage]:
     return [Shortage(project=one.project.name, demand=one.demand, tasks=n) for one, n in counts.items() if n]
 
 
+def _open_lines(view: View, shape: Shape) -> Iterator[WaitingLine]:
+    for key in shape.bands:
+        band = view.bands[key]
+        lines = band.lines[shape]
+        if view.gates.is_open(band, _UNGROUPED):
+            yield from (line for gate, line in lines.items() if view.gates.is_open(band, gate))
+        elif _BEGUN in lines:
+            yield lines[_BEGUN]
+
+
 def _let_through(gates: Gates, line: WaitingLine, most: int, begun: list[str]) -> int:
     """How many tasks of the line its limits admit. Their runs hold places in `gates`, and are added to `begun`."""
     band, gate = line.band, line.gate
     if gate.is_begun or (gate.group is None and band.queue.limit is None and band.project.quota.runs is None):
-        return most if gates.is_open(band, gate) else 0
+        return most
     for count, (_, run_id, _) in zip(range(most), line, strict=False):
         if run_id not in gates.begun:
             if not gates.is_open(band, gate):

@@ -17,7 +17,7 @@ from pistage.core.scheduler.fleet import Fleet
 from pistage.core.scheduler.held_shapes import HeldShapes
 from pistage.core.scheduler.places import place_of
 from pistage.core.scheduler.projects import ProjectLoad
-from pistage.core.scheduler.shapes import Shape, Shapes
+from pistage.core.scheduler.shapes import BandKey, Shape, Shapes
 from pistage.core.scheduler.waiting_lines import Band, Gate, Gates, WaitingLine
 from pistage.value import Mutable, replace
 
@@ -49,7 +49,7 @@ class View:
         self.fleet = Fleet()
         self.shapes = Shapes()
         self.queues: dict[str, QueueSettings] = {}
-        self.bands: dict[tuple[str, int, str, bool, bool, str], Band] = {}
+        self.bands: dict[BandKey, Band] = {}
         self.gates = Gates()
         self.held = HeldShapes()
         self.due: dict[Shape, None] = {}  # shapes of which a task may be placeable
@@ -275,7 +275,7 @@ class View:
         line = band.lines.setdefault(shape, {}).get(gate)
         if line is None:
             line = band.lines[shape][gate] = WaitingLine(band, shape, gate)
-            shape.lines[line] = None
+            shape.lines[line] = shape.bands[_band_key(task)] = None
             if gate.group is not None:
                 self._lines_of_group.setdefault(gate.group, {})[line] = None
                 if not band.is_backfill:
@@ -299,7 +299,7 @@ class View:
         if not line:
             del line.band.lines[line.shape][line.gate]
             if not line.band.lines[line.shape]:
-                del line.band.lines[line.shape]
+                del line.band.lines[line.shape], line.shape.bands[_band_key(entry.task)]
             del line.shape.lines[line]
             if line.gate.group is not None:
                 self._leave_group(line, line.gate.group)
@@ -322,7 +322,7 @@ class View:
             self._enqueue(entry)
 
     def _band(self, task: WaitingTask) -> Band:
-        key = (task.queue, task.priority, task.owner, task.is_untrusted, task.is_backfill, task.project)
+        key = _band_key(task)
         band = self.bands.get(key)
         if band is None:
             if len(self.bands) >= self._bands_max:
@@ -465,3 +465,7 @@ class View:
     def _move_gangs_of(self, agent_id: str) -> None:
         for gang in [(run, gang) for run, bound in self._gangs.items() for gang in bound if bound[gang] == agent_id]:
             self._move_gang(gang)
+
+
+def _band_key(task: WaitingTask) -> BandKey:
+    return task.queue, task.priority, task.owner, task.is_untrusted, task.is_backfill, task.project

@@ -27,7 +27,7 @@ from pistage.agent.runtimes.kubernetes.command import PodCommand
 from pistage.agent.runtimes.kubernetes.files import PodTree
 from pistage.agent.runtimes.kubernetes.images import PodImages
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
-from pistage.agent.runtimes.kubernetes.specs import PROGRAM, SPOOLS, PodContainer
+from pistage.agent.runtimes.kubernetes.specs import HOME, PROGRAM, SPOOLS, PodContainer
 from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.orders import link_orders, secret_orders
 from pistage.agent.runtimes.supervisor.ports import forward_words, wait_until_forwarding
@@ -40,6 +40,7 @@ _ASKING_S: Final = 30.0
 _ABOUT_USERS: Final = re.compile(r"permi(ssion|tted)|denied|owner|root|user", re.IGNORECASE)
 #: PostgreSQL refuses a data directory that its user does not own. One that holds a database is never passed over.
 _NEEDS_OWN_PGDATA: Final = 'cd "$PGDATA" && test -w . && test ! -O . && test ! -e PG_VERSION'
+_IS_EMPTY_AND_CLOSED: Final = 'test ! -w . && names=$(ls -A) && test -z "$names"'
 
 
 class PodService(SupervisedService):
@@ -54,6 +55,7 @@ class PodService(SupervisedService):
         self._images = images
         self._command = PodCommand(pod, container.name, KEY)
         self._moved: dict[str, str] = {}  # variables that name another directory than the image's
+        self._workdir = "."
 
     @property
     def _imposed_user(self) -> int | None:
@@ -100,8 +102,18 @@ class PodService(SupervisedService):
         """Only root could give PostgreSQL's directory to its user, but any user can own a new one inside it."""
         directory = {**(await self.image()).env, **self.command.env}.get("PGDATA")
         user = self._pod.container(self._container.name).user
-        if directory and user and await self._answer_of("/bin/sh", "-c", _NEEDS_OWN_PGDATA) is not None:
+        if directory and user and await self._holds(_NEEDS_OWN_PGDATA):
             self._moved = {"PGDATA": f"{directory.rstrip('/')}/pgdata"}
+
+    async def _move_workdir(self) -> None:
+        """Redis starts in a data directory that it cannot write to, but refuses writes once a snapshot has failed."""
+        image = await self.image()
+        is_for_data = image.workdir in {*image.volumes, "/data"}  # newer Redis images declare no volume
+        if self._imposed_user and is_for_data and await self._holds(_IS_EMPTY_AND_CLOSED):
+            self._workdir = HOME
+
+    async def _holds(self, condition: str) -> bool:
+        return await self._answer_of("/bin/sh", "-c", condition) is not None
 
     async def image(self) -> ImageConfiguration:
         return await self._images.of(self._container, self._pod.container(self._container.name).image_id)
@@ -114,8 +126,9 @@ class PodService(SupervisedService):
             await forwarder.start(forward, {}, workdir="/")
             await wait_until_forwarding(forwarder)
         await self._move_database()
+        await self._move_workdir()
         before = [*link_orders(self._service), await self._become(), *secret_orders(self.command)]
-        await self._command.start(words, self._environment(), workdir=".", before=before)
+        await self._command.start(words, self._environment(), workdir=self._workdir, before=before)
         self._command.let_go()
 
     async def found(self) -> Running:
@@ -123,7 +136,7 @@ class PodService(SupervisedService):
 
     async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
         command = PodCommand(self._pod, self._container.name, key)
-        await command.start(words, self._environment(), workdir=".", before=[await self._become()])
+        await command.start(words, self._environment(), workdir=self._workdir, before=[await self._become()])
         return (await command.ended(said)).code
 
     async def _become(self) -> bytes:

@@ -34,6 +34,7 @@ from pistage.wire import Assign
 
 PROGRAM: Final = "/.pistage-program/supervisor"
 SPOOLS: Final = "/.pistage"
+HOME: Final = f"{SPOOLS}/home"
 CLAIMS: Final = "persistentvolumeclaims"
 RESTRICTED: Final[Manifest] = {
     "runAsNonRoot": True,
@@ -289,7 +290,7 @@ def _model(container: PodContainer, settings: AgentConfig, model: Manifest) -> M
     # Only root could give the workspace to its user, and Git refuses a repository that is another's.
     env = {"GIT_CONFIG_PARAMETERS": f"'safe.directory={WORKSPACE}'"} if container.context else {}
     if settings.kubernetes_security == "restricted" and container.user is None:
-        env["HOME"] = f"{SPOOLS}/home"
+        env["HOME"] = HOME
     if container.context is None or not container.context.resources.gpus:
         env["NVIDIA_VISIBLE_DEVICES"] = "void"  # images with CUDA say `all`, and some nodes obey
     defaults = {

@@ -269,15 +269,16 @@ async def test_a_login_is_added_to_the_pull_secrets_of_the_service_account(
 def database_image(cluster: Cluster) -> str:
     """It has no USER, and directories of user 70: an open one that is empty, one with a database, and a closed one."""
     shell = Path(shutil.which("busybox") or "").read_bytes()
-    files = [entry(f"bin/{name}", shell, mode=0o755) for name in ("sh", "stat")]
+    files = [entry(f"bin/{name}", shell, mode=0o755) for name in ("sh", "stat", "ls")]
     files += [entry(name, uid=70, mode=0o1777) for name in ("empty/", "full/", "full/PG_VERSION")]
     pusher = Pusher(f"{cluster.address}:5000")
     layer = pusher.blob("owned-data", tar_of(*files, entry("closed/", uid=70)), LAYER)
-    config = {"Env": ["PATH=/bin", "PGDATA=/empty"], "Volumes": {"/closed": {}}}
+    config = {"Env": ["PATH=/bin", "PGDATA=/empty"], "Volumes": {"/closed": {}}, "WorkingDir": "/closed"}
     about = {"os": "linux", "config": config, "rootfs": {"type": "layers", "diff_ids": [layer["digest"]]}}
     stored = pusher.blob("owned-data", json.dumps(about | {"architecture": "amd64"}).encode(), CONFIG)
-    pusher.manifest("owned-data", "1", config=stored, layers=[layer])
-    return "registry.example.org/owned-data:1"
+    tag = stored["digest"][-12:]  # nodes keep what they have pulled
+    pusher.manifest("owned-data", tag, config=stored, layers=[layer])
+    return f"registry.example.org/owned-data:{tag}"
 
 
 async def test_a_database_gets_a_directory_that_it_owns_or_is_told_which_user_it_needs(
@@ -285,15 +286,18 @@ async def test_a_database_gets_a_directory_that_it_owns_or_is_told_which_user_it
 ) -> None:
     image = await asyncio.to_thread(database_image, restricted.cluster)
 
-    def database(name: str, directory: str, **more: Any) -> Service:
-        command = ("sh", "-c", 'mkdir -p "$PGDATA" && chmod 700 "$PGDATA" && touch "$PGDATA/up" && sleep 1000')
-        health = HealthCheck(command=f"test -e {directory}/up", interval_s=0.5, retries=1000)
+    def database(name: str, directory: str, workdir: str = specs.HOME, **more: Any) -> Service:
+        command = ("sh", "-c", 'mkdir -p "$PGDATA" && chmod 700 "$PGDATA" && touch dump "$PGDATA/up" && sleep 1000')
+        health = HealthCheck(command=f"ls {directory}/up {workdir}/dump", interval_s=0.5, retries=1000)
         return Service(name=name, image=image, command=command, health=health, **more)
 
     await start_agent(**settings_in(restricted))
-    fresh = await master.assign(
-        replace(PLAIN, services=(database("a", "/empty/pgdata"), database("b", "/empty", user="70")))
+    services = (
+        database("a", "/empty/pgdata"),
+        database("b", "/empty", "/closed", user="70"),
+        database("c", "/empty/pgdata", "/closed", mounts=(Mount(kind="volume", source="v", target="/closed"),)),
     )
+    fresh = await master.assign(replace(PLAIN, services=services), volumes=(Volume(name="v"),))
     full = await master.run(replace(PLAIN, services=(database("db", "/full/pgdata", env={"PGDATA": "/full"}),)))
     assert full.result.reason.endswith('as user 1000, but its image is made for another: give the service `user: "70"`')
     assert (await master.finished(fresh)).result.state is State.SUCCEEDED

@@ -91,6 +91,29 @@ uses:
         assert (await all_ended(api, [run_id]))[0]["state"] == "cancelled"
 
 
+async def test_tasks_above_a_quota_move_to_another_agent_together_and_leave_nothing(
+    kubernetes: Cluster, restricted: Namespace, tmp_path: Path
+) -> None:
+    tasks = {"write": {"run": "touch /data/a"}, "read": {"needs": "write", "run": "ls /data/a"}}
+    definition = {"name": "Moves", "image": "busybox", "retry": 0, "volumes": ["data:/data"], "tasks": tasks}
+    async with kubernetes.namespace(tmp_path) as small, a_fleet(tmp_path) as (fleet, api):
+        await small.kubectl("create", "quota", "small", "--hard=requests.cpu=1m")
+        await small.until("resourcequotas", lambda found: found[0]["status"].get("used"))
+        fleet.start_agent(*flags_in(small), name="small", runtime="kubernetes")
+        run_id = (await api.submit(json.dumps(definition)))["id"]
+
+        async def is_above_quota() -> bool:
+            return any("exceeded quota" in task["reason"] for task in (await api.run(run_id))["tasks"])
+
+        await until(is_above_quota)
+        assert await small.listed("persistentvolumeclaims")
+        fleet.start_agent(*flags_in(restricted), name="large", runtime="kubernetes")
+        (run,) = await all_ended(api, [run_id])
+        assert run["state"] == "succeeded", run
+        assert [one["agent_name"] for one in attempts_of(run)] == ["small", "large", "large"]
+        await small.until("pods,persistentvolumeclaims", lambda found: not found)
+
+
 async def test_a_task_whose_node_is_killed_or_cut_off_runs_again_and_never_twice_at_once(
     kubernetes: Cluster, tmp_path: Path
 ) -> None:

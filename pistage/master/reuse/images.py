@@ -42,8 +42,12 @@ class ImageCheck:
             return "its agent has not told whether the images have changed"
         if answer.runtime != source["runtime"]:
             return f"the runtime has changed from {source['runtime']} to {answer.runtime}"
-        moved = (name for name, old in json.loads(source["images"]).items() if answer.ids.get(name, old) != old)
-        return next((f"the image {name} has changed" for name in moved), "")
+        for name, old in json.loads(source["images"]).items():
+            if name not in answer.ids and "@" not in name:  # the evicted image may have been a newer one
+                return f"the image {name} was removed from its agent, and may have changed"
+            if answer.ids.get(name, old) != old:
+                return f"the image {name} has changed"
+        return ""
 
     async def _can_be_asked(self, source: Row) -> bool:
         if source["info"] is None or Feature.REUSE not in codec.from_json(AgentInfo, source["info"]).features:

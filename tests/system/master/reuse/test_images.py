@@ -63,7 +63,7 @@ async def test_a_tag_that_has_moved_on_the_agent_is_a_miss(tmp_path: Path, image
     ("runtime", "ids", "said"),
     [
         ("docker", {"alpine": "1"}, ""),
-        ("docker", {}, ""),
+        ("docker", {}, "the image alpine was removed from its agent, and may have changed since a#1"),
         ("docker", {"alpine": "2"}, "the image alpine has changed since a#1"),
         ("sandbox", {}, "the runtime has changed from docker to sandbox since a#1"),
         ("docker", None, "its agent has not told whether the images have changed since a#1"),
@@ -76,7 +76,8 @@ async def test_the_agent_of_a_result_is_asked(
     async with a_master(tmp_path) as api, an_agent(api, features=tuple(Feature)) as (agent, _):
         await api.submit(text)
         await agent.accept(assign := await agent.receive(wire.Assign))
-        await agent.report(Finished(**key_of(assign), result=passed, observed=ObservedInputs(images={"alpine": "1"})))
+        observed = ObservedInputs(images={"alpine": "1", "evicted@sha256:2": "2"})  # a digest cannot move
+        await agent.report(Finished(**key_of(assign), result=passed, observed=observed))
         second = await api.submit(text)
         asked = await agent.receive(wire.AskImages)
         await agent.send(wire.ImageIds(question=asked.question, runtime=runtime, ids=ids))

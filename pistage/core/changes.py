@@ -42,6 +42,7 @@ class WaitingTask(Frozen):
     is_backfill: bool = False
     project: str = DEFAULT_PROJECT
     refused_by: frozenset[str] = frozenset()  # agents that cannot start it
+    returned_by: str | None = None  # the agent that gave back its last attempt
 
     @property
     def id(self) -> TaskId:

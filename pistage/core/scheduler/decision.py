@@ -73,6 +73,8 @@ def decide(view: View, now: int, *, most: int = PLACED_AT_ONCE_MAX) -> Decision:
         entry = view.entry(line.first[1:])
         assert entry is not None, "who stands in a line waits"
         agent = line.shape.best(view.fleet, line.band.queue.placing, entry.task.tried_on)
+        if agent is not None and agent.info.id == entry.task.returned_by:  # worse than one on which it has failed
+            agent = line.shape.best(view.fleet, line.band.queue.placing, {agent.info.id})
         if agent is None:
             line.shape.block()
         else:

@@ -14,13 +14,14 @@ from pistage.core.machine import meta
 from pistage.core.machine.environments import deployments
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.placement import one_task
-from pistage.core.machine.placement.gangs import AGENTS_OF_OPEN_GANGS, GANG_AGENT
+from pistage.core.machine.placement.gangs import GANG_AGENT, IS_NEEDED
 from pistage.core.machine.runs import attempts, holds, states
 from pistage.core.model import AgentInfo, Result, State
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import Code, PistageError
 
 _EPOCHS_GONE = "epochs_gone"  # the highest epoch of all removed agents
+_IS_NEEDED = f"SELECT 1 FROM agent WHERE id = ? AND {IS_NEEDED}"
 _UPSERT = """
 INSERT INTO agent (id, name, incarnation, epoch, state, reason, is_draining, info,
                    cpus_milli, memory_bytes, gpus, slots, at)
@@ -146,10 +147,11 @@ def remove(tx: Transaction, command: c.RemoveAgent) -> dict[str, object]:
             f"agent {row[0]} is at work on {len(live)} task{'s' * (len(live) != 1)}",
             hint=f"pistage agent drain {row[0]} first, or give its work up with --force",
         )
-    if command.keeps_gangs and (command.agent_id,) in tx.db.execute(AGENTS_OF_OPEN_GANGS).fetchall():
+    if command.keeps_gangs and tx.db.execute(_IS_NEEDED, (command.agent_id,)).fetchone():
         raise PistageError(Code.CONFLICT, f"agent {row[0]} has networks or volumes that unfinished tasks need")
     deployments.refuse_to_abandon(tx, row[0], live)
-    _lose_attempts(tx, command.agent_id, f"agent {row[0]} was removed")
+    if live or not command.keeps_gangs:
+        _lose_attempts(tx, command.agent_id, f"agent {row[0]} was removed")
     tx.db.execute("DELETE FROM agent WHERE id = ?", (command.agent_id,))
     one_task.revoke(tx.db, command.agent_id, tx.at)
     meta.put(tx.db, {_EPOCHS_GONE: str(max(row[1], int(meta.get(tx.db, _EPOCHS_GONE) or 0)))})

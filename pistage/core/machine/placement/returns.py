@@ -22,8 +22,11 @@ FROM task WHERE run_id = ?1 AND position = ?2
 """
 
 
-def take_back(tx: Transaction, key: TaskKey, attempt_id: str, result: Result) -> int | None:
-    """Mark an attempt as returned, and return when its task is ready again; None if it counts as any other attempt."""
+def take_back(tx: Transaction, key: TaskKey, attempt_id: str, result: Result) -> tuple[int, int] | None:
+    """Mark an attempt as returned, unless it counts as any other attempt (None).
+
+    Returns since when its task is ready, so that its queue_timeout keeps running, and when to place it at the earliest.
+    """
     gang, ready_at, count, has_begun = tx.db.execute(_RETURNED, (*key.id, result.failure)).fetchone()
     if has_begun or count >= RETURNS_MAX.get(result.failure, 0):
         return None
@@ -32,5 +35,5 @@ def take_back(tx: Transaction, key: TaskKey, attempt_id: str, result: Result) ->
         agent_id = gangs.agent_of(tx.db, key.run_id, gang)
         tx.changes.append(GangBound(key.run_id, gang, agent_id))
         if agent_id is not None:
-            return tx.at + _GANG_WAIT_MS
-    return int(ready_at)  # its queue_timeout keeps running
+            return ready_at, tx.at + _GANG_WAIT_MS
+    return ready_at, 0

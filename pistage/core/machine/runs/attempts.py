@@ -198,9 +198,11 @@ def end(
     key = TaskKey(*key)
     _close(tx, attempt_id, result, at or tx.at)
     counted: dict[str, int] = json.loads(failures)
-    if is_returned and (ready_at := returns.take_back(tx, key, attempt_id, result)) is not None:
+    if is_returned and (times := returns.take_back(tx, key, attempt_id, result)) is not None:
         if cancel_reason is None:
+            ready_at, not_before = times
             _queue_again(tx, key, counted, attempt_id=attempt_id, result=result, ready_at=ready_at)
+            queued_tasks.announce(tx, *key.id, not_before=not_before)
             return
         result = Result(state=State.CANCELLED, reason=cancel_reason)
     if result.failure is not None:
@@ -257,6 +259,7 @@ def _retry(
     if grown is not None:
         _grow(tx, key, grown)
     _queue_again(tx, key, counted, attempt_id=attempt_id, result=result, ready_at=ready_at, grown=grown)
+    queued_tasks.announce(tx, key.run_id, key.position)
 
 
 def _queue_again(
@@ -285,7 +288,6 @@ def _queue_again(
         ready_at=ready_at,
         memory_bytes=None if grown is None else grown.resources.memory_bytes,
     )
-    queued_tasks.announce(tx, key.run_id, key.position)
 
 
 def _largest_memory(db: sqlite3.Connection) -> int:

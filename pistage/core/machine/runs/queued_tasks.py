@@ -9,6 +9,7 @@ from typing import Any
 
 from pistage.core.changes import TaskQueued, WaitingTask
 from pistage.core.machine.outcome import Transaction
+from pistage.value import replace
 
 #: Selects queued tasks for `waiting_task`; append a WHERE.
 WAITING = """
@@ -17,6 +18,7 @@ SELECT task.run_id, task.position, task.name, run.queue, run.owner, run.priority
   run.is_backfill, run.project, IIF(task.attempts = 0, NULL, (
     SELECT json_group_array(agent_id) FROM attempt
     WHERE run_id = task.run_id AND position = task.position AND is_returned AND failure = 'refused')),
+  IIF(task.attempts = 0, NULL, (SELECT agent_id FROM attempt WHERE id = task.attempt_id AND is_returned)),
   task.attempts
 FROM task JOIN run ON run.id = task.run_id
 """
@@ -27,7 +29,7 @@ TRIED_ON = "SELECT DISTINCT agent_id FROM attempt WHERE run_id = ? AND position 
 def waiting_task(row: Sequence[Any], tried_on: Iterable[str] = ()) -> WaitingTask:
     """The task in a row of `WAITING`. Pass `tried_on` if the task has had attempts."""
     run_id, position, name, queue, owner, priority, created_at, ready_at, demand, timeout_ms, gang, *more = row
-    group, group_limit, is_untrusted, is_backfill, project, refused_by, _ = more
+    group, group_limit, is_untrusted, is_backfill, project, refused_by, returned_by, _ = more
     return WaitingTask(
         run_id=run_id,
         position=position,
@@ -47,6 +49,7 @@ def waiting_task(row: Sequence[Any], tried_on: Iterable[str] = ()) -> WaitingTas
         is_backfill=bool(is_backfill),
         project=project,
         refused_by=frozenset(json.loads(refused_by) if refused_by else ()),
+        returned_by=returned_by,
     )
 
 
@@ -55,11 +58,12 @@ def expiry(ready_at: int, timeout_ms: int | None) -> int | None:
     return None if timeout_ms is None else ready_at + timeout_ms
 
 
-def announce(tx: Transaction, run_id: str, position: int) -> None:
-    """Inform the scheduler about a queued task."""
+def announce(tx: Transaction, run_id: str, position: int, *, not_before: int = 0) -> None:
+    """Inform the scheduler about a queued task. `not_before` is not stored, so a new leader does not wait for it."""
     row = tx.db.execute(WAITING + " WHERE task.run_id = ? AND task.position = ?", (run_id, position)).fetchone()
     tried_on = _tried_on(tx.db, run_id, position) if row[-1] else ()
-    tx.changes.append(TaskQueued(waiting_task(row, tried_on)))
+    task = waiting_task(row, tried_on)
+    tx.changes.append(TaskQueued(replace(task, ready_at=not_before) if not_before > task.ready_at else task))
 
 
 def _tried_on(db: sqlite3.Connection, run_id: str, position: int) -> list[str]:

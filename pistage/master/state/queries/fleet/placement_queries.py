@@ -8,7 +8,7 @@ from typing import Final
 
 from pistage.core import demand as demands
 from pistage.core.machine.cluster.agents import AGENTS, agent_in
-from pistage.core.machine.placement.gangs import AGENTS_OF_OPEN_GANGS
+from pistage.core.machine.placement.gangs import IS_NEEDED
 from pistage.core.machine.placement.one_task import ONCE
 from pistage.core.machine.runs.queued_tasks import WAITING, waiting_task
 from pistage.core.model import Feature
@@ -60,23 +60,24 @@ async def unplaced_work(snapshot: Snapshot) -> list[Shortage]:
 async def agents_to_retire(snapshot: Snapshot, idle: Collection[str]) -> list[tuple[str, int, bool]]:
     """Of these agents and the one-task agents, those that nothing needs: id, epoch, and whether the agent is up."""
     rows = await snapshot.rows(_UNUSED, (json.dumps(sorted(idle)),))
-    needed = {agent_id for (agent_id,) in await snapshot.rows(AGENTS_OF_OPEN_GANGS)} if rows else set()
-    return [(agent_id, epoch, bool(is_up)) for agent_id, epoch, is_up in rows if not is_up or agent_id not in needed]
+    return [(agent_id, epoch, bool(is_up)) for agent_id, epoch, is_up in rows]
 
 
 _UNUSED: Final = f"""
 SELECT id, epoch, state = 'up' FROM agent
 WHERE (id IN (SELECT value FROM json_each(?)) OR {ONCE} IN ('spent', IIF(state = 'lost', 'fresh', NULL)))
-AND NOT EXISTS (SELECT 1 FROM attempt WHERE agent_id = agent.id AND state IN ('queued', 'running')) ORDER BY id
+AND NOT EXISTS (SELECT 1 FROM attempt WHERE agent_id = agent.id AND state IN ('queued', 'running'))
+AND (state != 'up' OR NOT {IS_NEEDED}) ORDER BY id
 """
 _OTHERS: Final = f"""{AGENTS}
 WHERE state = 'up' AND NOT is_draining AND json_valid(info) AND id != (SELECT agent_id FROM attempt WHERE id = ?)
 """
-#: Whether no other attempt of the gang of `task` has had a place.
+#: Whether no other attempt of the gang of `task` has had a place on an agent that is up.
 _IS_FREE: Final = """(task.gang IS NULL OR NOT EXISTS (
   SELECT 1 FROM attempt AS earlier JOIN task AS other USING (run_id, position)
   WHERE earlier.run_id = task.run_id AND other.gang = task.gang AND earlier.is_returned IS NULL
-  AND earlier.id != task.attempt_id AND (earlier.id != other.attempt_id OR other.unplaced_at IS NULL)))
+  AND earlier.id != task.attempt_id AND (earlier.id != other.attempt_id OR other.unplaced_at IS NULL)
+  AND EXISTS (SELECT 1 FROM agent WHERE id = earlier.agent_id AND state = 'up')))
 """
 _MOVABLE: Final = f"""
 SELECT attempt.id, attempt.agent_id, task.unplaced_at,

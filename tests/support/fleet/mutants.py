@@ -161,8 +161,8 @@ MUTANTS = (
         "a-retry-is-told-to-nobody",
         "a task that is tried again is not told to the scheduler",
         "runs.attempts",
-        "    )\n    queued_tasks.announce(tx, key.run_id, key.position)\n",
-        "    )\n",
+        "    queued_tasks.announce(tx, key.run_id, key.position)\n",
+        "",
     ),
     _state(
         "the-old-ones-stay",

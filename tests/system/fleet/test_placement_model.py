@@ -35,7 +35,8 @@ async def play(seeds: int = 12) -> Counter[str]:
 
 
 def bind_anywhere(db, assignment, gang, gangs) -> None:
-    gangs[assignment.run_id, gang] = agent_of(db, assignment.run_id, gang)
+    if agent_of(db, assignment.run_id, gang) == assignment.agent_id:
+        gangs[assignment.run_id, gang] = assignment.agent_id
 
 
 async def test_the_invariants_hold() -> None:
@@ -125,3 +126,16 @@ async def test_retiring_an_agent_costs_the_same_however_much_else_runs(model: Pl
         model.db.set_progress_handler(None, 1)
         assert agent_id not in model.up
     assert steps[100] < 2 * steps[10]
+
+
+@pytest.mark.parametrize("query", [placement_queries.movable_attempts, placement_queries.unplaced_work])
+async def test_the_cost_of_a_gang_without_a_place_is_linear(query) -> None:
+    steps = Counter[int]()
+    for size in (10, 100):
+        model = PlacementModel()
+        with closing(model.db):
+            model.submit(a_plan(*(a_task(f"t{n}", gang="g") for n in range(size))))
+            wait_for_nodes(model)
+            model.db.set_progress_handler(lambda size=size: steps.update([size]), 1)
+            assert await query(model.snapshot)
+    assert steps[100] < 15 * steps[10]

@@ -26,8 +26,8 @@ async def test_a_cancellation_during_the_welcome_comes_after_the_assignment(
             assign = await agent.receive(wire.Assign)
         sessions = api.master.context.sessions  # type: ignore[attr-defined]
 
-        async def cancel_meanwhile(snapshot: Any, attempt_ids: list[str], url_of_run: Any) -> Any:
-            found = await load_assignments(snapshot, attempt_ids, url_of_run)
+        async def cancel_meanwhile(snapshot: Any, attempt_ids: list[str], url_of_run: Any, **more: Any) -> Any:
+            found = await load_assignments(snapshot, attempt_ids, url_of_run, **more)
             await api.call("POST", f"/api/v1/runs/{run['id']}/cancel")
             async with asyncio.timeout(60):
                 while sessions._sessions[agent.id].outgoing.empty():  # noqa: ASYNC110 - a queue is not to be taken from

@@ -79,17 +79,22 @@ _IS_FREE: Final = """(task.gang IS NULL OR NOT EXISTS (
   AND earlier.id != task.attempt_id AND (earlier.id != other.attempt_id OR other.unplaced_at IS NULL)
   AND EXISTS (SELECT 1 FROM agent WHERE id = earlier.agent_id AND state = 'up')))
 """
+#: The same for a task without a place, but worked out once for each gang.
+_MAY_MOVE: Final = f"""(task.gang IS NULL OR (task.run_id, task.gang) IN (SELECT run_id, gang FROM (
+  SELECT run_id, gang, MIN(attempt_id) AS attempt_id FROM task INDEXED BY task_unplaced
+  WHERE unplaced_at IS NOT NULL AND gang IS NOT NULL GROUP BY 1, 2) AS task WHERE {_IS_FREE}))
+"""
 _MOVABLE: Final = f"""
 SELECT attempt.id, attempt.agent_id, task.unplaced_at,
   (SELECT json_group_array(agent_id) FROM attempt WHERE run_id = task.run_id AND position = task.position), waiting.*
 FROM task INDEXED BY task_unplaced CROSS JOIN ({WAITING}) AS waiting USING (run_id, position)
 CROSS JOIN attempt ON attempt.id = task.attempt_id CROSS JOIN agent ON agent.id = attempt.agent_id
-WHERE task.unplaced_at IS NOT NULL AND instr(agent.info, '"{Feature.RECALLS}"') AND {_IS_FREE}
+WHERE task.unplaced_at IS NOT NULL AND instr(agent.info, '"{Feature.RECALLS}"') AND {_MAY_MOVE}
 ORDER BY task.run_id, task.position LIMIT {_MOVABLE_MAX}
 """
 _UNPLACED: Final = f"""
 SELECT run.project, task.demand, COUNT(*) FROM task INDEXED BY task_unplaced CROSS JOIN run ON run.id = task.run_id
-WHERE task.unplaced_at IS NOT NULL AND {_IS_FREE} GROUP BY 1, 2 ORDER BY 1, 2
+WHERE task.unplaced_at IS NOT NULL AND {_MAY_MOVE} GROUP BY 1, 2 ORDER BY 1, 2
 """
 _TASK_OF: Final = f"""{WAITING}
 WHERE (task.run_id, task.position) = (SELECT run_id, position FROM attempt WHERE id = ?) AND {_IS_FREE}

@@ -202,7 +202,11 @@ class PlacementModel(Cluster):
 
     async def _of_agents(self, draw: float) -> None:
         if draw < 0.45 or not self.up:
-            self.join(slots=self.rng.randint(1, 3), is_once=draw > 0.08)
+            new = self.join(slots=self.rng.randint(1, 3), is_once=draw > 0.08)
+            sql = "SELECT run_id, position FROM task WHERE run_id = ? AND gang = ? AND state = 'queued' LIMIT 1"
+            for held in list(self.held.values()):  # by a leader whose view is wrong
+                if task := self.db.execute(sql, held.unit).fetchone():
+                    self._assign(task, new, self.up[new])
             return
         agent_id, epoch = self.rng.choice(list(self.up.items()))
         if draw < 0.6:

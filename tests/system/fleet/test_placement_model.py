@@ -47,7 +47,7 @@ async def test_the_invariants_hold() -> None:
     ("found", "module", "name", "change"),
     [
         ("a second task", assignments, "_ONCE", ("id = ?", "id = ? AND 0")),
-        ("on two agents|on empty volumes", assignments, "_refuse_unless_with_its_gang", bind_anywhere),
+        ("on two agents", assignments, "_refuse_unless_with_its_gang", bind_anywhere),
         ("on empty volumes", agents, "_ON_LOST_VOLUMES", ("'pending', 'queued'", "'queued'")),
         ("retired while needed", agents, "_IS_NEEDED", ("member.finished_at IS NULL", "member.state = 'running'")),
         ("never retired", placement_queries, "_UNUSED", ("'spent'", "''")),
@@ -59,7 +59,7 @@ async def test_the_invariants_hold() -> None:
 async def test_a_mutant_is_killed(monkeypatch, found, module, name, change) -> None:
     monkeypatch.setattr(module, name, change if callable(change) else mutated(getattr(module, name), [change]))
     with pytest.raises(AssertionError, match=found):
-        await play()
+        await play(100)
 
 
 @pytest.fixture

@@ -10,6 +10,7 @@ from pistage.agent.service import AgentService
 from pistage.agent.session.credential import joined
 from pistage.config import AgentConfig
 from tests.support.e2e.fleets import agents_of, attempts_of
+from tests.support.master.backup.clusters import restore, save_snapshot
 from tests.support.master.fakes import TOKEN, a_master, an_agent
 from tests.support.master.invited import a_line, connected, join, shown
 
@@ -77,6 +78,20 @@ async def test_an_agent_stays_while_a_task_needs_its_volumes(tmp_path, is_once):
             assert (await agent.receive(wire.Goodbye)).is_final
         assert (await api.run(run_id))["state"] == "succeeded"
         assert (await own.call("GET", "/agent/v1/session"))[0] == (410 if is_once else 400)
+
+
+async def test_an_agent_that_was_fresh_in_a_backup_gets_no_second_task_after_a_restore(tmp_path):
+    agent_id = wire.new_id()
+    async with a_master(tmp_path / "old", lease=600) as api:
+        await join(api, await a_line(api, is_once=True), agent_id)
+        await save_snapshot(api, tmp_path / "snapshot")
+    restore(tmp_path / "new", tmp_path / "snapshot")
+    async with a_master(tmp_path / "new", lease=600) as api, shown(api, agent_id) as own:
+        run_id = (await api.submit())["id"]
+        async with connected(own, agent_id) as (agent, _):
+            assert (await agent.receive(wire.Goodbye)).is_final
+        assert not attempts_of(await api.run(run_id))
+        assert await agents_of(api) == []
 
 
 async def test_a_temporary_refusal_retires_no_agent(tmp_path):

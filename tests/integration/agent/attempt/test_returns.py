@@ -1,0 +1,67 @@
+"""The runner gives an attempt back only if none of its commands can have run."""
+
+import asyncio
+
+import pytest
+
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.core.model import State
+from pistage.core.plans.plan import FailureClass, When
+from tests.support.agent.attempt.scripted import Attempt
+from tests.support.agent.fake_master import script, task
+
+
+@pytest.fixture
+async def attempt(tmp_path):
+    one = Attempt(tmp_path, task(script("make"), script("clean", id="2", when=When.ALWAYS)))
+    await one.begin()
+    return one
+
+
+@pytest.mark.parametrize("gets_place", [True, False])
+async def test_a_recalled_attempt_runs_nothing_and_is_removed_before_it_is_returned(attempt, gets_place):
+    async def wait_for_place(tell):
+        await tell("no node")
+        attempt.runner.recall()
+        return gets_place or await asyncio.Event().wait()
+
+    async def close():
+        ends_at_removal.append(attempt.runner.finished)
+
+    ends_at_removal = []
+    attempt.machine.wait_for_place, attempt.machine.close = wait_for_place, close
+    assert (await attempt.run()).reason == "moved before it began: no node"
+    assert (attempt.runner.finished.is_returned, attempt.machine.ran, ends_at_removal[0]) == (True, [], None)
+
+
+async def test_a_recall_is_ignored_once_the_attempt_has_a_place(attempt):
+    async def recall():
+        attempt.runner.recall()
+
+    attempt.machine.wait_for_place = lambda tell: tell("no node")
+    attempt.machine.prepare = attempt.machine.does["make"] = recall
+    assert (await attempt.run()).state is State.SUCCEEDED
+    assert (attempt.runner.finished.is_returned, attempt.machine.ran) == (False, ["make", "clean"])
+
+
+@pytest.mark.parametrize(
+    ("second", "is_inherited", "is_returned"),
+    [
+        (FailureClass.REFUSED, False, True),
+        (FailureClass.REFUSED, True, False),
+        (FailureClass.LOST, False, False),  # the engine may have started it
+        (None, False, False),
+    ],
+)
+async def test_a_refused_attempt_stays_if_another_step_may_have_run(attempt, second, is_inherited, is_returned):
+    async def start(context, command):
+        command.launch.begin()
+        if failure := FailureClass.REFUSED if command.script == "make" else second:
+            raise ExecutionError(failure, "no")
+        return await really_start(context, command)
+
+    really_start, attempt.machine.start = attempt.machine.start, start
+    runner = attempt.taken_up()
+    runner._entry.is_inherited = is_inherited
+    await runner.run()
+    assert (runner.finished.result.failure, runner.finished.is_returned) == (second or "refused", is_returned)

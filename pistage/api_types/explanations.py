@@ -72,6 +72,7 @@ class AttemptHead(TypedDict, total=False):
     number: int
     agent_id: str
     agent_name: str | None
+    is_returned: bool  # its agent gave it back before a step began, so it used no retry
     state: str
     failure: str | None
     exit_code: int | None

@@ -11,6 +11,7 @@ export function spansOf(task, ends, begin, now) {
   const add = (kind, state, from, to) => { if (to > from) spans.push({ kind, state, from, to }) }
   let free = ready
   for (const attempt of task.attempts) {
+    if (attempt.is_returned || (task.state === 'queued' && !attempt.finished_at)) continue // it only waited on its agent
     const assigned = moment(attempt.assigned_at) ?? moment(attempt.started_at) ?? free
     const end = moment(attempt.finished_at) ?? now
     const started = moment(attempt.started_at) ?? end

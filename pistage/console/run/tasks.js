@@ -65,12 +65,12 @@ function buttons(run, task, actions) {
 const canBeHeld = ({ state, attempts, may_fail: mayFail, hold_s: hold }) =>
   hold !== undefined && !mayFail && state === 'failed' && attempts.at(-1)?.steps.some((step) => step.state === 'failed')
 
-function attemptLine({ attempts }, attempt) {
+function attemptLine({ state, attempts }, attempt) {
   return [
     attempts.length > 1 ? `Attempt ${attempt.number} of ${attempts.length} on ` : 'On ',
     link(address(['agents', attempt.agent_id]), h('bdi', {}, attempt.agent_name ?? attempt.agent_id)),
     ' at ', time(attempt.started_at ?? attempt.assigned_at),
-    attempt.started_at && `, ${attempt.finished_at ? 'took' : 'running for'} ${taken(attempt.started_at, attempt.finished_at)}`,
+    attempt.started_at && `, ${attempt.finished_at ? 'took' : state === 'queued' ? 'waiting for' : 'running for'} ${taken(attempt.started_at, attempt.finished_at)}`,
   ]
 }
 

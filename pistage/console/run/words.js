@@ -53,10 +53,10 @@ function waitingLines(waiting) {
   ]
 }
 
-function retryLines({ number, reason, state, retried_at: retried, memory_bytes_then: memory }, task) {
+function retryLines({ number, reason, state, retried_at: retried, is_returned: isReturned, memory_bytes_then: memory }, task) {
   if (!retried) return []
   const more = memory ? `, with ${bytes(memory)} of memory` : ''
-  return [`Retried after attempt ${number}${more}${reason === task.reason ? '' : inText`: ${plain(reason || state)}`}.`]
+  return [`${isReturned ? 'Moved' : 'Retried'} after attempt ${number}${more}${reason === task.reason ? '' : inText`: ${plain(reason || state)}`}.`]
 }
 
 function cancelledLine({ cancelled, reason }) {

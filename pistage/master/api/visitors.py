@@ -59,7 +59,7 @@ _TASK: Final = _only(
     steps=_steps,
     holds=_HOLD,
     attempts=_only(
-        f"id number agent_id agent_name runtime state failure exit_code fence assigned_at {_TIMES}",
+        f"id number agent_id agent_name is_returned runtime state failure exit_code fence assigned_at {_TIMES}",
         _REASON,
         steps=_steps,
         holds=_HOLD,

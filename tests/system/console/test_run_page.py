@@ -364,6 +364,21 @@ async def test_an_attempt_that_waits_for_a_place_says_for_what(page: Page) -> No
     assert line.endswith(". No node can take its pod.")
 
 
+async def test_attempts_without_a_place_are_shown_as_waiting(page: Page) -> None:
+    await page.goto("/runs")
+    lines, spans = await page.evaluate("""async () => {
+      const { explain } = await import('/console/run/words.js')
+      const { spansOf } = await import('/console/run/spans.js')
+      const at = (ms) => new Date(ms).toISOString()
+      const first = { number: 1, state: 'lost', reason: 'no node', is_returned: true, retried_at: at(20) }
+      const attempts = [{ ...first, started_at: at(10), finished_at: at(20) }, { state: 'running', started_at: at(30) }]
+      const task = { state: 'queued', needs: [], attempts }
+      return [explain(task), spansOf(task, new Map(), 0, 100)]
+    }""")
+    assert lines == ["Moved after attempt 1: no node."]
+    assert spans == [{"kind": "waiting", "state": "queued", "from": 0, "to": 100}]
+
+
 async def test_a_task_is_said_to_have_printed_nothing_only_if_no_step_did(cluster: Served, page: Page) -> None:
     for first, last, shown in (
         ("echo built", "true", "built"),

@@ -334,8 +334,10 @@ def _task_lines(task: Task, title: str) -> Iterator[str]:
     for attempt in attempts:
         if len(attempts) > 1:
             where = f"    attempt {attempt['number']} on {attempt.get('agent_name') or attempt.get('agent_id')}"
-            yield _line(where, attempt["state"], stdio.elapsed_of(attempt), attempt.get("reason") or "")
-        yield from _step_lines(attempt, "      " if len(attempts) > 1 else "    ")
+            state = "moved" if attempt.get("is_returned") else attempt["state"]
+            yield _line(where, state, stdio.elapsed_of(attempt), attempt.get("reason") or "")
+        if not attempt.get("is_returned"):
+            yield from _step_lines(attempt, "      " if len(attempts) > 1 else "    ")
     if task.get("holds"):
         yield from (f"    {line}" for line in holds.command_lines(title, task["name"]))
     if task.get("has_more_outputs"):

@@ -142,7 +142,8 @@ def _history(task: Any) -> Iterator[str]:
         if attempt.get("finished_at"):
             where = attempt.get("agent_name") or attempt["agent_id"]
             elapsed = stdio.elapsed_of(attempt).replace("-", "")
-            about = ended(attempt["state"], elapsed, attempt.get("reason") or "")
+            state = "moved" if attempt.get("is_returned") else attempt["state"]
+            about = ended(state, elapsed, attempt.get("reason") or "")
             memory = attempt.get("memory_bytes_then")
             more = f"; retried with {stdio.size(memory)} of memory" if memory else ""
             yield f"attempt {attempt['number']} on {where}: {about}{more}"

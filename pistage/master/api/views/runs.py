@@ -292,6 +292,7 @@ def attempt_head(row: Row) -> AttemptHead:
         "number": row["number"],
         "agent_id": row["agent_id"],
         "agent_name": row["agent_name"],
+        "is_returned": bool(row["is_returned"]),
         "state": row["state"],
         "failure": row["failure"],
         "exit_code": row["exit_code"],

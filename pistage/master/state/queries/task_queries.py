@@ -73,10 +73,12 @@ async def steps_by_attempt(snapshot: Snapshot, run_id: str) -> dict[str, dict[st
 _THEIR_ATTEMPTS = f"""
 task JOIN attempt ON (attempt.run_id, attempt.position) = {HOME}
 """
+#: The name of the `agent` of an `attempt`. Of a retired agent, only the credential is left.
+AGENT_NAME: Final = "COALESCE(agent.name, (SELECT MAX(name) FROM agent_credential WHERE agent_id = attempt.agent_id))"
 #: The attempts of a run's tasks, in their order.
 ATTEMPTS: Final = f"""
 SELECT attempt.id, task.position, attempt.number, attempt.agent_id, attempt.fence,
-  COALESCE(agent.name, (SELECT MAX(name) FROM agent_credential WHERE agent_id = attempt.agent_id)) AS agent_name,
+  {AGENT_NAME} AS agent_name, attempt.is_returned,
   attempt.state, attempt.failure, attempt.exit_code, attempt.reason, attempt.runtime, attempt.assigned_at,
   attempt.started_at, attempt.finished_at
 FROM {_THEIR_ATTEMPTS} LEFT JOIN agent ON agent.id = attempt.agent_id

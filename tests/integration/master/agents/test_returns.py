@@ -1,5 +1,7 @@
 """An assignment that has not begun moves to another agent, and uses no retry."""
 
+import os
+
 import pytest
 
 from pistage import wire
@@ -7,7 +9,11 @@ from pistage.core import commands as c
 from pistage.core.model import Feature, Result, State
 from pistage.core.plans.plan import FailureClass
 from pistage.core.scheduler import recalls
-from tests.support.master.fakes import a_master, an_agent
+from pistage.master.triggers.traces.spans import load_spans
+from tests.support import program
+from tests.support.master.backup.clusters import context_of
+from tests.support.master.fakes import TOKEN, a_master, an_agent
+from tests.support.master.invited import a_line, connected, join, shown
 
 NO_RETRY = "name: X\nimage: busybox\nretry: {limit: 0, on: [failure]}\n"
 ONE = NO_RETRY + "run: x"
@@ -63,6 +69,26 @@ async def test_a_refused_task_does_not_leave_the_volumes_that_its_run_has_used(t
         async with an_agent(api):
             await give_back(first, await first.receive(wire.Assign), REFUSED)
             assert (await api.ended(run_id))["state"] == "failed"
+
+
+async def test_a_returned_attempt_is_shown_as_no_failure_and_names_its_retired_agent(tmp_path):
+    agent_id = wire.new_id()
+    async with a_master(tmp_path, lease=600) as api, shown(api, agent_id) as own:
+        run_id = (await api.submit(ONE))["id"]
+        await join(api, await a_line(api, is_once=True), agent_id)
+        async with connected(own, agent_id, "gone") as (first, _):
+            await give_back(first, await first.receive(wire.Assign), LOST)
+            await first.receive(wire.Goodbye)
+        async with an_agent(api) as (second, _):
+            await second.finish(await second.receive(wire.Assign))
+        assert [one["is_returned"] for one in (await api.ended(run_id))["tasks"][0]["attempts"]] == [True, False]
+        for words, said in ((["show", run_id], "on gone  moved"), (["why", f"{run_id}/main"], "on gone: moved")):
+            _, out, err = await program.call(words, os.environ | {"PISTAGE_SERVER": api.url, "PISTAGE_TOKEN": TOKEN})
+            assert said in out.decode(), err
+        reader = context_of(api).replica.reader
+        spans = {one.name: one.attributes async for one in load_spans(reader, run_id, lambda *_: api.url)}
+    assert not any("error.type" in one for one in spans.values())
+    assert (spans["attempt 1"]["pistage.attempt.result"], spans["attempt 1"]["cicd.worker.name"]) == ("moved", "gone")
 
 
 async def test_a_task_that_has_begun_cannot_be_returned(tmp_path):

@@ -9,6 +9,7 @@ from pistage.core import codec
 from pistage.core.machine import meta
 from pistage.core.plans.plan import Task
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.task_queries import AGENT_NAME
 
 _RUN: Final = """
 SELECT id, project, name, number, state, queue, retry_of, created_at, finished_at, repository, git_ref, git_commit,
@@ -24,9 +25,9 @@ FROM task LEFT JOIN attempt ON attempt.id = task.attempt_id AND attempt.is_retur
 LEFT JOIN task_values ON task_values.run_id = task.run_id AND task_values.position = task.position
 WHERE task.run_id = ?1 ORDER BY task.position
 """
-_ATTEMPTS: Final = """
+_ATTEMPTS: Final = f"""
 SELECT attempt.id, number, attempt.state, failure, assigned_at AS started_at, finished_at, runtime, agent_id,
-  agent.name AS agent, is_returned
+  is_returned, {AGENT_NAME} AS agent
 FROM attempt LEFT JOIN agent ON agent.id = agent_id WHERE run_id = ? AND position = ? ORDER BY number, fence
 """
 _STEPS: Final = "SELECT id, state, failure, exit_code, started_at, finished_at FROM step WHERE attempt_id = ?"

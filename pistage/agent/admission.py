@@ -30,7 +30,13 @@ class Admission:
     @property
     def refusal(self) -> str:
         """Why assignments are refused; "" while they are taken."""
-        return self._refusals.get("leaving") or next(iter(self._refusals.values()), "")
+        gravest = min(self._refusals, key=lambda what: (what != "leaving", what == "disk"), default="")
+        return self._refusals.get(gravest, "")
+
+    @property
+    def finishes_gangs(self) -> bool:
+        """Whether tasks are taken whose volumes are here."""
+        return self._refusals.keys() <= {"disk"}
 
     @property
     def is_closed(self) -> bool:

@@ -17,6 +17,7 @@ from pistage.agent.admission import Admission
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache
 from pistage.core import limits
+from pistage.core.model import LOW_DISK
 from pistage.core.values.sizes import size_text
 from pistage.value import Frozen
 
@@ -139,7 +140,7 @@ class Housekeeper:
 
     def _shortage_of(self, disk: DiskSpace) -> str:
         lack = "too few inodes" if disk.lacks_inodes else f"less than {size_text(self._minimum_of(disk))}"
-        return f"its disk is nearly full: {lack} free (disk_free_min) in {disk.directory}"
+        return f"{LOW_DISK}: {lack} free (disk_free_min) in {disk.directory}"
 
     def _disks(self) -> Iterator[DiskSpace]:
         return filter(None, map(DiskSpace.measure, (self._directory, *(one.directory for one in self._caches))))

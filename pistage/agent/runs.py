@@ -43,6 +43,9 @@ class RunsHere:
     def has_any(self) -> bool:
         return bool(self._runs or self._live)
 
+    def is_live(self, run_id: str) -> bool:
+        return run_id in self._live
+
     def add(self, run_ids: Iterable[str]) -> None:
         """Know these runs from now on."""
         known = set(run_ids)

@@ -18,6 +18,8 @@ INSTANT_MAX: Final = 253_402_300_799_999  # the end of the year 9999, where Pyth
 Instant = Annotated[int, Meta(ge=0, le=INSTANT_MAX)]
 #: A number from another process. It is exact in JSON and SQLite, and so are sums of such numbers.
 Count = Annotated[int, Meta(ge=0, le=COUNT_MAX)]
+#: So begins the refusal of an agent that is only short of disk space.
+LOW_DISK: Final = "its disk is nearly full"
 
 
 class State(StrEnum):

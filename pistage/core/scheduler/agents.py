@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.changes import AgentChanged, Once, Placing, TaskId
 from pistage.core.demand import Demand, gib
-from pistage.core.model import AgentInfo
+from pistage.core.model import LOW_DISK, AgentInfo
 from pistage.core.plans.plan import Resources
 from pistage.value import Mutable, field
 
@@ -96,6 +96,11 @@ class AgentLoad(Mutable, kw_only=False):
     @property
     def takes_work(self) -> bool:
         return self.is_up and self.is_present and not self.is_draining
+
+    @property
+    def finishes_gangs(self) -> bool:
+        """Whether it takes the tasks whose volumes it has. Low disk space is no obstacle: their end frees the space."""
+        return self.is_up and not self.is_draining and (self.is_present or self.refusal.startswith(LOW_DISK))
 
     def change(self, change: AgentChanged) -> None:
         self.info, self.epoch, self.projects = change.info, change.epoch, change.projects

@@ -100,9 +100,8 @@ class Fleet:
         agent = self.agents.get(agent_id)
         if agent is None:
             return
-        agent.refusal = refusal
-        if agent.is_present != is_present:
-            agent.is_present = is_present
+        if (agent.is_present, agent.refusal) != (is_present, refusal):
+            agent.is_present, agent.refusal = is_present, refusal
             self._note_growth(agent_id)
 
     def reserve(self, held: Reservation) -> None:

@@ -60,7 +60,10 @@ class Shape(Mutable, kw_only=False, eq=False):
     def fits(self, agent: AgentLoad) -> bool:
         """Whether a task of this shape could be placed on the agent now."""
         return (
-            agent.takes_work and agent.kept_for is None and agent.has_room(self.demand.resources) and self.suits(agent)
+            (agent.finishes_gangs if self.pin else agent.takes_work)
+            and agent.kept_for is None
+            and agent.has_room(self.demand.resources)
+            and self.suits(agent)
         )
 
     def block(self) -> None:

@@ -74,3 +74,22 @@ async def test_no_task_fails_for_space(runtime: str, tmp_path_factory: pytest.Te
             await together(*map(push, range(AT_ONCE)))
             await until(lambda: not agent.attempt_count)
     print(f"{len(tasks)} tasks; lost attempts:", [one["reason"] for attempts in tasks for one in attempts[:-1]])
+
+
+async def test_a_run_whose_volume_fills_the_disk_ends_and_frees_it(tmp_path_factory: pytest.TempPathFactory) -> None:
+    home = tmp_path_factory.mktemp("d")
+    tasks = {
+        "fill": {"run": f"busybox head -c {24 * MIB} /dev/zero >/data/big"},
+        "use": {"needs": "fill", "run": "test -s /data/big"},
+    }
+    with a_small_disk(home / "disk", "64m") as disk:
+        async with a_master(home / "master") as api, FakeRegistry.serving() as registry:
+            plain = {"name": "Volume", "image": registry.push("shell", [a_layer_with_a_shell(1)])}
+            settings = AgentConfig(
+                data_dir=disk / "agent", masters=(api.url,), runtime="oci", oci_outbound=False, disk_free_min=40 * MIB
+            )
+            async with running((agent := AgentService(settings, token=TOKEN)).run()):
+                run = await api.submit(json.dumps(plain | {"volumes": ["data:/data"], "uses": tasks}))
+                await until(lambda: "nearly full" in agent.refusal)
+                assert (await api.ended(run["id"]))["state"] == "succeeded"
+                await until(lambda: not agent.refusal)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable
 from typing import Final
@@ -10,6 +11,11 @@ from typing import Final
 #: An agent without a master waits at least this long, so that an election ends none.
 _ALONE_MIN_S: Final = 60.0
 _CHECK_EVERY_S: Final = 1.0
+
+
+def alone_max_s(limit_s: float | None) -> float:
+    """How long an idle agent with this `exit_when_idle` waits for a master."""
+    return math.inf if limit_s is None else max(limit_s, _ALONE_MIN_S)
 
 
 class Idleness:
@@ -31,9 +37,8 @@ class Idleness:
 
     async def until_alone(self, is_needed: Callable[[], bool]) -> None:
         """Return once the agent has had no work for the limit, and was not `is_needed` either."""
-        assert self._limit_s is not None, "only with the setting"
         needed_at = time.monotonic()
-        while time.monotonic() - needed_at < max(self._limit_s, _ALONE_MIN_S):
+        while time.monotonic() - needed_at < alone_max_s(self._limit_s):
             await asyncio.sleep(_CHECK_EVERY_S)
             if self._has_work() or is_needed():
                 needed_at = time.monotonic()

@@ -193,7 +193,8 @@ class AgentService:
 
     def _has_work_to_wait_for(self) -> bool:
         left = [runner for runner in self._runners.values() if self._leaves_holds and runner.is_held]
-        return len(self._entries) > len(left) or bool(self._pending) or self._reports.has_any
+        awaits_answer = self._reports.has_any and not self._session.retirement
+        return len(self._entries) > len(left) or bool(self._pending) or awaits_answer
 
     async def _wait_until_drained(self, wait_s: float) -> bool:
         """Wait until all attempts have ended and are reported, or a stop is requested; False after `wait_s`."""
@@ -546,7 +547,8 @@ class AgentService:
         if runner is None:
             self._pending.abandon(attempt_id)
             return
-        log.info("attempt=%s is given up: %s", attempt_id, reason)
+        if not runner.is_acknowledged:
+            log.info("attempt=%s is given up: %s", attempt_id, reason)
         self._reports.forget(attempt_id)
         runner.abandon(reason)
         if runner.is_done:

@@ -7,12 +7,14 @@ import json
 import logging
 import os
 import secrets
+import time
 from pathlib import Path
 from typing import Any, Final
 
 import aiohttp
 
 from pistage.agent.directory import lock_directory, renew_id, sync_names
+from pistage.agent.idleness import alone_max_s
 from pistage.agent.session.access import MasterAccess
 from pistage.agent.session.master_calls import refusal_in
 from pistage.client.trust import trusting
@@ -52,14 +54,15 @@ async def joined(settings: AgentConfig, token: str | None) -> tuple[AgentConfig,
         invitation = invitation_in(known["invitation"])
     if not known["is_admitted"]:
         former = known.pop("former", "") or token or ""
+        deadline = time.monotonic() + alone_max_s(settings.exit_when_idle)
         with lock_directory(settings) as agent_id:
             try:
-                await _accept(invitation, agent_id, known["secret"], former)
+                await _accept(invitation, agent_id, known["secret"], former, deadline)
             except PistageError as refusal:
                 if refusal.code is not Code.CONFLICT or (settings.data_dir / "journal").exists():
                     raise
                 log.warning("the data_dir was copied, so this agent gets a new id: %s", refusal.message)
-                await _accept(invitation, renew_id(settings), known["secret"], "")
+                await _accept(invitation, renew_id(settings), known["secret"], "", deadline)
             _write(file, known | {"is_admitted": True})
     given: dict[str, Any] = {} if "masters" in settings.model_fields_set else {"masters": invitation.masters}
     if invitation.authority and not settings.tls_ca:
@@ -74,7 +77,7 @@ def _former_in(known: dict[str, Any] | None) -> str:
     return str(known["secret"] if known["is_admitted"] else known.get("former", ""))
 
 
-async def _accept(invitation: Invitation, agent_id: str, secret: str, former: str) -> None:
+async def _accept(invitation: Invitation, agent_id: str, secret: str, former: str, deadline: float) -> None:
     """Tell the masters the agent's own secret, and prove by the `former` one that the agent has its id."""
     headers = {PROOF: proof_of(digest_of(former), invitation.secret)} if former else {}
     access = MasterAccess(tls=trusting(invitation.authority) if invitation.authority else None)
@@ -94,6 +97,9 @@ async def _accept(invitation: Invitation, agent_id: str, secret: str, former: st
                 reason = refusal.message
             except (aiohttp.ClientError, TimeoutError) as error:
                 reason = access.explain(error)
+            if time.monotonic() >= deadline:
+                message = f"this agent could not join within its exit_when_idle: {master}: {reason}"
+                raise PistageError(Code.UNAVAILABLE, message, hint="check that this machine can reach the masters")
             log.warning("%s does not let this agent in yet: %s", master, reason)
             turn += 1
             await asyncio.sleep(_AGAIN_S)

@@ -1,0 +1,45 @@
+"""An agent that nothing needs exits, so that its machine can be deleted."""
+
+import asyncio
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from pistage import wire
+from pistage.agent import idleness, service
+from pistage.agent.session.credential import joined
+from pistage.config import AgentConfig
+from pistage.errors import PistageError
+from pistage.wire.invitations import Invitation
+from tests.support.agent.fake_master import script, task
+
+
+async def test_a_retired_agent_waits_for_no_answer_to_its_reports(master, start_agent, running, monkeypatch):
+    async def retire_at_first_report(socket, message):
+        if isinstance(message, wire.EventReport):
+            await master.send(wire.Goodbye(reason="over", is_final=True))
+            master.is_discarding = True
+        else:
+            await hear(socket, message)
+
+    hear = master._hear
+    monkeypatch.setattr(master, "_hear", retire_at_first_report)
+    monkeypatch.setattr(service, "_LAST_TIDY_S", 3600)
+    agent = await start_agent("host")
+    await master.assign(task(script("true")))
+    async with asyncio.timeout(60):
+        await running[agent]
+    assert agent.attempt_count == 0
+
+
+async def test_an_agent_that_cannot_join_gives_up_after_its_exit_when_idle(tmp_path, monkeypatch):
+    async def unavailable(_):
+        return web.Response(status=503)
+
+    monkeypatch.setattr(idleness, "_ALONE_MIN_S", 0)
+    async with RawTestServer(unavailable) as server, asyncio.timeout(60):
+        line = Invitation(masters=(f"http://127.0.0.1:{server.port}",), authority="", secret="s" * 43).line()
+        settings = AgentConfig.model_validate({"data_dir": tmp_path, "join": line, "exit_when_idle": 0.001})
+        with pytest.raises(PistageError, match="could not join within its exit_when_idle"):
+            await joined(settings, None)

@@ -150,13 +150,16 @@ class MasterMirror:
     async def is_ancestor(self, commit: str, of: str) -> bool:
         """Whether `of` is `commit` or descends from it. PistageError unless the mirror has enough of its history."""
         found = await self._git("cat-file", "--batch-check", stdin=f"{commit}\n".encode())
-        if not found.endswith(b" missing\n"):
+        if not (was_missing := found.endswith(b" missing\n")):
             newest = (await self._git("merge-base", "--independent", commit, of)).decode().split()
             if newest == [of]:
                 return True
         if (self._directory / "shallow").exists():
             raise PistageError(Code.UNAVAILABLE, "the mirror is shallow")
         await self._git("rev-list", "--quiet", of, "--")  # fails at a missing commit, as after a shallow server
+        # It is read without the lock, so a fetch may have brought both commits since the first question.
+        if was_missing and await self._git("cat-file", "--batch-check", stdin=f"{commit}\n".encode()) != found:
+            return await self.is_ancestor(commit, of)
         return False
 
     async def committed_at(self, commit: str) -> int:

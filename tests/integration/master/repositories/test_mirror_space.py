@@ -80,3 +80,18 @@ async def test_the_only_master_tells_readers_that_its_disk_is_full(tmp_path: Pat
             status, problem = await api.call("GET", "/api/v1/runs")
             (disk / "filler").unlink()
     assert status == 507 and "disk is full" in problem["detail"]
+
+
+async def test_ancestry_is_right_while_an_evicted_mirror_is_fetched_again(tmp_path: Path) -> None:
+    class Overtaken(MasterMirror):
+        async def _git(self, *words: str, **given: object) -> bytes:
+            answer = await super()._git(*words, **given)
+            await fetcher.fetch("refs/heads/main")
+            return answer
+
+    async with a_git_server(tmp_path / "git") as server:
+        tree, about = server.repository("r"), (tmp_path / "r", GitRemote(url=f"{server.url}/r"), GIB, 0)
+        tree.commit()
+        await (fetcher := MasterMirror(*about)).fetch("refs/heads/main")
+        older, newer = tree.commit(), tree.commit()
+        assert await Overtaken(*about).is_ancestor(older, newer)

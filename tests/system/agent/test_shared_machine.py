@@ -142,3 +142,20 @@ async def test_only_what_the_agent_has_pulled_leaves_the_engine(
     await docker(engine, "rmi", *left)
     assert set(left) == {f"{tagged}:mine", *(f"{name}:latest" for name in (theirs, alias, used, moved))}
     assert not is_dangling
+
+
+async def test_an_image_that_is_named_by_digest_leaves_only_if_the_agent_has_pulled_that(
+    start_agent: StartAgent, engine: str
+) -> None:
+    async with FakeRegistry.serving() as registry:
+        layer, agent = a_layer_with_a_shell(9), await start_agent("docker", engine=engine)
+        own, theirs = (registry.push(name, [layer]) for name in ("own", "theirs"))
+        image = await agent._runtime.images.ensure(own, None)
+        digest = image["RepoDigests"][0].partition("@")[2]
+        await docker(engine, "pull", f"{theirs}@{digest}")
+        assert await evict_all(agent) == 0
+        assert image["Id"] in await docker(engine, "rmi", f"{theirs}@{digest}")
+        for name in (f"{own}@{digest}", f"{own}:latest@{digest}"):
+            await agent._runtime.images.ensure(name, None)
+            assert await evict_all(agent) == 1
+            assert image["Id"] not in await docker(engine, "images", "-aq", "--no-trunc")

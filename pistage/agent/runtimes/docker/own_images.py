@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from pistage.agent.runtimes.common.disk_caches import CachedItem, NeededImages
+from pistage.agent.runtimes.common.registry.references import parse_reference
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.failures import translated_errors
@@ -81,12 +82,13 @@ class OwnImages:
         with translated_errors():
             if image_id in await self._fetch_used_ids(needed) or image_id not in self._pulled:
                 return False
-            for name in self._pulled[image_id][0]:
+            for name in (names := self._pulled[image_id][0]):
                 if await self._fetch_id(name) == image_id and not await self._engine.remove_image(name):
                     return False
                 on_removed()
             left = await self._engine.image(image_id)
-            is_named = bool(left and left.get("RepoTags"))
+            pinned_in = _repositories_of((left or {}).get("RepoDigests") or ()) - _repositories_of(names)
+            is_named = bool(pinned_in or (left and left.get("RepoTags")))
             if left and not is_named and not await self._engine.remove_image(image_id):  # a newer one has its name
                 return False
         self._pulled.pop(image_id, None)
@@ -101,3 +103,7 @@ class OwnImages:
         except OSError as error:
             self._saved_ns = 0
             log.warning("%s is written later: %s", self._file, error.strerror)
+
+
+def _repositories_of(names: Iterable[str]) -> set[tuple[str, str]]:
+    return {(one.registry, one.repository) for one in map(parse_reference, names)}

@@ -2,8 +2,10 @@
 
 import asyncio
 import contextlib
+import shutil
 import subprocess
 import sys
+import tempfile
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -26,6 +28,8 @@ def start(
 ) -> subprocess.Popen[bytes]:
     """Start `pistage WORDS` in a session of its own, with both streams in `log`. The caller must end it."""
     started.update(words[:1])
+    if shutil.disk_usage(tempfile.gettempdir()).free < 3 << 30:  # by default, servers might refuse all work
+        environ = {"PISTAGE_DISK_FREE_MIN": "1Mi", **environ}
     return subprocess.Popen(
         [*prefix, *program, *words],
         env=_with_bytecode(environ),

@@ -25,6 +25,9 @@ log = logging.getLogger(__name__)
 
 #: The default minimum, and what tasks get beyond the minimum. Small disks have a tenth and a half of their size.
 _MINIMUM_BYTES, _HEADROOM_BYTES = limits.GIB, limits.GIB
+#: With so much free, a disk was not full since the last measurement, and keeps what was used a moment ago.
+_AMPLE_BYTES: Final = limits.GIB
+_RECENT_NS: Final = 600 * 10**9
 _POLL_BUSY_S, _POLL_IDLE_S = 0.1, 1.0
 _LIST_AGAIN_S: Final = 1.0  # after all that is unused was not enough
 _CLOSED_MIN_S: Final = 5.0  # to open admission again takes a new session
@@ -52,7 +55,8 @@ class DiskSpace(Frozen):
         except OSError:
             return None
         size, free = about.f_blocks * about.f_frsize, about.f_bavail * about.f_frsize
-        usable = min(free, size * about.f_favail // about.f_files) if about.f_files else free
+        counts_inodes = about.f_files > 0 and about.f_favail >= 0  # Btrfs reports no total, and CephFS -1 free
+        usable = min(free, size * about.f_favail // about.f_files) if counts_inodes else free
         return cls(directory=directory, size=size, free=usable, lacks_inodes=usable < free) if size else None
 
 
@@ -68,6 +72,7 @@ class Housekeeper:
         self._wake_up, self._next_pass_is_over = asyncio.Event(), asyncio.Event()
         self._was_full = False
         self._closed_until_s = 0.0
+        self._low_ns = 0  # when a disk last had less than ample space
         self._evictions: deque[tuple[int, int]] = deque(maxlen=_EVICTIONS_KEPT)  # times of last use and of eviction
 
     async def serve(self, caches: Sequence[DiskCache]) -> None:
@@ -78,6 +83,7 @@ class Housekeeper:
             is_over, self._next_pass_is_over = self._next_pass_is_over, asyncio.Event()
             was_full, self._was_full = self._was_full, False
             wait_s = _POLL_BUSY_S if self._is_busy() else _POLL_IDLE_S
+            self._note_if_low()
             if was_full or self._is_any_tight():
                 await self._evict(was_full=was_full)
                 wait_s = _LIST_AGAIN_S if self._is_any_tight() else wait_s
@@ -99,11 +105,22 @@ class Housekeeper:
         await self._wait_for_pass()
         return self._update_admission()
 
-    async def free_more(self, began_ns: int) -> bool:
-        """An attempt has found a disk full. Returns whether items that it never used have held space meanwhile."""
+    async def free_more(self, began_ns: int, is_said_by_step: bool) -> bool:
+        """An attempt has found a disk full. Returns whether items that it never used have held space meanwhile.
+
+        A step may mean any disk, such as /dev/shm or a server's. It is believed only if one of the agent's was low.
+        """
+        self._note_if_low()
+        is_believed = not is_said_by_step or self._low_ns >= began_ns
+        if not is_believed and all(one.directory for one in self._caches):
+            return False
         self._was_full = True
         await self._wait_for_pass()
-        return any(used_ns < began_ns < evicted_ns for used_ns, evicted_ns in self._evictions)
+        return is_believed and any(used_ns < began_ns < evicted_ns for used_ns, evicted_ns in self._evictions)
+
+    def _note_if_low(self) -> None:
+        if any(disk.free < _AMPLE_BYTES for disk in self._disks()):
+            self._low_ns = time.time_ns()
 
     async def _wait_for_pass(self) -> None:
         self.wake()
@@ -114,9 +131,14 @@ class Housekeeper:
     async def _evict(self, *, was_full: bool) -> None:
         """Sizes are never added up: layers and hard links are shared, so only the disk knows what an eviction frees."""
 
-        def must_shrink(cache: DiskCache) -> bool:
-            disk = DiskSpace.measure(cache.directory)
-            return was_full if disk is None else disk.free < self._goal_of(disk) * (2 if was_full else 1)
+        def must_shrink(cache: DiskCache, used_ns: int = 0) -> bool:
+            if (disk := DiskSpace.measure(cache.directory)) is None:
+                return was_full
+            if was_full:
+                return disk.free < 2 * self._goal_of(disk)
+            is_recent = time.time_ns() - used_ns < _RECENT_NS  # else each task would fetch what the last one had
+            is_spared = is_recent and disk.free >= max(_AMPLE_BYTES, self._minimum_of(disk) + _AMPLE_BYTES // 4)
+            return disk.free < self._goal_of(disk) and not is_spared
 
         unused: list[tuple[CachedItem, DiskCache]] = []
         for cache in filter(must_shrink, self._caches):
@@ -125,7 +147,7 @@ class Housekeeper:
         for item, cache in sorted(unused, key=lambda one: one[0].used_ns):
             await asyncio.sleep(0)  # there may be thousands
             with _logged(item.name):
-                if must_shrink(cache) and await item.evict():
+                if must_shrink(cache, item.used_ns) and await item.evict():
                     self._evictions.append((item.used_ns, time.time_ns()))
                     log.info("%s was evicted to free disk space", item.name)
 

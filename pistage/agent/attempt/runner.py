@@ -66,7 +66,7 @@ class Runner:
         fetch_secrets: FetchSecrets = no_secrets,
         fetch_login: FetchLogin = no_login,
         checkouts: Checkouts | None = None,
-        free_more: Callable[[int], Awaitable[bool]] | None = None,
+        free_more: Callable[[int, bool], Awaitable[bool]] | None = None,
     ) -> None:
         self._free_more, self._began_ns = free_more, time.time_ns()
         self._entry = entry
@@ -363,7 +363,7 @@ class Runner:
         is_possible = result.failure in {FailureClass.FAILURE, FailureClass.PULL, FailureClass.LOST}
         if self._free_more is None or not is_possible or not hints.NO_SPACE.search(result.reason):
             return result
-        if await self._free_more(self._began_ns):
+        if await self._free_more(self._began_ns, result.failure is FailureClass.FAILURE and bool(result.exit_code)):
             return results.failed(FailureClass.LOST, f"{result.reason}; the agent has evicted caches to free space")
         return results.failed(FailureClass.LOST, result.reason) if result.failure is FailureClass.PULL else result
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -114,14 +115,62 @@ async def test_each_file_system_counts_alone_and_a_broken_cache_stops_no_other(d
         assert items[0].exists()
 
 
-async def test_a_large_disk_with_a_few_gigabytes_keeps_its_caches_and_takes_work(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, modest_agents: pytest.MonkeyPatch
+def pretend_terabyte(monkeypatch: pytest.MonkeyPatch, *, free_mib: int, inodes: tuple[int, int] = (0, 0)) -> None:
+    about = os.statvfs_result((MIB, MIB, MIB, free_mib, free_mib, *inodes, inodes[1], 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda _: about)
+
+
+@pytest.mark.parametrize(
+    ("free_mib", "inodes", "kept"),
+    [(3000, (0, 0), {"old", "new"}), (3000, (900, -1), {"old", "new"}), (1500, (0, 0), {"new"}), (1100, (0, 0), set())],
+)
+async def test_a_large_disk_that_is_full_of_other_data_takes_work_and_keeps_what_tasks_use(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    modest_agents: pytest.MonkeyPatch,
+    *,
+    free_mib: int,
+    inodes: tuple[int, int],
+    kept: set[str],
 ) -> None:
     modest_agents.undo()
-    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((GIB, GIB, 1000, 3, 3, 0, 0, 0, 0, 255)))
-    item, keeper = plant(tmp_path, "files", "idle", mib=0), Housekeeper(tmp_path, None, Admission(), lambda: True)
-    async with running(keeper.serve([KeptBlocks(item.parent, bytes_max=GIB).disk_cache()])):
-        assert await keeper.make_room() == "" and item.exists()
+    pretend_terabyte(monkeypatch, free_mib=free_mib, inodes=inodes)
+    items = [plant(tmp_path, "files", name, mib=0, age_s=age_s) for name, age_s in (("old", 3600), ("new", 0))]
+    keeper = Housekeeper(tmp_path, None, Admission(), lambda: True)
+    async with running(keeper.serve([KeptBlocks(items[0].parent, bytes_max=GIB).disk_cache()])):
+        assert await keeper.make_room() == ""
+    assert {one.name for one in items if one.exists()} == kept
+
+
+async def test_a_step_that_fills_some_other_disk_has_failed_and_evicts_nothing(
+    tmp_path: Path,
+    master: FakeMaster,
+    start_agent: StartAgent,
+    monkeypatch: pytest.MonkeyPatch,
+    modest_agents: pytest.MonkeyPatch,
+) -> None:
+    modest_agents.undo()
+    pretend_terabyte(monkeypatch, free_mib=2500)  # as on any agent whose caches have grown to fit its disk
+    item = plant(tmp_path / "agent", "files", "idle", mib=0, age_s=3600)
+    await start_agent("host")
+    result = (await master.run(task(script("head -c 1 /dev/zero > /dev/full")))).result
+    assert result.state is State.FAILED and "no space left" in result.reason and item.exists()
+
+
+async def test_a_disk_that_cannot_be_measured_is_freed_but_excuses_no_step(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pretend_terabyte(monkeypatch, free_mib=9000)
+    keeper, blocks = (
+        Housekeeper(tmp_path, None, Admission(), lambda: True),
+        KeptBlocks(tmp_path / "files", bytes_max=GIB),
+    )
+    async with running(keeper.serve([DiskCache(directory=None, list_unused=blocks.disk_cache().list_unused)])):
+        await asyncio.sleep(0)  # it has its caches now
+        for is_said_by_step in (True, False):
+            item = plant(tmp_path, "files", "idle", mib=0, age_s=3600)
+            assert await keeper.free_more(time.time_ns() - 10**9, is_said_by_step) is not is_said_by_step
+            assert not item.exists()
 
 
 async def test_mirrors_blocks_and_packages_stay_while_they_are_in_use(tmp_path: Path) -> None:

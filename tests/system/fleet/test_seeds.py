@@ -16,7 +16,7 @@ from tests.support.fleet.world import World
 pytestmark = pytest.mark.usefixtures("in_background")
 
 FEW = (1, 4, 10)
-MANY = nightly.seeds(3, 60)
+MANY = nightly.seeds(4, 60)
 #: What sixty seeds must reach, less than half of what they do: seeds in which nothing happens prove nothing.
 REACHED_BY_SIXTY = {
     "run": 3_000,

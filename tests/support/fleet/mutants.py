@@ -111,8 +111,8 @@ MUTANTS = (
         "who-comes-back-is-not-seen",
         "an agent connects, and what is blocked stays so",
         "fleet",
-        "            agent.is_present = is_present\n            self._note_growth(agent_id)",
-        "            agent.is_present = is_present",
+        "agent.refusal = is_present, refusal\n            self._note_growth(agent_id)",
+        "agent.refusal = is_present, refusal",
     ),
     _view(
         "labels-are-read-once",

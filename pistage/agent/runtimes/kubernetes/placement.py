@@ -109,7 +109,10 @@ class PodPlacement:
                 await self._say(f"Kubernetes does not answer: {gone}")
             except KubernetesError as error:
                 if not error.is_passing and _LEAVING not in error.message:
-                    raise ExecutionError(FailureClass.REFUSED, f"Kubernetes refuses its pod: {error.message}") from None
+                    reason = f"Kubernetes refuses its pod: {error.message}"
+                    if " per PersistentVolumeClaim " in reason:
+                        reason += "; set kubernetes_volume_size within the namespace's LimitRange"
+                    raise ExecutionError(FailureClass.REFUSED, reason) from None
                 said = error.message.partition(" is forbidden: ")[2] or error.message
                 await self._say(f"Kubernetes has not accepted its pod yet: {said}")
             await asyncio.sleep(wait_s)

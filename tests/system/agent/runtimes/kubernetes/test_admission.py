@@ -225,6 +225,15 @@ async def test_a_new_limit_range_counts_at_once_and_a_refusal_says_what_to_do(na
     assert "a pod with a service is refused" in bad and "let the agent's Role list limitranges" in bad
 
 
+async def test_a_volume_outside_a_limit_range_names_the_setting(
+    master: FakeMaster, start_agent: StartAgent, namespace: Namespace
+) -> None:
+    await limit(namespace, {"type": "PersistentVolumeClaim", "max": {"storage": "1Mi"}})
+    await start_agent(**settings_in(namespace))
+    work = with_contexts(PLAIN, mounts=(Mount(kind="volume", source="v", target="/v"),))
+    assert "set kubernetes_volume_size" in (await master.run(work, volumes=(Volume(name="v"),))).result.reason
+
+
 async def test_ids_that_a_namespace_assigns_are_left_to_it(
     master: FakeMaster, start_agent: StartAgent, namespace: Namespace
 ) -> None:

@@ -91,6 +91,23 @@ async def test_a_returned_attempt_is_shown_as_no_failure_and_names_its_retired_a
     assert (spans["attempt 1"]["pistage.attempt.result"], spans["attempt 1"]["cicd.worker.name"]) == ("moved", "gone")
 
 
+@pytest.mark.parametrize("are_both_refused", [True, False])
+async def test_parallel_tasks_with_one_volume_move_only_if_all_are_refused(tmp_path, are_both_refused):
+    async with a_master(tmp_path, lease=600) as api, an_agent(api) as (first, _):
+        run_id = (await api.submit(GANG.replace("needs: a, ", "")))["id"]
+        one, other = [await first.receive(wire.Assign) for _ in range(2)]
+        async with an_agent(api) as (second, _):
+            if are_both_refused:
+                await first.report(*(c.Finished(**about(it), result=REFUSED, is_returned=True) for it in (one, other)))
+                for _ in range(2):
+                    await second.finish(await second.receive(wire.Assign))
+            else:
+                await give_back(first, one, REFUSED)
+                await first.finish(other)
+                await give_back(first, await first.receive(wire.Assign), REFUSED)
+            assert (await api.ended(run_id))["state"] == ("succeeded" if are_both_refused else "failed")
+
+
 async def test_a_task_that_has_begun_cannot_be_returned(tmp_path):
     async with a_master(tmp_path, lease=600) as api, an_agent(api) as (agent, _):
         run_id = (await api.submit(ONE))["id"]

@@ -72,13 +72,14 @@ AND (state != 'up' OR NOT {IS_NEEDED}) ORDER BY id
 _OTHERS: Final = f"""{AGENTS}
 WHERE state = 'up' AND NOT is_draining AND json_valid(info) AND id != (SELECT agent_id FROM attempt WHERE id = ?)
 """
-#: Whether no other attempt of the gang of `task` has had a place on an agent that is up.
-_IS_FREE: Final = """(task.gang IS NULL OR NOT EXISTS (
+#: Whether no other attempt of the gang of `task`, on an agent that is up, has ended or `holds` the gang there.
+_IS_FREE_UNLESS: Final = """(task.gang IS NULL OR NOT EXISTS (
   SELECT 1 FROM attempt AS earlier JOIN task AS other USING (run_id, position)
   WHERE earlier.run_id = task.run_id AND other.gang = task.gang AND earlier.is_returned IS NULL
-  AND earlier.id != task.attempt_id AND (earlier.id != other.attempt_id OR other.unplaced_at IS NULL)
+  AND earlier.id != task.attempt_id AND (earlier.id != other.attempt_id OR {holds})
   AND EXISTS (SELECT 1 FROM agent WHERE id = earlier.agent_id AND state = 'up')))
 """
+_IS_FREE: Final = _IS_FREE_UNLESS.format(holds="other.unplaced_at IS NULL")
 #: The same for a task without a place, but worked out once for each gang.
 _MAY_MOVE: Final = f"""(task.gang IS NULL OR (task.run_id, task.gang) IN (SELECT run_id, gang FROM (
   SELECT run_id, gang, MIN(attempt_id) AS attempt_id FROM task INDEXED BY task_unplaced
@@ -96,6 +97,11 @@ _UNPLACED: Final = f"""
 SELECT run.project, task.demand, COUNT(*) FROM task INDEXED BY task_unplaced CROSS JOIN run ON run.id = task.run_id
 WHERE task.unplaced_at IS NOT NULL AND {_MAY_MOVE} GROUP BY 1, 2 ORDER BY 1, 2
 """
+#: Attempts that were sent together are refused one by one. If another begins after all, the task is sent there again.
+_NONE_BEGUN: Final = _IS_FREE_UNLESS.format(
+    holds="earlier.state NOT IN ('queued', 'running') "
+    "OR EXISTS (SELECT 1 FROM step WHERE attempt_id = earlier.id AND started_at IS NOT NULL)"
+)
 _TASK_OF: Final = f"""{WAITING}
-WHERE (task.run_id, task.position) = (SELECT run_id, position FROM attempt WHERE id = ?) AND {_IS_FREE}
+WHERE (task.run_id, task.position) = (SELECT run_id, position FROM attempt WHERE id = ?) AND {_NONE_BEGUN}
 """

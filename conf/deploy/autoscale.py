@@ -22,6 +22,7 @@ from pistage.errors import TRANSIENT_CODES, PistageError
 
 log = logging.getLogger("autoscale")
 PAUSE_MAX_S = 300.0
+BOOT_MAX_S = 600.0  # then the join token has expired, and another machine is started
 
 
 class Pool:
@@ -31,7 +32,7 @@ class Pool:
         self.client, self.options = client, options
         self.labels: dict[str, str] = dict(options.label)
         self.machines: dict[str, subprocess.Popen[bytes]] = {}
-        self.spent: set[str] = set()
+        self.awaited: dict[str, float] = {}  # those without a task yet, and until when they can join
         self.pause_s = self.paused_until = 0.0
 
     async def scale(self) -> None:
@@ -39,16 +40,17 @@ class Pool:
         self.forget_exited()
         # Agents first: a task that is assigned between the two requests must not count as waiting too.
         agents = (await self.client.fetch_agents())["items"]
-        self.spent |= {one["name"] for one in agents if one.get("once") == "spent"} & self.machines.keys()
-        missing = await self.count_waiting() - (len(self.machines) - len(self.spent))
-        if time.monotonic() >= self.paused_until:
+        spent, now = {one["name"] for one in agents if one.get("once") == "spent"}, time.monotonic()
+        self.awaited = {name: until for name, until in self.awaited.items() if name not in spent and now < until}
+        missing = await self.count_waiting() - len(self.awaited)
+        if now >= self.paused_until:
             for _ in range(min(missing, self.options.max - len(self.machines))):
                 await self.start_machine()
 
     def forget_exited(self) -> None:
         """If machines fail before their task, pause for longer each time."""
         exited = {name: one.returncode for name, one in self.machines.items() if one.poll() is not None}
-        if any(code and name not in self.spent for name, code in exited.items()):
+        if any(code and name in self.awaited for name, code in exited.items()):
             self.pause_s = min(2 * self.pause_s + 1, PAUSE_MAX_S)
             self.paused_until = time.monotonic() + self.pause_s
         elif exited:
@@ -56,7 +58,7 @@ class Pool:
         for name, code in exited.items():
             log.info("agent=%s exited with %d", name, code)
             del self.machines[name]
-            self.spent.discard(name)
+            self.awaited.pop(name, None)
 
     async def count_waiting(self) -> int:
         options = self.options
@@ -71,7 +73,7 @@ class Pool:
     async def start_machine(self) -> None:
         name = f"{self.options.name}-{secrets.token_hex(4)}"
         token = await self.client.make_agent_token(
-            name=name, labels=self.labels, projects=self.options.assign, is_once=True
+            name=name, labels=self.labels, projects=self.options.assign, age_s=BOOT_MAX_S, is_once=True
         )
         # The agent must not inherit the administrator's token.
         env = {key: value for key, value in os.environ.items() if not key.startswith("PISTAGE_")}
@@ -80,6 +82,7 @@ class Pool:
         self.machines[name] = await asyncio.to_thread(
             subprocess.Popen, self.options.command, env=env, stdin=subprocess.DEVNULL, start_new_session=True
         )
+        self.awaited[name] = time.monotonic() + BOOT_MAX_S
         log.info("agent=%s started pid=%d", name, self.machines[name].pid)
 
 

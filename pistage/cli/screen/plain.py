@@ -120,7 +120,8 @@ class PlainScreen:
                 self._told += (step.reason,) if step.reason and step.reason not in self._told else ()
             case "task_retried" if task:
                 reason = self._untold(task.reason)
-                line = f"task {task.name}: retried{': ' + reason if reason else ''}"
+                verb = "queued again" if fields.get("is_returned") else "retried"
+                line = f"task {task.name}: {verb}{': ' + reason if reason else ''}"
             case "task_finished" if task:
                 line = f"task {task.name}: {ended(task.state, task.elapsed(now), self._untold(task.reason))}"
             case _:

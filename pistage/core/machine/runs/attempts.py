@@ -201,7 +201,7 @@ def end(
     if is_returned and (times := returns.take_back(tx, key, attempt_id, result)) is not None:
         if cancel_reason is None:
             ready_at, not_before = times
-            _queue_again(tx, key, counted, attempt_id=attempt_id, result=result, ready_at=ready_at)
+            _queue_again(tx, key, counted, attempt_id=attempt_id, result=result, ready_at=ready_at, is_returned=True)
             queued_tasks.announce(tx, *key.id, not_before=not_before)
             return
         result = Result(state=State.CANCELLED, reason=cancel_reason)
@@ -258,7 +258,15 @@ def _retry(
     grown = with_more_memory(task, _largest_memory(tx.db)) if result.failure is FailureClass.OOM else None
     if grown is not None:
         _grow(tx, key, grown)
-    _queue_again(tx, key, counted, attempt_id=attempt_id, result=result, ready_at=ready_at, grown=grown)
+    _queue_again(
+        tx,
+        key,
+        counted,
+        attempt_id=attempt_id,
+        result=result,
+        ready_at=ready_at,
+        memory_bytes=grown and grown.resources.memory_bytes,
+    )
     queued_tasks.announce(tx, key.run_id, key.position)
 
 
@@ -270,7 +278,7 @@ def _queue_again(
     attempt_id: str,
     result: Result,
     ready_at: int,
-    grown: Task | None = None,
+    **more: object,
 ) -> None:
     check_transition(str(key), State.RUNNING, State.QUEUED)
     tx.db.execute(
@@ -286,7 +294,7 @@ def _queue_again(
         failure=result.failure,
         reason=result.reason,
         ready_at=ready_at,
-        memory_bytes=None if grown is None else grown.resources.memory_bytes,
+        **({"memory_bytes": None} | more),
     )
 
 

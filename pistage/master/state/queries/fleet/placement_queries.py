@@ -45,6 +45,7 @@ async def fits_other_agent(snapshot: Snapshot, attempt_id: str) -> bool:
     others = (agent_in(tuple(one)) for one in await snapshot.rows(_OTHERS, (attempt_id,)))
     return any(
         agent.info.id not in task.refused_by
+        and agent.once != "spent"
         and takes_tasks_of(agent.projects, task.project, uses_shared_agents=is_shared)
         and not any(demands.mismatches(demand, agent.info))
         for agent in others

@@ -337,7 +337,9 @@ async def test_a_drain_evicts_a_task_unless_a_budget_protects_it(
     there = spare_node.placement | {"nodeSelector": {"kubernetes.io/hostname": spare_node.name}}
     await start_agent(**settings_in(namespace, kubernetes_template=template_file(tmp_path, there)))
     await printed(master, assign := await master.assign(task(script(UNTIL_GO))), b"on")
-    await namespace.kubectl("create", "pdb", "tasks", "--selector=pistage/attempt", "--min-available=1000000")
+    await namespace.kubectl(
+        "create", "pdb", "tasks", "--selector=app.kubernetes.io/managed-by=pistage", "--min-available=1000000"
+    )
     await namespace.until("pdb", lambda found: found[0]["status"]["currentHealthy"])
     drain = ("drain", spare_node.name, "--delete-emptydir-data", f"--pod-selector=pistage/attempt={assign.attempt_id}")
     with pytest.raises(AssertionError, match="disruption budget"):

@@ -405,7 +405,9 @@ class Master:
             sessions=sessions,
             shell_relay=ShellRelay(replica, sessions),
             dispatcher=dispatcher,
-            failure_detector=FailureDetector(replica, sessions, lease_s=settings.lease),
+            failure_detector=FailureDetector(
+                replica, sessions, lease_s=settings.lease, retirement=Retirement(replica, sessions)
+            ),
             retention=OutputRetention(replica, clock.earliest_ms),
             cleanup=Cleanup(replica, sessions, clock.earliest_ms, lost_agents_kept_s=settings.lost_agents_kept),
             resolver=Resolver(replica),
@@ -563,7 +565,6 @@ async def _lead(context: ApiContext, work: list[_Work]) -> None:
             context.failure_detector.serve(),
             context.retention.serve(),
             context.cleanup.serve(),
-            Retirement(replica, context.sessions).serve(),
             AuditRetention(replica, context.clock.earliest_ms, kept_s=context.settings.audit_kept).serve(),
             context.agent_credentials.serve(),
             context.files.retention.serve(),

@@ -8,6 +8,7 @@ import logging
 from pistage import wire
 from pistage.core.commands import CancelRun, LoseAgent, PauseLosses
 from pistage.errors import Code, PistageError
+from pistage.master.agents.retirement import Retirement
 from pistage.master.agents.sessions import Sessions
 from pistage.master.group.replica import Replica
 from pistage.master.state.queries import agent_queries, attempt_queries, cluster_queries
@@ -35,7 +36,10 @@ def patience_s(lease_s: float) -> float:
 class FailureDetector:
     """Checks all agents and their unaccepted attempts. Run `serve` while this master leads."""
 
-    def __init__(self, replica: Replica, sessions: Sessions, *, lease_s: float) -> None:
+    def __init__(
+        self, replica: Replica, sessions: Sessions, *, lease_s: float, retirement: Retirement | None = None
+    ) -> None:
+        self._retirement = retirement
         self._replica = replica
         self._sessions = sessions
         self._patience_s = patience_s(lease_s)
@@ -46,6 +50,8 @@ class FailureDetector:
             await asyncio.sleep(_CHECK_EVERY_S)
             try:
                 await self._check()
+                if self._retirement is not None:
+                    await self._retirement.check()
             except PistageError as refusal:  # the state has changed, or this master leads no longer
                 log.info("failure detector: %s", refusal)
 

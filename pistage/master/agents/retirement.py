@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Final
 
 from pistage.core.commands import RemoveAgent, versions
 from pistage.errors import Code, PistageError
@@ -19,30 +18,26 @@ from pistage.value import Mutable
 
 log = logging.getLogger(__name__)
 
-_CHECK_EVERY_S: Final = 1.0
-
 
 class Retirement(Mutable, kw_only=False):
-    """Run `serve` while this master leads."""
+    """The failure detector calls `check` in each of its rounds."""
 
     replica: Replica
     sessions: Sessions
+    _checked: tuple[int, set[str]] | None = None  # a log index and idle agents for which nothing was due
 
-    async def serve(self) -> None:
-        """Check once a second, until cancelled."""
-        checked = None
-        while True:
-            await asyncio.sleep(_CHECK_EVERY_S)
-            index, idle = self.replica.applied_index, self.sessions.idle()
-            if (index, idle) == checked or self.replica.command_version < versions.RETURNS_SINCE:
-                continue
-            async with self.replica.reader.snapshot() as snapshot:
-                due = await placement_queries.agents_to_retire(snapshot, idle)
-            async with asyncio.TaskGroup() as group:
-                for agent_id, epoch, is_up in due:
-                    reason = "it has been idle for its exit_when_idle" if agent_id in idle else "its one task is over"
-                    group.create_task(self._retire(agent_id, epoch, reason if is_up else "it was lost", is_up=is_up))
-            checked = None if due else (index, idle)
+    async def check(self) -> None:
+        """Retire the agents that nothing needs."""
+        index, idle = self.replica.applied_index, self.sessions.idle()
+        if (index, idle) == self._checked or self.replica.command_version < versions.RETURNS_SINCE:
+            return
+        async with self.replica.reader.snapshot() as snapshot:
+            due = await placement_queries.agents_to_retire(snapshot, idle)
+        async with asyncio.TaskGroup() as group:
+            for agent_id, epoch, is_up in due:
+                reason = "it has been idle for its exit_when_idle" if agent_id in idle else "its one task is over"
+                group.create_task(self._retire(agent_id, epoch, reason if is_up else "it was lost", is_up=is_up))
+        self._checked = None if due else (index, idle)
 
     async def _retire(self, agent_id: str, epoch: int, reason: str, *, is_up: bool) -> None:
         try:

@@ -25,6 +25,7 @@ class MirrorSpace:
         self._free_bytes_min = max(free_bytes_min, limits.MIB)  # a full disk seldom has exactly nothing
         self._readers = Counter[str]()
         self._turn = asyncio.Lock()
+        self._is_used = asyncio.Event()
         self.evictions = 0
 
     @contextmanager
@@ -32,14 +33,21 @@ class MirrorSpace:
         """Keep a mirror that is read without its lock: half a mirror would give wrong answers."""
         with suppress(OSError):
             os.utime(self._directory / repository_id)
+        self._is_used.set()
         self._readers[repository_id] += 1
         try:
             yield
         finally:
             self._readers -= Counter([repository_id])
 
+    async def until_used(self) -> None:
+        """Return once this master has mirrors, or is about to."""
+        if not await run_in_thread(self._oldest_first):
+            await self._is_used.wait()
+
     async def make_room(self) -> None:
         """Evict mirrors until enough is free, or all that remain are in use."""
+        self._is_used.set()
         async with self._turn:
             for mirror in await run_in_thread(self._oldest_first) if self._is_short() else ():
                 if not (self._readers[mirror.name] or self._locks[mirror.name].locked()) and self._is_short():

@@ -81,6 +81,7 @@ class Watcher:
                 await self._remove_mirrors()
 
     async def _keep_space_free(self) -> None:
+        await self._parts.mirror_space.until_used()
         while True:
             await asyncio.sleep(_MEASURE_EVERY_S)
             await self._parts.mirror_space.make_room()

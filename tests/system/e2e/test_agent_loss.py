@@ -102,7 +102,7 @@ async def test_what_a_dead_agent_ran_is_done_elsewhere_and_what_it_comes_back_wi
         await until(lambda: len(docker.happened("start", "pistage.agent", dead)) == COUNT)
         fleet.kill("d1")
         await let_end(docker, *run_ids[::2])  # before their agent is lost, or after; the others run on
-        fleet.start_agent(*SLOTS, name="d2", runtime="docker")
+        fleet.start_agent(*SLOTS, name="d2", runtime="host")  # on the same engine, it would remove them as orphans
         runs = await all_ended(api, run_ids)
         for run in runs:
             first, second = attempts_of(run)

@@ -145,7 +145,7 @@ async def test_an_agent_joins_by_one_line_and_is_revoked(masters: SecureMasters,
 
         masters.environ = known | {"PISTAGE_TOKEN": token}
         listed = (await masters.cli("invitation", "ls", "--all"))[1].decode().splitlines()[1].split()
-        assert listed[2:] == ["ended", "granted", "zone=dev", "(shared)", "granted", "cluster"]
+        assert listed[2:] == ["ended", "granted", "zone=dev", "(shared)", "granted", "cluster", "-"]
         assert b"agents that joined with it stay" in (await masters.cli("invitation", "rm", listed[0]))[2]
         assert (await masters.cli("agent", "revoke", (await client.fetch_agents())["items"][0]["name"]))[0] == 0
         await until(lambda: "it was revoked" in masters.log_of("one"))

@@ -46,7 +46,7 @@ async def test_the_invariants_hold() -> None:
 @pytest.mark.parametrize(
     ("found", "module", "name", "change"),
     [
-        ("a second task", assignments, "_ONCE", ("id = ?", "id = ? AND 0")),
+        ("a second task", assignments, "_GRANTED", ("WHERE id = ?1", "WHERE 0")),
         ("on two agents", assignments, "_refuse_unless_with_its_gang", bind_anywhere),
         ("on empty volumes", agents, "_ON_LOST_VOLUMES", ("'pending', 'queued'", "'queued'")),
         ("retired while needed", agents, "_IS_NEEDED", ("member.finished_at IS NULL", "member.state = 'running'")),

@@ -29,8 +29,9 @@ FROM attempt JOIN task ON task.run_id = attempt.run_id AND task.position = attem
 WHERE attempt.agent_id = ? AND attempt.state IN ('queued', 'running')
 """
 _AGENT = "SELECT epoch, state, is_draining, cpus_milli, memory_bytes, gpus, slots FROM agent WHERE id = ?"
-_ONCE = f"SELECT (SELECT {one_task.ONCE} FROM agent WHERE id = ?)"
-_GIVEN_TO = "SELECT projects FROM agent_projects WHERE agent_id = ?"
+_GRANTED = f"""
+SELECT (SELECT projects FROM agent_projects WHERE agent_id = ?1), (SELECT {one_task.ONCE} FROM agent WHERE id = ?1)
+"""
 _IN_GROUP = "SELECT COUNT(*) FROM run WHERE concurrency = ? AND state = 'running'"
 _IN_QUEUE = f"""
 SELECT COUNT(*) FROM run WHERE queue = ? AND state = 'running' AND COALESCE(project = ?, 1) AND (? OR NOT {IS_APART})
@@ -65,9 +66,8 @@ class _Room:
         self._db, self._agent_id = db, agent_id
         self._agent = db.execute(_AGENT, (agent_id,)).fetchone()
         self._used = list(db.execute(_USED, (agent_id,)).fetchone())
-        row = db.execute(_GIVEN_TO, (agent_id,)).fetchone()
-        self.given_to: list[str] | None = None if row is None else json.loads(row[0])
-        (self.once,) = db.execute(_ONCE, (agent_id,)).fetchone()
+        projects, self.once = db.execute(_GRANTED, (agent_id,)).fetchone()
+        self.given_to: list[str] | None = None if projects is None else json.loads(projects)
 
     def refuse_unless_free(self, epoch: int, wanted: tuple[int, int, int]) -> None:
         """PistageError `conflict` unless the agent is up in this epoch, not draining, and has these resources free.

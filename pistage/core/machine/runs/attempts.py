@@ -193,8 +193,10 @@ def end(
 ) -> None:
     """End a running attempt, and with it its task, unless the task is retried."""
     row = tx.db.execute(_ENDING, (attempt_id,)).fetchone()
-    *key, state, failures, reuse_state, cancel_reason = row[:7]
-    timings.note_end(tx, row[7:], at or tx.at)
+    *key, state, failures, reuse_state, cancel_reason, unplaced_at = row[:8]
+    timings.note_end(tx, row[8:], at or tx.at)
+    if unplaced_at is not None:
+        tx.db.execute(_NOTE_PLACE, (False, tx.at, attempt_id))
     key = TaskKey(*key)
     _close(tx, attempt_id, result, at or tx.at)
     counted: dict[str, int] = json.loads(failures)
@@ -344,7 +346,7 @@ _REPORTED = f"SELECT attempt.fence, attempt.state, attempt.run_id, task.name {_O
 _STARTING = f"SELECT attempt.fence, attempt.state, attempt.run_id, task.name, {timings.COLUMNS} {_OF_ATTEMPT}"
 _ENDING = f"""
 SELECT attempt.run_id, attempt.position, task.name, task.state, task.failures, task.reuse_state, {CANCEL_REASON},
-{timings.COLUMNS} {_OF_ATTEMPT}
+task.unplaced_at, {timings.COLUMNS} {_OF_ATTEMPT}
 """
 
 
@@ -358,7 +360,6 @@ def _close(tx: Transaction, attempt_id: str, result: Result, at: int) -> None:
         "UPDATE step SET state = ?, reason = ?, finished_at = ? WHERE attempt_id = ? AND state = 'running'",
         (State.LOST if result.state is State.SUCCEEDED else result.state, result.reason, at, attempt_id),
     )
-    tx.db.execute(_NOTE_PLACE, (False, at, attempt_id))
     holds.end_with_attempt(tx, attempt_id)
     tx.changes.append(AttemptEnded(attempt_id))
 

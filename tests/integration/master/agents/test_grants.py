@@ -155,6 +155,7 @@ async def test_invitations_are_listed_and_revoked_with_their_agents_or_without(t
             "expires_at": line["expires_at"],
             "agents": 3,
             "agents_left": 2,
+            "is_once": False,
             "ends_with_session": False,
             "ends_with_token": None,
             "name": "n",

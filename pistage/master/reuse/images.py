@@ -55,7 +55,7 @@ class ImageCheck:
         until = self._sessions.opened_at + (_OWN_CONNECT_S if self._is_personal else _CONNECT_S)
         while not self._sessions.takes_work(source["agent_id"]) and time.monotonic() < until:  # noqa: ASYNC110 - no event tells
             await asyncio.sleep(_POLL_S)
-        return self._sessions.takes_work(source["agent_id"])
+        return self._sessions.is_connected(source["agent_id"])  # one that takes no work gives no answer: a miss
 
     async def _ask(self, agent_id: str, names: Sequence[str]) -> wire.ImageIds | None:
         with suppress(TimeoutError):

@@ -74,5 +74,8 @@ class SimSessions:
     def takes_work(self, agent_id: str) -> bool:
         return True
 
+    def is_connected(self, agent_id: str) -> bool:
+        return True
+
     async def ask(self, agent_id: str, asked: wire.AskImages) -> wire.ImageIds:
         return wire.ImageIds(question=asked.question, runtime="docker", ids=dict.fromkeys(asked.names, self.image))

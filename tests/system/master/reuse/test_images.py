@@ -94,3 +94,15 @@ async def test_an_older_agent_gets_no_such_task_and_an_unconfirmed_success_leave
             await agent.accept(assign := await agent.receive(wire.Assign))
             await agent.finish(assign)
         assert ((await api.ended(made["id"]))["state"], await results(api)) == ("succeeded", [])
+
+
+async def test_an_agent_that_takes_no_work_does_not_count_as_gone(tmp_path: Path) -> None:
+    text, passed = "name: a\nimage: alpine\nreuse: true\nrun: make", Result(state=State.SUCCEEDED, exit_code=0)
+    async with a_master(tmp_path, lease=600) as api, an_agent(api, features=tuple(Feature)) as (agent, _):
+        await api.submit(text)
+        await agent.accept(assign := await agent.receive(wire.Assign))
+        await agent.send(wire.Leaving(reason="its disk is nearly full"))
+        await agent.report(Finished(**key_of(assign), result=passed, observed=ObservedInputs(images={"alpine": "1"})))
+        second = await api.submit(text)
+        shown = await until(lambda: api.run(second["id"]), 60, is_there=lambda one: one["tasks"][0]["reuse"])
+        assert shown["tasks"][0]["reuse"]["reason"].startswith("its agent has not told whether the images have changed")

@@ -75,11 +75,13 @@ async def environ(tmp_path: Path) -> AsyncIterator[dict[str, str]]:
 async def test_a_terminal_passes_size_keys_and_code_and_is_always_restored(environ: dict[str, str]) -> None:
     with at_terminal(environ, "debug", "Waits#1") as verb:
         await verb.shows(b"runs as the agent's user on the agent's machine")
-        await verb.shows(b"main vt100 24 91", after=b"echo $PISTAGE_TASK $TERM $(stty size)\n")
+        await verb.shows(b"main vt100 24 91", after=b"PS1='[$?] '; echo $PISTAGE_TASK $TERM $(stty size)\n")
         waits = b"""sh -c 'until test "$(stty size)" = "50 132"; do sleep 0.1; done; echo re""sized; exec cat'\n"""
         verb.resize(50, 132)
         await verb.shows(b"resized", after=waits)
-        await verb.shows(b"^C", after=b"\x03")
+        await verb.shows(b"again\r\nagain", after=b"again\n")
+        # Wait for the prompt: until `cat` has died, it can still read the next line.
+        await verb.shows(b"[130]", after=b"\x03")
         os.write(verb.keys, b"exit $(($? + 1))\n")
         assert await verb.exit_code() == 131
     with at_terminal(environ, "debug", "-t", "Waits#1/main", "--", "sh", "-c", "tty; sleep 1000") as verb:

@@ -20,8 +20,9 @@ def spend(db: sqlite3.Connection, agent_id: str) -> None:
 
 
 def spend_all(db: sqlite3.Connection) -> None:
-    """For a state that is restored: any of these agents may have had its task since."""
+    """For a state that is restored: any of these agents may have had its task since, or used its join token."""
     db.execute(_SPEND)
+    db.execute("DELETE FROM agent_invitation WHERE once IS NOT NULL AND agents_max = 1")
 
 
 def revoke(db: sqlite3.Connection, agent_id: str, at: int) -> None:

@@ -94,6 +94,18 @@ async def test_an_agent_that_was_fresh_in_a_backup_gets_no_second_task_after_a_r
         assert await agents_of(api) == []
 
 
+async def test_a_restore_does_not_let_the_token_of_a_one_task_agent_be_used_again(tmp_path):
+    async with a_master(tmp_path / "old") as api:
+        once, *others = [
+            await a_line(api, **grant) for grant in ({"is_once": True}, {"is_once": True, "agents": 9}, {})
+        ]
+        await save_snapshot(api, tmp_path / "snapshot")
+        assert await join(api, once, wire.new_id()) == 204
+    restore(tmp_path / "new", tmp_path / "snapshot")
+    async with a_master(tmp_path / "new") as api:
+        assert [await join(api, line, wire.new_id()) for line in (once, *others)] == [401, 204, 204]
+
+
 async def test_a_temporary_refusal_retires_no_agent(tmp_path):
     agent_id = wire.new_id()
     async with a_master(tmp_path, lease=600) as api, shown(api, agent_id) as own:

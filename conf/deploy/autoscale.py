@@ -64,7 +64,7 @@ class Pool:
         options = self.options
         size = {"cpus_milli": 1000 * options.cpus, "memory_bytes": options.memory * 1024**3, "gpus": options.gpus}
         return sum(
-            one["tasks"]
+            one["agents"]
             for one in (await self.client.fetch_demand(labels=self.labels))["items"]
             if (not options.assign or one["project"] in options.assign)
             and all(one["agent_size"][key] <= most for key, most in size.items())

@@ -152,6 +152,7 @@ class WaitingWork(TypedDict, total=False):
     agent: list[str]  # their label selectors
     agent_size: dict[str, int]  # the least `cpus_milli`, `memory_bytes` and `gpus` of an agent for one of them
     tasks: int
+    agents: int  # the one-task agents that they need: tasks that share volumes or networks need one
     cpus_milli: int
     memory_bytes: int
     gpus: int

@@ -8,6 +8,7 @@ from itertools import islice
 from typing import Final
 
 from pistage.core.demand import Demand
+from pistage.core.limits import LEGS_MAX
 from pistage.core.scheduler.projects import ProjectLoad, amounts_of
 from pistage.core.scheduler.shapes import Shape
 from pistage.core.scheduler.view import View
@@ -25,13 +26,18 @@ class Shortage(Frozen):
     project: str
     demand: Demand
     tasks: int
+    followers: int = 0  # those that go to the agent of another waiting task of their gang
 
 
-def shortages(view: View, now: int) -> list[Shortage]:
-    """Of 100 runs with `concurrency: 1`, one counts. The cost depends on shapes and limits, not on the tasks."""
+def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shortage]:
+    """Of 100 runs with `concurrency: 1`, one counts. The cost depends on shapes and limits, not on the tasks.
+
+    Only `is_detailed` looks at single tasks: as many of each line as a matrix can have.
+    """
     lines = [line for one in view.shapes if one.pin is None for line in islice(_open_lines(view, one), LINES_MAX)]
     lines.sort(key=lambda line: (-line.band.level(now), line.first))
     counts, begun = Counter[Shape](), list[str]()
+    followers, gangs = Counter[Shape](), set[tuple[str, str]]()
     reserved: dict[ProjectLoad, list[int]] = {}
     try:
         for line in lines:
@@ -41,11 +47,19 @@ def shortages(view: View, now: int) -> list[Shortage]:
             fitting = [max(0, most - taken) // each for most, taken, each in amounts if most is not None and each]
             count = _let_through(view.gates, line, min([len(line), *fitting]), begun)
             counts[line.shape] += count
+            for _, run_id, position in islice(line, min(count, LEGS_MAX) if is_detailed else 0):
+                if (entry := view.entry((run_id, position))) and (gang := entry.task.gang) is not None:
+                    followers[line.shape] += (run_id, gang) in gangs
+                    gangs.add((run_id, gang))
             reserved[project] = [taken + count * each for taken, each in zip(used, want, strict=True)]
     finally:
         for run_id in begun:
             view.gates.release(run_id)
-    return [Shortage(project=one.project.name, demand=one.demand, tasks=n) for one, n in counts.items() if n]
+    return [
+        Shortage(project=one.project.name, demand=one.demand, tasks=count, followers=followers[one])
+        for one, count in counts.items()
+        if count
+    ]
 
 
 def _open_lines(view: View, shape: Shape) -> Iterator[WaitingLine]:

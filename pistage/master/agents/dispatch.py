@@ -60,14 +60,14 @@ class Dispatcher:
             self._explainer = now, Explainer(self._view, self._replica.now_ms())
         return self._explainer[1].explain(task)
 
-    async def load_shortages(self) -> list[Shortage] | None:
+    async def load_shortages(self, *, is_detailed: bool = False) -> list[Shortage] | None:
         """The work that waits only for a machine, here or on agents; None if this master does not lead (yet)."""
         async with self._replica.reader.single() as snapshot:
             unplaced = await placement_queries.unplaced_work(snapshot)
         if self._view is None:
             return None
         self._update_view(self._view)
-        return shortages(self._view, self._replica.now_ms()) + unplaced
+        return shortages(self._view, self._replica.now_ms(), is_detailed=is_detailed) + unplaced
 
     def wake(self) -> None:
         """Schedule again now: an agent came or left."""

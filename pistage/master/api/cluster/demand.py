@@ -29,7 +29,7 @@ class DemandHandlers(Mutable, kw_only=False):
     @summary("""Count the tasks that wait only for a machine, by project, label selectors and size. With
     ?labels=KEY=VALUE,… only those that an agent with exactly these labels could take.""")
     async def demand(self, request: web.Request) -> web.Response:
-        found = await self.dispatcher.load_shortages()
+        found = await self.dispatcher.load_shortages(is_detailed=True)
         if found is None:  # zero would scale a fleet down
             raise PistageError(
                 Code.UNAVAILABLE, "only a leader that has loaded the queue knows the demand", hint="try again"
@@ -45,19 +45,20 @@ def waiting_work(found: Iterable[Shortage]) -> list[WaitingWork]:
     sums: dict[tuple[str, tuple[str, ...], tuple[int, int, int]], list[int]] = {}
     for one in found:
         key = (one.project, tuple(sorted(map(constraint_text, one.demand.constraints))), amounts_of(one.demand.whole))
-        amounts = zip(sums.get(key, [0] * 4), (1, *amounts_of(one.demand.resources)), strict=True)
-        sums[key] = [total + one.tasks * each for total, each in amounts]
+        amounts = (one.tasks, one.followers, *(one.tasks * each for each in amounts_of(one.demand.resources)))
+        sums[key] = [total + each for total, each in zip(sums.get(key, [0] * len(amounts)), amounts, strict=True)]
     items = [
         WaitingWork(
             project=project,
             agent=list(agent),
             agent_size=dict(zip(("cpus_milli", "memory_bytes", "gpus"), size, strict=True)),
             tasks=tasks,
+            agents=tasks - followers,
             cpus_milli=cpus_milli,
             memory_bytes=memory_bytes,
             gpus=gpus,
         )
-        for (project, agent, size), (tasks, cpus_milli, memory_bytes, gpus) in sorted(sums.items())
+        for (project, agent, size), (tasks, followers, cpus_milli, memory_bytes, gpus) in sorted(sums.items())
     ]
     return sorted(items, key=lambda one: -one["tasks"])
 

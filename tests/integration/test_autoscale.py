@@ -1,0 +1,60 @@
+"""How many machines the autoscaling recipe starts. The master is real, and each machine is a fake agent."""
+
+import runpy
+from argparse import Namespace
+from contextlib import AsyncExitStack, asynccontextmanager
+
+from pistage import wire
+from pistage.client import Client
+from tests.support.e2e.processes import until
+from tests.support.master.fakes import TOKEN, a_master
+from tests.support.master.invited import a_line, connected, join, shown
+from tests.support.paths import ROOT
+
+Pool = runpy.run_path(str(ROOT / "conf/deploy/autoscale.py"))["Pool"]
+HEAD = "name: X\nimage: busybox\n"
+SHARING = "volumes: ['data:/data'], run: x"
+
+
+class FakePool(Pool):
+    """Its machines boot when the test says so, and never exit."""
+
+    async def start_machine(self):
+        name = f"machine-{len(self.machines)}"
+        self.machines[name], self.awaited[name] = Namespace(poll=lambda: None), float("inf")
+
+    async def settled(self):
+        """The number of machines after some polls."""
+        for _ in range(4):
+            await self.scale()
+        return len(self.machines)
+
+    async def run_one_task(self, api, stack):
+        """Boot the newest machine, and return the name of the task that it ran."""
+        agent_id = wire.new_id()
+        await join(api, await a_line(api, is_once=True, name=[*self.machines][-1]), agent_id)
+        own = await stack.enter_async_context(shown(api, agent_id))
+        agent, _ = await stack.enter_async_context(connected(own, agent_id))
+        await agent.finish(assign := await agent.receive(wire.Assign))
+        return assign.task.name
+
+
+@asynccontextmanager
+async def a_pool(directory, most):
+    options = Namespace(label=[], assign=[], cpus=64, memory=64, gpus=0, max=most)
+    async with a_master(directory, lease=600) as api, Client([api.url], TOKEN) as client, AsyncExitStack() as stack:
+
+        async def is_loaded():
+            return (await api.call("GET", "/api/v1/demand"))[0] == 200
+
+        await until(is_loaded)
+        yield FakePool(client, options), api, stack
+
+
+async def test_tasks_that_share_volumes_start_one_machine(tmp_path):
+    async with a_pool(tmp_path, 20) as (pool, api, _):
+        for _ in range(2):
+            legs, large = f"{{matrix: {{n: [1, 2, 3]}}, {SHARING}}}", f"{{resources: {{cpus: 2}}, {SHARING}}}"
+            await api.submit(HEAD + f"tasks: {{legs: {legs}, large: {large}, alone: {{run: x}}}}")
+        assert await pool.settled() == 4
+        assert (await api.call("GET", "/api/v1/demand"))[1]["tasks"] == 10

@@ -84,6 +84,7 @@ class TraceExporter:
         fresh = [end["run_id"] for end in ends if not self._is_expired(end)]
         if len(fresh) < len(ends):
             log.warning("the traces of %d runs are dropped: they are more than a day old", len(ends) - len(fresh))
+            self._status.spans_dropped += len(ends) - len(fresh)  # their roots; a long pause may leave too many to read
         async for batch in self._batches(fresh):
             await self._send(session, batch, newest=ends[-1])
 

@@ -286,7 +286,7 @@ async def test_the_operator_sees_an_outage_and_what_it_cost(
     with monkeypatch.context() as patch:
         patch.setattr(exporter, "_AGE_MAX_MS", 0)
         await until(lambda: "the traces of 1 runs are dropped" in caplog.text, 60)
-    await metrics_become(api, spans_dropped_total=4)
+    await metrics_become(api, spans_dropped_total=2 + 2 + 1)  # the last for the run that was never tried
     await trace_of(collector, await a_cancelled_run(api))
     assert waiting not in traces_of(collector)
 

@@ -17,6 +17,7 @@ import subprocess
 import time
 from pathlib import Path
 
+from pistage.api_types.cluster import WaitingWork
 from pistage.client import Client
 from pistage.errors import TRANSIENT_CODES, PistageError
 
@@ -33,6 +34,7 @@ class Pool:
         self.labels: dict[str, str] = dict(options.label)
         self.machines: dict[str, subprocess.Popen[bytes]] = {}
         self.awaited: dict[str, float] = {}  # those without a task yet, and until when they can join
+        self.parked: set[str] = set()  # at the last poll, those that only kept the volumes of later tasks
         self.pause_s = self.paused_until = 0.0
 
     async def scale(self) -> None:
@@ -42,9 +44,14 @@ class Pool:
         agents = (await self.client.fetch_agents())["items"]
         spent, now = {one["name"] for one in agents if one.get("once") == "spent"}, time.monotonic()
         self.awaited = {name: until for name, until in self.awaited.items() if name not in spent and now < until}
-        missing = await self.count_waiting() - len(self.awaited)
+        waiting = await self.fetch_waiting()
+        missing, room = sum(one["agents"] for one in waiting) - len(self.awaited), self.options.max - len(self.machines)
+        before, self.parked = self.parked, spent - {one["name"] for one in agents if one["used"]["slots"]}
+        is_all_parked = bool(self.machines) and self.machines.keys() <= before & self.parked
+        if is_all_parked and any(one["tasks_of_running_runs"] for one in waiting):
+            room = max(room, 1)  # else no machine exits until such a task has run, and it cannot run until one exits
         if now >= self.paused_until:
-            for _ in range(min(missing, self.options.max - len(self.machines))):
+            for _ in range(min(missing, room)):
                 await self.start_machine()
 
     def forget_exited(self) -> None:
@@ -60,15 +67,15 @@ class Pool:
             del self.machines[name]
             self.awaited.pop(name, None)
 
-    async def count_waiting(self) -> int:
+    async def fetch_waiting(self) -> list[WaitingWork]:
         options = self.options
         size = {"cpus_milli": 1000 * options.cpus, "memory_bytes": options.memory * 1024**3, "gpus": options.gpus}
-        return sum(
-            one["agents"]
+        return [
+            one
             for one in (await self.client.fetch_demand(labels=self.labels))["items"]
             if (not options.assign or one["project"] in options.assign)
             and all(one["agent_size"][key] <= most for key, most in size.items())
-        )
+        ]
 
     async def start_machine(self) -> None:
         name = f"{self.options.name}-{secrets.token_hex(4)}"

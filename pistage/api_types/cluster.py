@@ -153,6 +153,7 @@ class WaitingWork(TypedDict, total=False):
     agent_size: dict[str, int]  # the least `cpus_milli`, `memory_bytes` and `gpus` of an agent for one of them
     tasks: int
     agents: int  # the one-task agents that they need: tasks that share volumes or networks need one
+    tasks_of_running_runs: int
     cpus_milli: int
     memory_bytes: int
     gpus: int

@@ -58,3 +58,24 @@ async def test_tasks_that_share_volumes_start_one_machine(tmp_path):
             await api.submit(HEAD + f"tasks: {{legs: {legs}, large: {large}, alone: {{run: x}}}}")
         assert await pool.settled() == 4
         assert (await api.call("GET", "/api/v1/demand"))[1]["tasks"] == 10
+
+
+async def test_a_full_pool_starts_a_machine_for_the_task_that_its_agents_wait_for(tmp_path):
+    text = HEAD + f"tasks: {{a: {{{SHARING}}}, between: {{needs: a, run: x}}, b: {{needs: between, {SHARING}}}}}"
+    async with a_pool(tmp_path, 1) as (pool, api, stack):
+        for _ in range(3):
+            await api.submit(text)
+        assert await pool.settled() == 1
+        assert await pool.run_one_task(api, stack) == "a"
+        assert await pool.settled() == 2
+        assert await pool.run_one_task(api, stack) == "between"
+        assert await pool.settled() == 2
+
+
+async def test_a_full_pool_that_waits_for_an_approval_does_not_grow(tmp_path):
+    async with a_pool(tmp_path, 1) as (pool, api, stack):
+        for _ in range(2):
+            await api.submit(HEAD + f"tasks: {{a: {{{SHARING}}}, b: {{needs: a, approve: true, {SHARING}}}}}")
+        assert await pool.settled() == 1
+        await pool.run_one_task(api, stack)
+        assert await pool.settled() == 1

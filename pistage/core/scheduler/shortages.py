@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator
 from itertools import islice
 from typing import Final
@@ -27,6 +26,7 @@ class Shortage(Frozen):
     demand: Demand
     tasks: int
     followers: int = 0  # those that go to the agent of another waiting task of their gang
+    begun: int = 0  # those whose runs have begun
 
 
 def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shortage]:
@@ -36,8 +36,7 @@ def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shorta
     """
     lines = [line for one in view.shapes if one.pin is None for line in islice(_open_lines(view, one), LINES_MAX)]
     lines.sort(key=lambda line: (-line.band.level(now), line.first))
-    counts, begun = Counter[Shape](), list[str]()
-    followers, gangs = Counter[Shape](), set[tuple[str, str]]()
+    counts, begun = dict[WaitingLine, int](), list[str]()
     reserved: dict[ProjectLoad, list[int]] = {}
     try:
         for line in lines:
@@ -45,21 +44,25 @@ def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shorta
             used = reserved.get(project, project.reserved)
             amounts = zip(project.quota.resources, used, want, strict=True)
             fitting = [max(0, most - taken) // each for most, taken, each in amounts if most is not None and each]
-            count = _let_through(view.gates, line, min([len(line), *fitting]), begun)
-            counts[line.shape] += count
-            for _, run_id, position in islice(line, min(count, LEGS_MAX) if is_detailed else 0):
-                if (entry := view.entry((run_id, position))) and (gang := entry.task.gang) is not None:
-                    followers[line.shape] += (run_id, gang) in gangs
-                    gangs.add((run_id, gang))
+            counts[line] = count = _let_through(view.gates, line, min([len(line), *fitting]), begun)
             reserved[project] = [taken + count * each for taken, each in zip(used, want, strict=True)]
     finally:
         for run_id in begun:
             view.gates.release(run_id)
-    return [
-        Shortage(project=one.project.name, demand=one.demand, tasks=count, followers=followers[one])
-        for one, count in counts.items()
-        if count
-    ]
+    gangs = set[tuple[str, str]]()
+    return [_shortage(view, line, n, gangs, LEGS_MAX if is_detailed else 0) for line, n in counts.items() if n]
+
+
+def _shortage(view: View, line: WaitingLine, count: int, gangs: set[tuple[str, str]], examined: int) -> Shortage:
+    """The first `count` tasks of a line. Adds the gangs of those that are `examined` to `gangs`."""
+    followers = begun = 0
+    for _, run_id, position in islice(line, min(count, examined)):
+        begun += run_id in view.gates.begun
+        if (entry := view.entry((run_id, position))) and (gang := entry.task.gang) is not None:
+            followers += (run_id, gang) in gangs
+            gangs.add((run_id, gang))
+    shape = line.shape
+    return Shortage(project=shape.project.name, demand=shape.demand, tasks=count, followers=followers, begun=begun)
 
 
 def _open_lines(view: View, shape: Shape) -> Iterator[WaitingLine]:

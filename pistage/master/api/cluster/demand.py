@@ -45,7 +45,8 @@ def waiting_work(found: Iterable[Shortage]) -> list[WaitingWork]:
     sums: dict[tuple[str, tuple[str, ...], tuple[int, int, int]], list[int]] = {}
     for one in found:
         key = (one.project, tuple(sorted(map(constraint_text, one.demand.constraints))), amounts_of(one.demand.whole))
-        amounts = (one.tasks, one.followers, *(one.tasks * each for each in amounts_of(one.demand.resources)))
+        reserved = (one.tasks * each for each in amounts_of(one.demand.resources))
+        amounts = (one.tasks, one.followers, one.begun, *reserved)
         sums[key] = [total + each for total, each in zip(sums.get(key, [0] * len(amounts)), amounts, strict=True)]
     items = [
         WaitingWork(
@@ -54,11 +55,12 @@ def waiting_work(found: Iterable[Shortage]) -> list[WaitingWork]:
             agent_size=dict(zip(("cpus_milli", "memory_bytes", "gpus"), size, strict=True)),
             tasks=tasks,
             agents=tasks - followers,
+            tasks_of_running_runs=begun,
             cpus_milli=cpus_milli,
             memory_bytes=memory_bytes,
             gpus=gpus,
         )
-        for (project, agent, size), (tasks, followers, cpus_milli, memory_bytes, gpus) in sorted(sums.items())
+        for (project, agent, size), (tasks, followers, begun, cpus_milli, memory_bytes, gpus) in sorted(sums.items())
     ]
     return sorted(items, key=lambda one: -one["tasks"])
 

@@ -83,6 +83,8 @@ _UNUSED: Final = "UPDATE task_key SET inputs = '{}' WHERE run_id = ? AND positio
 _IMAGES: Final = "UPDATE task_key SET images = ? WHERE run_id = ? AND position = ?"
 _WITH_KEY: Final = "DELETE FROM task_result WHERE key != '' AND key = ?"
 _LEFT_BY: Final = "DELETE FROM task_result WHERE run_id = ? AND position = COALESCE(?, position) AND key != ''"
+# No agent confirms this digest, so a task that still runs leaves no result.
+_INCOMPLETE: Final = "UPDATE task_key SET files = 'incomplete' WHERE run_id = ? AND position = ?"
 _MADE_ON: Final = """
 DELETE FROM task_result WHERE key != '' AND ? = (
   SELECT agent_id FROM task JOIN attempt ON attempt.id = task.attempt_id
@@ -144,6 +146,7 @@ def forget_key(tx: Transaction, key: str, ref: str) -> int:
 def forget_incomplete(tx: Transaction, run_id: str, position: int | None = None) -> None:
     """A run, or one of its tasks, has lost logs or artifacts, so `reuse` cannot have its results any more."""
     tx.db.execute(_LEFT_BY, (run_id, position))
+    tx.db.execute(_INCOMPLETE, (run_id, position))
 
 
 def forget_agent(tx: Transaction, agent_id: str) -> None:

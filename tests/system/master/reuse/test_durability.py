@@ -6,11 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from pistage.core.commands import ArtifactKey, RemoveArtifacts, RevokeAgent, versions
+from pistage import wire
+from pistage.core.commands import ArtifactKey, ArtifactStored, Finished, RemoveArtifacts, RevokeAgent, versions
+from pistage.core.model import Feature, Result, State
+from pistage.core.plans.reuse import ObservedInputs
 from pistage.master.state.layout import MasterPath
 from tests.support.chaos.group import until
 from tests.support.master.backup.clusters import back_up, context_of, restore
-from tests.support.master.fakes import Api, a_master
+from tests.support.master.fakes import Api, a_master, an_agent
+from tests.support.master.holds import key_of
 from tests.support.master.people import propose
 from tests.support.master.reuse import Ended, a_cluster, a_real_agent, put, results, run
 from tests.support.master.three_masters import three_masters
@@ -113,6 +117,20 @@ async def test_a_result_whose_files_are_removed_or_lost_is_a_miss(tmp_path: Path
             True,
             WHOLE,
         )
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+async def test_a_task_that_loses_an_artifact_before_it_ends_leaves_no_result(tmp_path: Path, is_removed: bool) -> None:
+    async with a_master(tmp_path, lease=600) as api, an_agent(api, features=tuple(Feature)) as (agent, _):
+        made = await api.submit(f"{BUILD}\nimage: alpine")
+        await agent.accept(assign := await agent.receive(wire.Assign))
+        await agent.report(ArtifactStored(**key_of(assign), name="bin", bundle="0" * 64, files=1, size=6))
+        if is_removed:
+            assert (await api.call("DELETE", f"/api/v1/runs/{made['id']}/artifacts/main/bin"))[0] == 204
+        passed = Result(state=State.SUCCEEDED, exit_code=0)
+        await agent.report(Finished(**key_of(assign), result=passed, observed=ObservedInputs()))
+        assert (await api.ended(made["id"]))["state"] == "succeeded"
+        assert await results(api) == ([] if is_removed else [("main", None)])
 
 
 async def test_an_expiry_that_was_decided_before_a_hit_does_not_remove_its_artifact(tmp_path: Path) -> None:

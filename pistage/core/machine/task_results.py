@@ -57,10 +57,11 @@ HAS_FAILED_STEP: Final = "EXISTS (SELECT 1 FROM step WHERE attempt_id = task.att
 _KEYED: Final = f"""
 SELECT task_key.key, task_key.files, COALESCE(run.repository_id, ''), IIF(run.repository_id IS NULL, '', run.git_ref),
   run.name, run.debugged IS NULL AND NOT EXISTS (SELECT 1 FROM hold WHERE run_id = ?1 AND hold.task = task.name)
-  AND NOT {HAS_FAILED_STEP} AND (run.repository_id IS NULL
+  AND (run.repository_id IS NULL
        OR EXISTS (SELECT 1 FROM head WHERE head.repository_id = run.repository_id AND head.ref = run.git_ref)),
   (SELECT json_extract(spec, '$.reuse.for_s') FROM task AS planned
-   WHERE planned.run_id = ?1 AND planned.position = COALESCE(task.leg_of, ?2))
+   WHERE planned.run_id = ?1 AND planned.position = COALESCE(task.leg_of, ?2)),
+  {HAS_FAILED_STEP}
 FROM task_key JOIN task USING (run_id, position) JOIN run ON run.id = ?1
 WHERE task_key.run_id = ?1 AND task_key.position = ?2 AND task_key.key != '' AND run.is_untrusted IS NULL
 """
@@ -121,11 +122,12 @@ def note_skips(tx: Transaction, ref: str, commit: str, skipped: Iterable[Fingerp
 def note_end(tx: Transaction, task: TaskKey, state: State, observed: ObservedInputs | None) -> None:
     """A task with `reuse` has run. A success leaves a result on its ref, and a failure removes those of all refs.
 
-    An untrusted run does neither.
+    A failed step is a failure even if it `may_fail`. An untrusted run does neither.
     """
     if (row := tx.db.execute(_KEYED, task.id).fetchone()) is None:
         return
-    key, files, repository_id, ref, pipeline, may_leave, for_s = row
+    key, files, repository_id, ref, pipeline, may_leave, for_s, has_failed_step = row
+    state = State.FAILED if has_failed_step else state
     if state is State.FAILED:
         tx.db.execute(_WITH_KEY, (key,))
     if state is not State.SUCCEEDED or not may_leave or observed is None or observed.files != files:

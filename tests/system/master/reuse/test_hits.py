@@ -271,6 +271,14 @@ async def test_a_task_with_a_step_that_may_fail_leaves_a_result_only_if_none_did
     assert (await run(api, text)).hits == ["main"]
 
 
+async def test_a_failed_step_that_may_fail_removes_an_earlier_success(api: Api, tmp_path: Path) -> None:
+    text = f"name: May\ntasks:\n  main: {{reuse: true, steps: [{{run: test ! -e {tmp_path}/down, may_fail: true}}]}}"
+    await run(api, text)
+    (tmp_path / "down").touch()
+    assert (await run(api, text, fresh=True)).shown["state"] == "succeeded"
+    assert (await run(api, text)).miss() == "May#2 passed with the same inputs, but one of its steps failed"
+
+
 async def test_an_untrusted_run_reuses_nothing_of_an_agent_that_would_refuse_it(tmp_path: Path) -> None:
     text = "name: Closed\nreuse: true\nqueue_timeout: 1ms\nrun: 'true'"
     async with a_master(tmp_path / "master") as api, a_real_agent([api.url], tmp_path, allow_untrusted=False):

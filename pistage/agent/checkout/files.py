@@ -17,6 +17,7 @@ from pistage.background import run_in_thread
 from pistage.core import limits
 from pistage.core.paths.containment import is_clean
 from pistage.core.paths.filters import NOT, expression_of_list
+from pistage.core.paths.selection import leaves
 from pistage.core.plans.plan import FailureClass
 from pistage.core.reuse.files import digest_of_file
 from pistage.core.values.sizes import size_text
@@ -159,7 +160,8 @@ class CheckoutFiles:
             kept = kept | parents
         for link in sorted(path for path in files if self._entries[path].kind is FileKind.LINK):
             target = posixpath.normpath(posixpath.join(posixpath.dirname(link), self._entries[link].target))
-            if target in self._entries and target not in kept and not passes(target):
+            # Whether the target exists is in no key, so that must not decide.
+            if target != "." and not leaves(target) and target not in kept and not passes(target):
                 raise refusal(
                     f"the link {shown(link)} points to {shown(target)}: add that to reuse.paths, or exclude the link"
                 )

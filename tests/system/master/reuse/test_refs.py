@@ -122,7 +122,16 @@ async def test_patterns_that_select_nothing_fail_and_a_hit_repeats_the_note_on_o
 async def test_a_link_to_a_file_outside_the_paths_fails_the_checkout(tmp_path: Path) -> None:
     async with a_site(tmp_path, PARTS) as site:
         (api := site.watched.tree.directory / "api").mkdir()
-        for name, target in {"sum": "../go.sum", "built": "../out/app", "notes": "docs", "shared": "../web"}.items():
+        links = {"sum": "../go.sum", "top": "..", "sh": "/bin/sh", "notes": "docs", "shared": "../web"}
+        for name, target in links.items():
             (api / name).symlink_to(target)
         assert "the link api/shared points to web: add that" in (await site.push(FILES)).tasks["api"]["reason"]
         assert (await site.push({"api/shared": None})).shown["state"] == "succeeded"
+
+
+async def test_a_link_out_of_the_paths_has_the_same_verdict_whether_or_not_its_target_exists(tmp_path: Path) -> None:
+    async with a_site(tmp_path, PARTS) as site:
+        (api := site.watched.tree.directory / "api").mkdir()
+        (api / "conf").symlink_to("../conf")
+        for ended in (await site.push(FILES), await site.push({"conf": "is in no key"})):
+            assert "the link api/conf points to conf: add that" in ended.tasks["api"]["reason"]

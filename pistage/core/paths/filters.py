@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from itertools import takewhile
 from typing import Final
 
 from pistage.core.paths.selection import Selection, expression_of
@@ -26,5 +27,5 @@ def reached_submodules(patterns: Sequence[str], submodules: Sequence[str]) -> li
         return []
     passes = expression_of_list(patterns).fullmatch
     wanted = Selection(one for one in patterns if not one.startswith(NOT))
-    unwanted = Selection(one[1:] for one in patterns[-1:] if one.startswith(NOT))
+    unwanted = Selection(one[1:] for one in takewhile(lambda one: one.startswith(NOT), reversed(patterns)))
     return [path for path in submodules if passes(path) or (wanted.enters(path) and not unwanted.takes(path))]

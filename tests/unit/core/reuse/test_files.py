@@ -74,6 +74,11 @@ def test_a_submodule_counts_if_any_file_in_it_is_selected() -> None:
     assert reached > 50
 
 
+@pytest.mark.parametrize("patterns", [["!vendor", "!docs"], ["**/*.c", "!vendor", "!docs"], ["!docs", "!vendor"]])
+def test_an_excluded_submodule_does_not_count(patterns: list[str]) -> None:
+    assert len({listing({"vendor/lib": f"160000 commit {commit}"}).digest(patterns) for commit in "12"}) == 1
+
+
 @pytest.mark.parametrize(
     ("path", "patterns", "counts"),
     [

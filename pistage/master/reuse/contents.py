@@ -100,7 +100,8 @@ def _among(paths: Sequence[str], patterns: Patterns) -> list[str]:
     passes = expression_of_list(patterns).fullmatch
     submodules = reached_submodules(patterns, [path[:-1] for path in paths if path.endswith("/")])
     files = (path for path in paths if not path.endswith("/"))
-    return [*(path for path in files if passes(path) or shapes_checkout(patterns, path)), *submodules]
+    named = [*(path for path in files if passes(path) or shapes_checkout(patterns, path)), *submodules]
+    return named or [path for path in paths if path == ".gitmodules"]  # it also counts for unchanged submodules
 
 
 def _digests_of(top: str, prefix: str, files: Sequence[tree.WorkingFile], patterns: Patterns) -> Mapping[str, str]:

@@ -109,6 +109,7 @@ async def test_a_submodule_counts_by_its_commit_and_only_selected_ones_are_fetch
             runs.append(await site.push({".gitmodules": named, FILE: text}))
         assert [await one.get("logs") for one in runs] == [f"./lib/src/a:{number}\n" for number in (1, 2, 2)]
         assert (runs[1].miss().endswith("the file lib"), runs[2].hits) == (True, ["main"])
+        assert (await site.push({".gitmodules": f"{named}shallow = true\n"})).miss().endswith("the file .gitmodules")
 
 
 async def test_patterns_that_select_nothing_fail_and_a_hit_repeats_the_note_on_one_such(tmp_path: Path) -> None:

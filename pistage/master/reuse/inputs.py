@@ -134,5 +134,5 @@ async def _secret_versions(snapshot: Snapshot, run: Row, position: int, task: Ta
     if names:
         await refuse_unless_for_task(snapshot, run["id"], position, rules)
     if external := sorted(name for name in names if rules[name].source):
-        raise PistageError(Code.CONFLICT, f"the secret {external[0]!r} is read from Vault, so its version is unknown")
+        raise PistageError(Code.CONFLICT, f"the secret {external[0]!r} is set with --from, so its version is unknown")
     return {name: known[name][0] for name in names if not name.startswith(SECRET_GIVEN)}  # that name follows the value

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from pistage.client import Client, all_items
+from pistage.master.secrets.cluster_key import make_key_file
 from tests.support.chaos.group import until
 from tests.support.master.fakes import TOKEN, Api, a_master
 from tests.support.master.reuse import Ended, a_cluster, a_real_agent, put, results, run, started
@@ -151,6 +152,26 @@ async def test_a_new_value_or_rule_of_a_secret_is_a_miss_and_a_removed_one_a_fai
     assert (await run(api, text)).shown["state"] == "failed"
     await put(api, "secrets/key", value="the first value, again")
     assert await (await run(api, text)).get("logs") == "22\n"
+
+
+async def test_a_task_with_an_external_secret_always_runs(tmp_path: Path) -> None:
+    text = "name: Sign\nreuse: true\nsecrets: {KEY: key}\nrun: echo ${#KEY}"
+    make_key_file(key := tmp_path / "key")
+    (files := tmp_path / "secrets").mkdir()
+    async with (
+        a_master(tmp_path / "master", cluster_key_file=key, secret_files=files) as api,
+        a_real_agent([api.url], tmp_path),
+    ):
+        (files / "key").write_text("the first value")
+        await put(api, "secrets/key", source="file:key")
+        await run(api, text)
+        (files / "key").write_text("the second value")
+        second = await run(api, text)
+        assert (second.miss(), await second.get("logs"), await results(api)) == (
+            "the secret 'key' is set with --from, so its version is unknown",
+            "16\n",
+            [],
+        )
 
 
 async def test_a_secret_input_counts_by_its_value(api: Api) -> None:

@@ -40,6 +40,8 @@ _ASKING_S: Final = 30.0
 _ABOUT_USERS: Final = re.compile(r"permi(ssion|tted)|denied|owner|root|user", re.IGNORECASE)
 #: PostgreSQL refuses a data directory that its user does not own. One that holds a database is never passed over.
 _NEEDS_OWN_PGDATA: Final = 'cd "$PGDATA" && test -w . && test ! -O . && test ! -e PG_VERSION'
+#: Its clients take the user's name as their role. Without one, even `pg_isready` makes no attempt to connect.
+_LACKS_ROLE: Final = 'test -z "$PGUSER" && ! id -un'
 _IS_EMPTY_AND_CLOSED: Final = 'test ! -w . && names=$(ls -A) && test -z "$names"'
 
 
@@ -54,7 +56,7 @@ class PodService(SupervisedService):
         self._container = container
         self._images = images
         self._command = PodCommand(pod, container.name, KEY)
-        self._moved: dict[str, str] = {}  # variables that name another directory than the image's
+        self._adapted: dict[str, str] = {}  # variables for a user that the image does not expect
         self._workdir = "."
 
     @property
@@ -98,12 +100,15 @@ class PodService(SupervisedService):
                 return said.text.decode(errors="replace").strip()
         return None
 
-    async def _move_database(self) -> None:
+    async def _adapt_postgres(self) -> None:
         """Only root could give PostgreSQL's directory to its user, but any user can own a new one inside it."""
         directory = {**(await self.image()).env, **self.command.env}.get("PGDATA")
-        user = self._pod.container(self._container.name).user
-        if directory and user and await self._holds(_NEEDS_OWN_PGDATA):
-            self._moved = {"PGDATA": f"{directory.rstrip('/')}/pgdata"}
+        if not directory or not self._pod.container(self._container.name).user:
+            return
+        if await self._holds(_NEEDS_OWN_PGDATA):
+            self._adapted["PGDATA"] = f"{directory.rstrip('/')}/pgdata"
+        if await self._holds(_LACKS_ROLE):
+            self._adapted["PGUSER"] = "postgres"
 
     async def _move_workdir(self) -> None:
         """Redis starts in a data directory that it cannot write to, but refuses writes once a snapshot has failed."""
@@ -125,7 +130,7 @@ class PodService(SupervisedService):
             forwarder = PodCommand(self._pod, self._container.name, "ports")
             await forwarder.start(forward, {}, workdir="/")
             await wait_until_forwarding(forwarder)
-        await self._move_database()
+        await self._adapt_postgres()
         await self._move_workdir()
         before = [*link_orders(self._service), await self._become(), *secret_orders(self.command)]
         await self._command.start(words, self._environment(), workdir=self._workdir, before=before)
@@ -144,7 +149,7 @@ class PodService(SupervisedService):
         return order(SupervisorOrder.USER, user) if user else b""
 
     def _environment(self) -> dict[str, str]:
-        return {**self.command.env, **self._moved, **secret_paths(self.command)}
+        return {**self.command.env, **self._adapted, **secret_paths(self.command)}
 
     async def look(self) -> tuple[Exit | None, bytes]:
         spools = PodTree(self._pod, self._container.name, top=f"{SPOOLS}/{KEY}")

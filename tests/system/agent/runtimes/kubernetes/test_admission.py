@@ -278,7 +278,8 @@ async def test_a_login_is_added_to_the_pull_secrets_of_the_service_account(
 def database_image(cluster: Cluster) -> str:
     """It has no USER, and directories of user 70: an open one that is empty, one with a database, and a closed one."""
     shell = Path(shutil.which("busybox") or "").read_bytes()
-    files = [entry(f"bin/{name}", shell, mode=0o755) for name in ("sh", "stat", "ls")]
+    files = [entry(f"bin/{name}", shell, mode=0o755) for name in ("sh", "stat", "ls", "id")]
+    files.append(entry("etc/passwd", b"postgres:x:70:70::/:/bin/sh\n"))
     files += [entry(name, uid=70, mode=0o1777) for name in ("empty/", "full/", "full/PG_VERSION")]
     pusher = Pusher(f"{cluster.address}:5000")
     layer = pusher.blob("owned-data", tar_of(*files, entry("closed/", uid=70)), LAYER)
@@ -310,6 +311,21 @@ async def test_a_database_gets_a_directory_that_it_owns_or_is_told_which_user_it
     full = await master.run(replace(PLAIN, services=(database("db", "/full/pgdata", env={"PGDATA": "/full"}),)))
     assert full.result.reason.endswith('as user 1000, but its image is made for another: give the service `user: "70"`')
     assert (await master.finished(fresh)).result.state is State.SUCCEEDED
+
+
+async def test_a_database_whose_user_has_no_name_gets_a_role_for_its_health_check(
+    master: FakeMaster, start_agent: StartAgent, restricted: Namespace
+) -> None:
+    image = await asyncio.to_thread(database_image, restricted.cluster)
+
+    def database(name: str, role: str, **more: Any) -> Service:
+        health = HealthCheck(command=f'test "$PGUSER" = "{role}"', interval_s=0.1, retries=1)
+        return Service(name=name, image=image, command=("sh", "-c", "sleep 1000"), health=health, **more)
+
+    await start_agent(**settings_in(restricted))
+    services = database("a", "postgres"), database("b", "shop", env={"PGUSER": "shop"}), database("c", "", user="70")
+    result = (await master.run(replace(PLAIN, services=services))).result
+    assert result.state is State.SUCCEEDED, result.reason
 
 
 async def test_pods_have_a_controller_for_a_drain_also_after_a_restart_of_their_agent(

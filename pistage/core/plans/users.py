@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
-_NUMBERS: Final = re.compile(r"([0-9]{1,9})(?::([0-9]{1,9}))?")
+_NUMBERS: Final = re.compile(r"([0-9]{1,10})(?::([0-9]{1,10}))?")
+_ID_MAX: Final = 2**31 - 1  # the largest that Kubernetes accepts
 
 
 def is_root(user: str | None) -> bool:
@@ -16,4 +17,6 @@ def is_root(user: str | None) -> bool:
 def numbers_of(user: str) -> tuple[int, int | None] | None:
     """The numbers of the user and of the group, if that is given; None if one of them is a name."""
     found = _NUMBERS.fullmatch(user)
-    return None if found is None else (int(found[1]), None if found[2] is None else int(found[2]))
+    if found is None or any(int(one) > _ID_MAX for one in found.groups("0")):
+        return None
+    return int(found[1]), None if found[2] is None else int(found[2])

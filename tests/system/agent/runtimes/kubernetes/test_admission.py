@@ -257,6 +257,15 @@ async def test_ids_that_a_namespace_assigns_are_left_to_it(
         assert (await doctor(namespace, kubernetes_user=1000))[-1].endswith("1000 is out of range")
 
 
+async def test_a_step_can_name_a_user_in_a_range_of_ten_digits(
+    master: FakeMaster, start_agent: StartAgent, restricted: Namespace
+) -> None:
+    await start_agent(**settings_in(restricted))
+    end = await master.run(task(script("id -u; id -g", user=f"{ASSIGNED}:{2**31 - 1}")))
+    assert master.stdout(end.attempt_id) == b"%d\n%d\n" % (ASSIGNED, 2**31 - 1), end.result
+    assert "(kubernetes_security)" in (await master.run(task(script("true", user=str(2**31))))).result.reason
+
+
 async def test_a_login_is_added_to_the_pull_secrets_of_the_service_account(
     master: FakeMaster, start_agent: StartAgent, namespace: Namespace, tmp_path: Path
 ) -> None:

@@ -8,7 +8,8 @@ from __future__ import annotations
 import asyncio
 import copy
 import json
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from http import HTTPStatus
 from typing import Final
 
@@ -52,19 +53,19 @@ class PodAdmission:
         is_dry: bool = False,
     ) -> Manifest | None:
         """Create the pod of an attempt, as `KubernetesApi.create` does. `logins` are names of Secrets."""
-        rules, is_fresh = await self._recent_rules(assign, template, owner), False
+        secrets = [{"name": name} for name in logins]
+        learn = partial(self._learn, assign, template, owner, secrets)
+        rules, is_fresh = await self._recent_rules(template, learn), False
         while True:
             pod = self._pod(assign, template, owner, rules)
             try:
-                if logins:  # a service account adds its pull secrets only to a pod that has none
-                    admitted = await self._api.create("pods", pod, is_dry=True) or pod
-                    others = admitted["spec"].get("imagePullSecrets") or []
-                    pod["spec"]["imagePullSecrets"] = others + [{"name": name} for name in logins]
+                if secrets:
+                    pod["spec"]["imagePullSecrets"] = await self._other_pull_secrets(pod) + secrets
                 made = await self._api.create("pods", pod, is_dry=is_dry)
             except KubernetesError as error:
                 if error.is_passing:
                     raise
-                if is_fresh or (fresh := await self._learn(assign, template, owner)) == rules:
+                if is_fresh or (fresh := await learn()) == rules:
                     raise _explained(error, rules) from None
                 rules, is_fresh = fresh, True
                 self.forget()
@@ -77,7 +78,18 @@ class PodAdmission:
         """Ask the namespace again for the next pod."""
         self._known.clear()
 
-    async def _recent_rules(self, assign: Assign, template: Manifest, owner: specs.ObjectOwner) -> _NamespaceRules:
+    async def _other_pull_secrets(self, pod: Manifest) -> list[Manifest]:
+        """A service account adds its own only to a pod that has none."""
+        try:
+            pod = await self._api.create("pods", pod, is_dry=True) or pod
+        except KubernetesError as error:  # a policy that verifies images may need the logins
+            if error.is_passing:
+                raise
+        return pod["spec"].get("imagePullSecrets") or []
+
+    async def _recent_rules(
+        self, template: Manifest, learn: Callable[[], Awaitable[_NamespaceRules]]
+    ) -> _NamespaceRules:
         key, now, gone_before = json.dumps(template), asyncio.get_running_loop().time, self._gone
         async with self._learning:
             if self._gone is not gone_before:  # else all that wait here would time out in turn
@@ -86,7 +98,7 @@ class PodAdmission:
             if key in self._known:
                 return self._known[key][1]
             try:
-                rules = await self._learn(assign, template, owner)
+                rules = await learn()
             except KubernetesGoneError as gone:
                 self._gone = gone
                 raise
@@ -97,7 +109,9 @@ class PodAdmission:
     def _keep(self, template: Manifest, rules: _NamespaceRules) -> None:
         self._known.setdefault(json.dumps(template), (asyncio.get_running_loop().time() + _KEEP_S, rules))
 
-    async def _learn(self, assign: Assign, template: Manifest, owner: specs.ObjectOwner) -> _NamespaceRules:
+    async def _learn(
+        self, assign: Assign, template: Manifest, owner: specs.ObjectOwner, secrets: list[Manifest]
+    ) -> _NamespaceRules:
         try:
             rules = _NamespaceRules(ranges=await self._api.listed("limitranges"))
         except KubernetesError as error:
@@ -110,6 +124,8 @@ class PodAdmission:
         for container in pod["spec"]["containers"]:
             for name in specs.IDS:
                 container["securityContext"].pop(name, None)
+        if secrets:
+            pod["spec"]["imagePullSecrets"] = await self._other_pull_secrets(pod) + secrets
         try:
             admitted = await self._api.create("pods", pod, is_dry=True) or pod
         except KubernetesError as error:

@@ -48,11 +48,11 @@ async def eventually(claim: Callable[[], Awaitable[object]]) -> None:
             await asyncio.sleep(0.2)
 
 
-async def admitted(namespace: Namespace, work: Task) -> dict[str, Any]:
+async def admitted(namespace: Namespace, work: Task, *logins: str) -> dict[str, Any]:
     settings = AgentConfig(kubeconfig=namespace.kubeconfig)
     api = KubernetesApi(find_access(settings, {}))
     try:
-        return await PodAdmission(api, settings).create(an_assign(work), {}, OWNER, is_dry=True) or {}
+        return await PodAdmission(api, settings).create(an_assign(work), {}, OWNER, logins=logins, is_dry=True) or {}
     finally:
         await api.close()
 
@@ -264,6 +264,16 @@ async def test_a_step_can_name_a_user_in_a_range_of_ten_digits(
     end = await master.run(task(script("id -u; id -g", user=f"{ASSIGNED}:{2**31 - 1}")))
     assert master.stdout(end.attempt_id) == b"%d\n%d\n" % (ASSIGNED, 2**31 - 1), end.result
     assert "(kubernetes_security)" in (await master.run(task(script("true", user=str(2**31))))).result.reason
+
+
+async def test_a_policy_that_needs_the_login_of_a_pod_gets_it(namespace: Namespace) -> None:
+    def verify_image(_: str, spec: dict[str, Any]) -> str | None:
+        if spec["containers"][0]["securityContext"].setdefault("runAsUser", ASSIGNED) != ASSIGNED:
+            return "out of range"
+        return None if spec.get("imagePullSecrets") else "the image cannot be verified"
+
+    async with a_webhook(namespace, verify_image):
+        assert (await admitted(namespace, PLAIN, "login"))["spec"]["imagePullSecrets"] == [{"name": "login"}]
 
 
 async def test_a_login_is_added_to_the_pull_secrets_of_the_service_account(

@@ -32,9 +32,11 @@ class ResourceRange(Frozen):
             share = self._read(one, "requests")
             default = min(self.default_request, self._read(one, "limits") or self.default_limit or self.default_request)
             self._request(one, max(share, self.least, 0 if is_reserved and share else default))
-        for one in containers:
-            if (missing := self.pod_least - sum(self._read(other, "requests") for other in containers)) > 0:
-                self._request(one, self._read(one, "requests") + missing)
+        # The minimum for pods holds for the sum of the limits too, in which containers without one count as 0.
+        for some in ([one for one in containers if self._read(one, "limits")], containers):
+            for one in some:
+                if (missing := self.pod_least - sum(self._read(other, "requests") for other in some)) > 0:
+                    self._request(one, self._read(one, "requests") + missing)
 
     def _request(self, resources: Manifest, request: int) -> None:
         request = min(request, self.most or request)

@@ -201,6 +201,13 @@ async def test_pods_are_fitted_to_limit_ranges(namespace: Namespace, items: list
     assert "BAD" not in str(await doctor(namespace))
 
 
+async def test_the_only_limit_of_a_pod_is_raised_to_the_minimum_for_pods(namespace: Namespace) -> None:
+    await limit(namespace, cpu(min="300m") | {"type": "Pod"})
+    small = Service(name="db", image="busybox", cpus_milli=50)
+    pod = await admitted(namespace, replace(PLAIN, services=(small,), resources=small.resources))
+    assert [one["resources"].get("limits", {}).get("cpu") for one in pod["spec"]["containers"]] == [None, "300m"]
+
+
 async def test_a_new_limit_range_counts_at_once_and_a_refusal_says_what_to_do(namespace: Namespace) -> None:
     settings = AgentConfig(kubeconfig=namespace.kubeconfig)
     api = KubernetesApi(find_access(settings, {}))

@@ -317,7 +317,8 @@ async def test_the_manual_brings_back_a_release_that_lost_all_its_claims(release
     namespace, own = release.namespace, "--selector=app.kubernetes.io/component in (master,agent)"
     ids = "--set=ids.user=1000770000,ids.group=auto,ids.fsGroup=1000770000"
     zone = "Etc/GMT+12" if (datetime.now(UTC).hour + 4) % 24 < 12 else "Etc/UTC"  # no scheduled backup interferes
-    await release.helm("install", ids, f"--set=backup.keep=1,backup.timeZone={zone}")
+    earlier = "--set=maintenance.master=1"  # as a recovery leaves it
+    await release.helm("install", ids, earlier, f"--set=backup.keep=1,backup.timeZone={zone}")
     await release.follow("Back up", 0)
     await release.follow("Back up", 1)
     async with release.client(tmp_path) as client:
@@ -336,6 +337,7 @@ async def test_the_manual_brings_back_a_release_that_lost_all_its_claims(release
     await release.follow("Restore", 0)
     kept = await namespace.kubectl("exec", "deployment/pistage-maintenance", "--", "sh", "-c", "echo /backups/*Z")
     assert len(kept.split()) == 1
+    assert "data-pistage-master-0" in await namespace.kubectl("get", "deployment/pistage-maintenance", "--output=json")
     await release.follow("Restore", 1)
     async with release.client(tmp_path) as client:
 

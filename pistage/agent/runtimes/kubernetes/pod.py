@@ -251,7 +251,12 @@ class AttemptPod:
         if state and any(name in self._containers for name in state.over_disk_limit):
             reason = f"the task exceeded a disk limit: {state.end}; write less, or raise it in kubernetes_template"
             return ExecutionError(FailureClass.FAILURE, reason, is_cut_off=is_cut_off)
-        return ExecutionError(FailureClass.LOST, self._trouble, is_cut_off=is_cut_off)
+        reason = self._trouble
+        if state and state.over_disk_limit:  # a sidecar's limit is that of the whole pod if no other container has one
+            reason += (
+                f"; the limit belongs to {', '.join(state.over_disk_limit)} (from kubernetes_template or a webhook)"
+            )
+        return ExecutionError(FailureClass.LOST, reason, is_cut_off=is_cut_off)
 
     async def _last_state(self) -> PodState | None:
         """An evicted pod whose containers all exit with 0 has `Succeeded`, and then only an event has the reason."""

@@ -113,7 +113,8 @@ def _over_disk_limit(pod: Manifest, status: Manifest) -> tuple[str, ...]:
             return any(one["name"] == found["volume"] for one in container.get("volumeMounts") or ())
         return "ephemeral-storage" in ((container.get("resources") or {}).get("limits") or {})
 
-    return tuple(one["name"] for one in pod["spec"]["containers"] if has_limit(one))
+    containers = (*(pod["spec"].get("initContainers") or ()), *pod["spec"]["containers"])
+    return tuple(one["name"] for one in containers if has_limit(one))
 
 
 def _end_of(status: Manifest, disruption: Manifest, *, is_deleted: bool) -> str:

@@ -155,7 +155,7 @@ async def test_init_containers_are_waited_for_until_they_keep_failing(
 
 @by_night
 @pytest.mark.parametrize("is_own", [True, False])
-async def test_a_limit_on_ephemeral_storage_fails_the_task_only_if_it_is_its_own(
+async def test_a_limit_on_ephemeral_storage_fails_the_task_if_it_is_its_own_and_else_its_container_is_named(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace, tmp_path: Path, is_own: bool
 ) -> None:
     small = {"resources": {"limits": {"ephemeral-storage": "2Mi"}}}
@@ -165,6 +165,7 @@ async def test_a_limit_on_ephemeral_storage_fails_the_task_only_if_it_is_its_own
     await start_agent(**settings_in(restricted, kubernetes_template=template_file(tmp_path, spec)))
     result = (await master.run(task(script(fill * is_own + stubborn)))).result
     assert (result.state, "Evicted" in result.reason) == (State.FAILED if is_own else State.LOST, True), result.reason
+    assert is_own or "the limit belongs to proxy" in result.reason
 
 
 @by_night

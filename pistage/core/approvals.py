@@ -14,6 +14,8 @@ from pistage.value import Frozen
 
 #: How an item of `by` is written, for hints.
 APPROVERS: Final = "the name of a user, role:runner, role:editor, role:admin or group:GROUP"
+#: The variable that every step of an approved task has. Agents are told nothing else of an approval.
+APPROVED_BY: Final = "APPROVED_BY"
 _ROLE, _GROUP = "role:", "group:"
 _ROLES: Final = {_ROLE + role: role for role in Role if role.includes(Role.RUNNER)}
 _NAMED_MAX: Final = 10
@@ -163,4 +165,4 @@ def approve_command(project: str, pipeline: str, number: int, task: str) -> str:
 
 def variables_of(approver: str, inputs: Mapping[str, str]) -> dict[str, str]:
     """The environment variables that an approval gives to the steps of its task."""
-    return {"APPROVED_BY": approver} | {f"APPROVAL_{name.upper()}": text for name, text in inputs.items()}
+    return {APPROVED_BY: approver} | {f"APPROVAL_{name.upper()}": text for name, text in inputs.items()}

@@ -33,6 +33,7 @@ from pistage.agent.output.masking import Masks
 from pistage.agent.output.outbox import Outbox
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, FetchLogin, Runtime, no_login
 from pistage.core import limits
+from pistage.core.approvals import APPROVED_BY
 from pistage.core.attempt_events import Accepted, AttemptEvent, AttemptWaits, Finished, HoldEnded, ShellOpened, StepHeld
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, When
@@ -223,15 +224,19 @@ class Runner:
                     )
                 )
             async with self._services.followed():
-                result = await self._lost_if_crowded_out(await self._execute())
-                result = results.with_complaints(result, await self._services.stop(is_lost=result.state is State.LOST))
+                result = await self._execute()
+                is_lost, has_failed = result.state is State.LOST, result.state is State.FAILED
+                result = await self._lost_if_crowded_out(result)
+                result = results.with_complaints(result, await self._services.stop(is_lost=is_lost))
             result, outputs = await self._outputs.with_values(result)
             reports = await self._reports.summary(result)
             result = await self._files.store(result)
             # After a success no process is left, except a container that waits for work, so removal may come later. In
             # all other cases a new attempt may start at once, so this one must be proven gone. A lost attempt cannot be
-            # proven gone unless it was stopped by order: the rest is removed when the engine is back.
-            if result.state not in {State.SUCCEEDED, State.LOST} or (result.state is State.LOST and self._is_ordered):
+            # proven gone unless it was stopped by order, or only lacked space: the rest is removed when the engine is
+            # back.
+            can_be_proven_gone = result.state is not State.LOST or self._is_ordered or has_failed
+            if result.state is not State.SUCCEEDED and can_be_proven_gone:
                 await self._remove()
             await self._report(
                 Finished(
@@ -363,9 +368,19 @@ class Runner:
         is_possible = result.failure in {FailureClass.FAILURE, FailureClass.PULL, FailureClass.LOST}
         if self._free_more is None or not is_possible or not hints.NO_SPACE.search(result.reason):
             return result
-        if await self._free_more(self._began_ns, result.failure is FailureClass.FAILURE and bool(result.exit_code)):
+        is_said_by_step = result.failure is FailureClass.FAILURE and bool(result.exit_code)
+        has_evicted = await self._free_more(self._began_ns, is_said_by_step)
+        if not self._may_run_again():
+            return result
+        if has_evicted:
             return results.failed(FailureClass.LOST, f"{result.reason}; the agent has evicted caches to free space")
         return results.failed(FailureClass.LOST, result.reason) if result.failure is FailureClass.PULL else result
+
+    def _may_run_again(self) -> bool:
+        """Whether it may be retried as lost. A deployment's own words are no reason to repeat what it has done."""
+        task = self._assign.task
+        has_effects = task.deploys is not None or any(APPROVED_BY in step.env for step in task.steps())
+        return bool(task.retry.limits.get(FailureClass.LOST)) and not (has_effects and self._steps.has_begun(task.body))
 
     def _time_out(self) -> None:
         """Stop the attempt at the task's timeout; cleanup and `when: failure` steps get time of their own."""

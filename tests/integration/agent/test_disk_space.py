@@ -17,8 +17,13 @@ from pistage.agent.files.kept_blocks import KeptBlocks
 from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache
 from pistage.agent.runtimes.common.packages import Packages
 from pistage.background import running
+from pistage.core.approvals import variables_of
+from pistage.core.attempt_events import Finished, StepFinished
 from pistage.core.limits import GIB, MIB
 from pistage.core.model import State
+from pistage.core.plans.changes import as_approved
+from pistage.core.plans.plan import FailureClass, Retry, Task
+from pistage.value import replace
 from pistage.wire.git import CheckoutAccess, GitRemote
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent
@@ -78,6 +83,38 @@ async def test_a_step_without_space_is_lost_only_if_idle_caches_had_it(
         states.append((await master.run(task(script(text)))).result.state)
         await until(lambda: not agent.attempt_count)
     assert states == [State.FAILED, State.LOST, State.SUCCEEDED, State.FAILED]
+
+
+FILLS = task(script("fallocate -l 30M a"))
+
+
+@pytest.mark.parametrize(
+    "work",
+    [
+        replace(FILLS, deploys="production"),
+        as_approved(FILLS, variables_of("ada", {})),
+        replace(FILLS, retry=Retry(limits={FailureClass.FAILURE: 2})),
+    ],
+    ids=["deployment", "approved", "only failures are retried"],
+)
+async def test_a_step_without_space_stays_failed_unless_its_task_may_run_again_as_lost(
+    disk: Path, master: FakeMaster, start_agent: StartAgent, work: Task
+) -> None:
+    item = plant(disk, "files", "idle", mib=14)
+    await start_agent("host", disk_free_min=0)
+    assert (await master.run(work)).result.failure is FailureClass.FAILURE
+    assert not item.exists()
+
+
+async def test_an_attempt_that_is_lost_for_space_is_gone_before_its_retry_can_begin(
+    disk: Path, master: FakeMaster, start_agent: StartAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plant(disk, "files", "idle", mib=14)
+    agent, left = await start_agent("host", disk_free_min=0), {}
+    add = agent._reports.add
+    monkeypatch.setattr(agent._reports, "add", lambda one: (left.update({type(one): [*disk.rglob("a")]}), add(one)))
+    assert (await master.run(task(script("touch a; fallocate -l 30M b")))).result.state is State.LOST
+    assert left[StepFinished] and not left[Finished]
 
 
 @pytest.mark.parametrize("lack", ["less than 4.0 MiB", "too few inodes"])

@@ -50,12 +50,14 @@ class MirrorSpace:
         self._is_used.set()
         async with self._turn:
             for mirror in await run_in_thread(self._oldest_first) if self._is_short() else ():
-                if not (self._readers[mirror.name] or self._locks[mirror.name].locked()) and self._is_short():
+                if not self._readers[mirror.name] and self._is_short():
                     await self._evict(mirror)
 
     async def _evict(self, mirror: Path) -> None:
-        async with self._locks[mirror.name]:
-            with suppress(OSError):
+        """Never waits for the lock: its holder, or the next one, may be waiting for the caller's turn."""
+        with suppress(OSError, TimeoutError):
+            async with asyncio.timeout(0) as at_once, self._locks[mirror.name]:
+                at_once.reschedule(None)
                 (mirror / "HEAD").unlink(missing_ok=True)  # first: without it, Git reads nothing of the rest
                 await run_in_thread(shutil.rmtree, mirror)
                 self.evictions += 1

@@ -4,10 +4,12 @@ import asyncio
 import os
 import random
 from collections import defaultdict
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from pistage.background import together
 from pistage.core.limits import GIB, MIB
 from pistage.errors import PistageError
 from pistage.master.repositories.mirror import MasterMirror
@@ -42,6 +44,28 @@ async def test_the_oldest_idle_mirrors_go_and_those_in_use_stay(tmp_path: Path) 
                 leave_free(tmp_path / "mirrors/locked", 0)
                 await space.make_room()
                 assert {one.name for one in disk.iterdir()} == {"locked", "read"}
+
+
+async def test_an_eviction_does_not_wait_for_a_fetch_that_waits_for_room(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fetch() -> None:
+        async with lock:
+            await space.make_room()
+
+    async def release_while_listing(listed: Callable[[], list[Path]]) -> list[Path]:
+        monkeypatch.undo()
+        lock.release()  # its next holder has not woken up yet
+        return listed()
+
+    with a_small_disk(tmp_path / "mirrors", "3m") as disk:
+        plant(disk, "busy")
+        space = MirrorSpace(disk, 2 * MIB, {"busy": (lock := asyncio.Lock())})
+        monkeypatch.setattr("pistage.master.repositories.mirror_space.run_in_thread", release_while_listing)
+        await lock.acquire()
+        async with asyncio.timeout(30):
+            await together(fetch(), space.make_room())
+        assert (disk / "busy").exists()
 
 
 async def test_a_fetch_that_fills_the_disk_is_repeated_until_nothing_else_can_go(tmp_path: Path) -> None:

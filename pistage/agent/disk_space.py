@@ -75,6 +75,11 @@ class Housekeeper:
         self._low_ns = 0  # when a disk last had less than ample space
         self._evictions: deque[tuple[int, int]] = deque(maxlen=_EVICTIONS_KEPT)  # times of last use and of eviction
 
+    async def free_at_start(self, caches: Sequence[DiskCache]) -> None:
+        """Evict from the caches that need no runtime, which cannot open on a full disk."""
+        self._caches = caches
+        await self._evict(was_full=False)
+
     async def serve(self, caches: Sequence[DiskCache]) -> None:
         """Watch the free space until cancelled."""
         self._caches = caches

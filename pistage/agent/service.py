@@ -219,6 +219,7 @@ class AgentService:
         try:
             async with asyncio.TaskGroup() as group:
                 self._background = group
+                await self._housekeeper.free_at_start(self._own_caches())
                 self._journal = Journal(self._settings.data_dir / "journal")
                 self._entries = {entry.attempt_id: entry for entry in self._journal.load()}
                 # Work of an earlier process may outlast its lease before a master is found.
@@ -256,8 +257,11 @@ class AgentService:
         await opening
         return session
 
+    def _own_caches(self) -> list[DiskCache]:
+        return [self._checkouts.mirrors.disk_cache(), self._transfers.disk_cache()]
+
     def _disk_caches(self) -> list[DiskCache]:
-        caches = [self._checkouts.mirrors.disk_cache(), self._transfers.disk_cache()]
+        caches = self._own_caches()
         if isinstance(self._runtime, CachingRuntime):
             caches += self._runtime.disk_caches(lambda: {name for one in self._held() for name in one.task.images})
         return caches

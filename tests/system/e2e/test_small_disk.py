@@ -6,6 +6,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
+from pistage.agent.directory import renew_id
 from pistage.agent.service import AgentService
 from pistage.background import running, together
 from pistage.config import AgentConfig
@@ -15,7 +16,7 @@ from tests.support.e2e.own_engine import OwnEngine
 from tests.support.git.server import WorkingTree, a_git_server
 from tests.support.master.fakes import TOKEN, Api, a_master
 from tests.support.oci_images import FakeRegistry, a_layer_with_a_shell
-from tests.support.small_disks import a_small_disk
+from tests.support.small_disks import a_small_disk, leave_free
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.engine, pytest.mark.root]
@@ -93,3 +94,28 @@ async def test_a_run_whose_volume_fills_the_disk_ends_and_frees_it(tmp_path_fact
                 await until(lambda: "nearly full" in agent.refusal)
                 assert (await api.ended(run["id"]))["state"] == "succeeded"
                 await until(lambda: not agent.refusal)
+
+
+@pytest.mark.parametrize("cache", ["images", "files"])
+async def test_an_agent_starts_on_a_disk_that_its_caches_have_filled(
+    cache: str, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    home = tmp_path_factory.mktemp("d")
+    with a_small_disk(home / "disk", "64m") as disk:
+        async with a_master(home / "master") as api, FakeRegistry.serving() as registry:
+            settings = AgentConfig(data_dir=disk / "agent", masters=(api.url,), runtime="oci", oci_outbound=False)
+
+            async def run_in(image: str) -> None:
+                async with running((agent := AgentService(settings, token=TOKEN)).run()):
+                    run = await api.submit(json.dumps({"name": "Start", "image": image, "run": "true"}))
+                    assert (await api.ended(run["id"]))["state"] == "succeeded"
+                    await until(lambda: not agent.attempt_count)
+
+            if cache == "images":
+                await run_in(registry.push("large", [a_layer_with_a_shell(20 * MIB)]))
+            else:
+                (disk / "agent/files").mkdir(parents=True)
+                (disk / "agent/files/block").write_bytes(bytes(20 * MIB))
+                renew_id(settings)
+            leave_free(disk, 0)
+            await run_in(registry.push("small", [a_layer_with_a_shell(1)]))

@@ -122,6 +122,8 @@ class OciRuntime:
         self._closing.push_async_callback(images.close)
         self._closing.push_async_callback(networks.close)
         await images.open(background)
+        if is_full(self._root) and is_full(self._settings.images_dir or self._root):
+            await images.tidy(bytes_max=0)  # the housekeeper gets the images only once the runtime is open
         await networks.open(background)
         groups = ContainerGroups.find(is_rootless=privileges.is_rootless)
         if groups is not None and self._is_trial:  # runc would leave the common parent of containers behind

@@ -16,7 +16,10 @@ from pistage.agent.disk_space import Housekeeper
 from pistage.agent.files.kept_blocks import KeptBlocks
 from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache
 from pistage.agent.runtimes.common.packages import Packages
+from pistage.agent.runtimes.docker import own_images
+from pistage.agent.runtimes.docker.runtime import DockerRuntime
 from pistage.background import running
+from pistage.config import AgentConfig
 from pistage.core.approvals import variables_of
 from pistage.core.attempt_events import Finished, StepFinished
 from pistage.core.limits import GIB, MIB
@@ -31,6 +34,8 @@ from tests.support.small_disks import a_small_disk, leave_free
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.root
+
+SNAPSHOTTER = {"Driver": "overlayfs", "DriverStatus": [["driver-type", "io.containerd.snapshotter.v1"]]}
 
 
 @pytest.fixture
@@ -208,6 +213,28 @@ async def test_a_disk_that_cannot_be_measured_is_freed_but_excuses_no_step(
             item = plant(tmp_path, "files", "idle", mib=0, age_s=3600)
             assert await keeper.free_more(time.time_ns() - 10**9, is_said_by_step) is not is_said_by_step
             assert not item.exists()
+
+
+@pytest.mark.parametrize(
+    ("driver", "config", "directory"),
+    [
+        ({"Driver": "overlay2"}, "", "docker/overlay2"),
+        (SNAPSHOTTER, "version = 2", "containerd"),
+        (SNAPSHOTTER, "root = '{}/moved'", "moved"),
+        (SNAPSHOTTER, "root = '{}/hidden'", "docker"),
+    ],
+)
+def test_the_images_of_an_engine_are_measured_where_it_stores_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, driver: dict[str, object], config: str, directory: str
+) -> None:
+    for name in ("docker/overlay2", "containerd", "moved"):
+        (tmp_path / name).mkdir(parents=True)
+    (tmp_path / "config.toml").write_text(config.format(tmp_path))
+    monkeypatch.setattr(own_images, "_CONTAINERD_CONFIG", tmp_path / "config.toml")
+    monkeypatch.setattr(own_images, "_CONTAINERD_ROOT", tmp_path / "containerd")
+    runtime = DockerRuntime(AgentConfig(data_dir=tmp_path, engine=f"unix://{tmp_path}/docker.sock"), str)
+    runtime._about = {"DockerRootDir": str(tmp_path / "docker"), **driver}
+    assert {one.directory for one in runtime.disk_caches(set)} == {tmp_path / "docker", tmp_path / directory}
 
 
 async def test_mirrors_blocks_and_packages_stay_while_they_are_in_use(tmp_path: Path) -> None:

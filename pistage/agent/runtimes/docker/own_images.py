@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterable
+import tomllib
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -23,6 +24,7 @@ log = logging.getLogger(__name__)
 #: On the containers and the volume of an attempt: all images of its task, for other agents of the engine.
 IMAGES_LABEL: Final = "pistage.images"
 _SAVE_EVERY_NS: Final = 60 * 10**9  # if only times of use have changed
+_CONTAINERD_CONFIG, _CONTAINERD_ROOT = Path("/etc/containerd/config.toml"), Path("/var/lib/containerd")
 
 
 class OwnImages:
@@ -103,6 +105,15 @@ class OwnImages:
         except OSError as error:
             self._saved_ns = 0
             log.warning("%s is written later: %s", self._file, error.strerror)
+
+
+def images_directory(about: Mapping[str, Any]) -> Path:
+    """Where an engine with this `/info` keeps layers. The containerd image store is outside of its data root."""
+    if ["driver-type", "io.containerd.snapshotter.v1"] not in (about.get("DriverStatus") or ()):
+        return Path(about.get("DockerRootDir") or "", about.get("Driver") or "")
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        return Path(tomllib.loads(_CONTAINERD_CONFIG.read_text(encoding="utf-8"))["root"])
+    return _CONTAINERD_ROOT
 
 
 def _repositories_of(names: Iterable[str]) -> set[tuple[str, str]]:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from types import MappingProxyType
+from typing import Any, TypeVar
 
 from pistage.agent import gpus
 from pistage.agent.gpus import Gpu, GpuPool
@@ -18,6 +19,7 @@ from pistage.agent.runtimes.docker import mounts
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.executor import DockerExecutor
 from pistage.agent.runtimes.docker.failures import translated_errors
+from pistage.agent.runtimes.docker.own_images import images_directory
 from pistage.agent.runtimes.docker.resources import DockerResources
 from pistage.wire import Assign
 from pistage.wire.orphans import WorkOwner
@@ -40,7 +42,7 @@ class DockerRuntime(DockerResources):
     name = "docker"
     is_lasting = True
     offer = RuntimeOffer()
-    _data_root = ""  # the engine's directory, on its machine
+    _about: Mapping[str, Any] = MappingProxyType({})  # the engine's `/info`
 
     @property
     def trouble(self) -> str:
@@ -53,8 +55,8 @@ class DockerRuntime(DockerResources):
         while True:
             try:
                 version = await self.engine.connect()
-                about = await self.engine.info()
-                self.cores, self._data_root = int(about.get("NCPU") or 0), str(about.get("DockerRootDir") or "")
+                self._about = await self.engine.info()
+                self.cores = int(self._about.get("NCPU") or 0)
                 break
             except (EngineGoneError, EngineError) as error:
                 self.engine.note_absence()  # matters for containers of an earlier agent process
@@ -113,10 +115,15 @@ class DockerRuntime(DockerResources):
         return DockerExecutor(self, assign, notebook, gpus, fetch_login)
 
     def disk_caches(self, needed: NeededImages) -> Sequence[DiskCache]:
-        is_visible = self.engine.socket_path is not None and os.access(self._data_root, os.F_OK)
-        root = Path(self._data_root) if is_visible else None
+        def visible(directory: str | Path) -> Path | None:
+            return Path(directory) if self.engine.socket_path is not None and os.access(directory, os.F_OK) else None
+
+        root = visible(self._about.get("DockerRootDir") or "")
+        layers = root and visible(images_directory(self._about))
+        images = partial(self.own_images.list_unused, needed, self.images.forget_all)
+        # An engine with a containerd of its own has its images in the data root, whatever else the machine has.
         return [
-            DiskCache(directory=root, list_unused=partial(self.own_images.list_unused, needed, self.images.forget_all)),
+            *(DiskCache(directory=one, list_unused=images) for one in dict.fromkeys((root, layers or root))),
             DiskCache(directory=root, list_unused=self.packages.shelf.list_unused),
         ]
 

@@ -35,7 +35,7 @@ class Admission:
 
     @property
     def finishes_gangs(self) -> bool:
-        """Whether tasks are taken whose volumes are here."""
+        """Whether tasks are taken of runs whose volumes are here."""
         return self._refusals.keys() <= {"disk"}
 
     @property
@@ -98,9 +98,10 @@ class Admission:
         self._changed.set()
 
     def _reopen(self, what: str) -> None:
-        if self._refusals.pop(what, None) and not self._refusals:
-            log.info("new work is taken again")
-            self._changed.set()
+        if self._refusals.pop(what, None):
+            self._changed.set()  # what remains may let the masters send some tasks
+            if not self._refusals:
+                log.info("new work is taken again")
 
     @staticmethod
     def _say_closed(reason: str) -> None:

@@ -3,6 +3,8 @@
 import asyncio
 
 from pistage.agent.admission import Admission
+from pistage.background import running
+from pistage.core.model import LOW_DISK
 from pistage.wire import Leaving, ToMaster
 
 TROUBLE = "no engine answers"
@@ -35,3 +37,13 @@ async def test_a_master_hears_each_reason_why_work_is_refused_once() -> None:
         assert await sent.get() == Leaving(reason="the disk is full")
         assert not announced.done() and sent.empty()
         announced.cancel()
+
+
+async def test_a_master_hears_when_only_low_disk_space_is_left_in_the_way() -> None:
+    admission, sent = Admission(), asyncio.Queue[ToMaster]()
+    async with asyncio.timeout(60), running(admission.announce(sent.put)):
+        admission.note_trouble(LOW_DISK, of="disk")
+        admission.note_trouble(TROUBLE)
+        assert await sent.get() == Leaving(reason=TROUBLE)
+        admission.note_trouble("")
+        assert await sent.get() == Leaving(reason=LOW_DISK)

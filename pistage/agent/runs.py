@@ -35,6 +35,7 @@ class RunsHere:
         self._is_swept = False
         self._is_tidying = False
         self._live: set[str] = set()  # by the last welcome, and the assignments since
+        self._bare: set[str] = set()  # known to have no volumes here
         self._runs: set[str] = set()
         self._ended: set[str] = set()  # while attempts of theirs are still here
         self._released = asyncio.Event()
@@ -43,8 +44,19 @@ class RunsHere:
     def has_any(self) -> bool:
         return bool(self._runs or self._live)
 
-    def is_live(self, run_id: str) -> bool:
-        return run_id in self._live
+    def is_bound(self, run_id: str) -> bool:
+        """Whether a live run may have volumes or networks here, which only its end frees."""
+        return run_id in self._live and run_id not in self._bare
+
+    def note_assigned(self, run_id: str) -> None:
+        if run_id not in self._live:
+            self._bare.add(run_id)
+        self.add((run_id,))
+
+    def note_begun(self, assign: Assign) -> None:
+        has_volumes = any(mount.kind == "volume" for one in assign.task.containers for mount in one.mounts)
+        if has_volumes or assign.task.gang is not None:
+            self._bare.discard(assign.run_id)
 
     def add(self, run_ids: Iterable[str]) -> None:
         """Know these runs from now on."""
@@ -125,4 +137,5 @@ class RunsHere:
         await retry_until_done(lambda: self._runtime.release(run_id), f"run={run_id} release")
         self._runs.discard(run_id)
         self._live.discard(run_id)
+        self._bare.discard(run_id)
         self._released.set()

@@ -399,12 +399,11 @@ class AgentService:
             return  # a repeat: its events are on their way, come with the next session, or are committed
         if not (ids.is_id(attempt_id) and ids.is_id(assign.run_id)):
             raise PistageError(Code.INVALID, "an assignment with malformed ids")
-        is_bound = assign.task.gang is not None and self._runs.is_live(assign.run_id)
-        if self._admission.is_closed and not (is_bound and self._admission.finishes_gangs):
+        if self._admission.is_closed and not (self._runs.is_bound(assign.run_id) and self._admission.finishes_gangs):
             self._refuse(assign, self._admission.refusal)  # sent before the master knew
             return
-        self._runs.add((assign.run_id,))
-        self._run_in_background(self._begin(self._pending.add(assign), is_bound=is_bound))
+        self._runs.note_assigned(assign.run_id)
+        self._run_in_background(self._begin(self._pending.add(assign)))
 
     def _on_open_shell(self, asked: OpenShell) -> None:
         work = serve_shell(self._access, self._session.known_masters()[0], asked, self._serve_shell)
@@ -426,16 +425,17 @@ class AgentService:
         self._reports.add(replace(lost, is_returned=self._admission.is_closed))
         self._pending.settle(assign.attempt_id)
 
-    async def _begin(self, pending: PendingAssignment, *, is_bound: bool) -> None:
+    async def _begin(self, pending: PendingAssignment) -> None:
         """Record an assignment, start it, and carry out an order to stop that came meanwhile."""
         assert self._journal is not None, "assignments come over a session, and that begins after the journal"
         attempt_id = pending.assign.attempt_id
         if pending.assign.number > 1:
             await self._orphans.sweep_before_retry()
-        if (shortage := await self._housekeeper.make_room()) and not is_bound:
+        if (shortage := await self._housekeeper.make_room()) and not self._runs.is_bound(pending.assign.run_id):
             self._pending.discard(pending)
             self._refuse_pending(pending, shortage)
             return
+        self._runs.note_begun(pending.assign)
         try:
             entry = await self._pending.begin(pending, self._journal)
         except JournalError as error:

@@ -82,11 +82,19 @@ class AttemptBegun(Frozen):
     memory_bytes: int
     gpus: int
     project: str = DEFAULT_PROJECT
+    has_volumes: bool = False  # they stay on the agent until the run ends
 
 
 class AttemptEnded(Frozen, kw_only=False):
     """An attempt ended, and its reserved resources are free again."""
 
+    attempt_id: str
+
+
+class AttemptReturned(Frozen, kw_only=False):
+    """An attempt that has ended was given back, and has left no volumes on its agent."""
+
+    run_id: str
     attempt_id: str
 
 
@@ -176,6 +184,7 @@ Change = (
     | RunReprioritised
     | AttemptBegun
     | AttemptEnded
+    | AttemptReturned
     | GangBound
     | RunBegun
     | RunEnded

@@ -11,6 +11,7 @@ A task for which no agent has room is passed over, so that small tasks use the r
 
 from __future__ import annotations
 
+from functools import cache, partial
 from heapq import heapify, heappop, heappush, heapreplace
 from itertools import islice
 from typing import Final
@@ -64,6 +65,7 @@ def decide(view: View, now: int, *, most: int = PLACED_AT_ONCE_MAX) -> Decision:
     placements = _place_on_kept_agents(view, now)
     if now >= view.keeping_due:
         view.keeping_due = now + _KEEP_LOOK_EVERY_MS
+        placements += _place_on_short_agents(view, now, most - len(placements))
         _keep_agents_for_starving_tasks(view, now)
         _keep_quota_for_starving_tasks(view, now)
     view.due.update(dict.fromkeys(view.held.released()))
@@ -210,6 +212,21 @@ def _place_on_kept_agents(view: View, now: int) -> list[Placement]:
     return placements
 
 
+def _place_on_short_agents(view: View, now: int, most: int) -> list[Placement]:
+    """An agent that lacks disk space gets the tasks that no other could run, if only their run's end frees a volume."""
+    agents = view.fleet.agents
+    short = {agent_id for agent_id, agent in agents.items() if agent.finishes_gangs and not agent.takes_work}
+    has_other_agent = cache(partial(_has_agent, view))
+    placements: list[Placement] = []
+    for entry, agent_id in view.waiting_beside_volumes(short) if short else ():
+        line, agent = entry.line, agents[agent_id]
+        if line is None or line.shape.pin or len(placements) >= most or has_other_agent(line.shape):
+            continue
+        if line.shape.suits(agent) and agent.has_room(line.shape.demand.resources) and _is_allowed(view, line):
+            placements.append(_placed(view, entry, agent, now))
+    return placements
+
+
 def _keep_agents_for_starving_tasks(view: View, now: int) -> None:
     """Keep agents free for tasks that have been passed over for too long, except those of backfills."""
     left = max(1, len(view.fleet.agents) // 4) - len(view.fleet.kept)
@@ -249,4 +266,8 @@ def _keep_quota_for_starving_tasks(view: View, now: int) -> None:
 def _could_run(view: View, shape: Shape) -> bool:
     """Whether a task of this shape would be placed if nothing else ran."""
     is_within = shape.project.quota.has_room((0, 0, 0), amounts_of(shape.demand.resources))
-    return is_within and any(agent.takes_work and shape.suits(agent) for agent in view.fleet.agents.values())
+    return is_within and _has_agent(view, shape)
+
+
+def _has_agent(view: View, shape: Shape) -> bool:
+    return any(agent.takes_work and shape.suits(agent) for agent in view.fleet.agents.values())

@@ -60,6 +60,7 @@ class View:
         self._lines_of_group: dict[str, dict[WaitingLine, None]] = {}
         self._gangs: dict[str, dict[str, str]] = {}  # run -> gang -> the agent with its networks and volumes
         self._gangs_to_be: dict[tuple[str, str], str] = {}  # the same for placements that are not committed
+        self._volumes: dict[str, dict[str, str]] = {}  # run -> attempt with volumes -> its agent
         self._attempts: dict[str, Reservation] = {}
         self._tentative: dict[TaskId, Tentative] = {}
         self._begun: set[str] = set()  # runs whose start is committed
@@ -90,6 +91,15 @@ class View:
             return agent.info.id
         return self._gangs_to_be.get((task.run_id, task.gang))
 
+    def waiting_beside_volumes(self, agent_ids: set[str]) -> list[tuple[QueuedTask, str]]:
+        """The waiting tasks of runs that have volumes on one of these agents, each with that agent."""
+        return [
+            (entry, agent_id)
+            for run_id in sorted(self._volumes.keys() & self._waiting.keys())
+            for agent_id in sorted(agent_ids.intersection(self._volumes[run_id].values()))
+            for _, entry in sorted(self._waiting[run_id].items())
+        ]
+
     def shape_of(self, task: WaitingTask) -> Shape:
         """The shape of a task, which knows the agents that could run it."""
         pin = self.gang_agent(task)
@@ -119,6 +129,8 @@ class View:
             case ch.AttemptEnded(attempt_id=attempt_id):
                 if held := self._attempts.pop(attempt_id, None):
                     self._free(held)
+            case ch.AttemptReturned(run_id=run_id, attempt_id=attempt_id):
+                self._volumes.get(run_id, {}).pop(attempt_id, None)
             case ch.GangBound(run_id=run_id, gang=gang, agent_id=bound):
                 self._gangs.setdefault(run_id, {})[gang] = bound or ""
                 self._move_gang((run_id, gang))
@@ -373,6 +385,7 @@ class View:
         self._begun.discard(run_id)
         self._release_place(run_id)
         self._gangs.pop(run_id, None)
+        self._volumes.pop(run_id, None)
 
     def _begin(self, change: ch.AttemptBegun) -> None:
         task = (change.run_id, change.position)
@@ -394,6 +407,8 @@ class View:
         self._attempts[change.attempt_id] = held
         if (agent := self.fleet.agents.get(change.agent_id)) is not None and agent.once is not None:
             agent.once = "spent"
+        if change.has_volumes:
+            self._volumes.setdefault(change.run_id, {})[change.attempt_id] = change.agent_id
         if change.gang is not None:
             gang = (change.run_id, change.gang)
             self._gangs.setdefault(change.run_id, {})[change.gang] = change.agent_id

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from pistage import wire
 from pistage.agent.admission import Admission
 from pistage.agent.checkout.mirror import MirrorLimits
 from pistage.agent.checkout.mirrors import Mirrors
@@ -25,11 +26,12 @@ from pistage.core.attempt_events import Finished, StepFinished
 from pistage.core.limits import GIB, MIB
 from pistage.core.model import State
 from pistage.core.plans.changes import as_approved
-from pistage.core.plans.plan import FailureClass, Retry, Task
+from pistage.core.plans.plan import FailureClass, Mount, Retry, Task
 from pistage.value import replace
 from pistage.wire.git import CheckoutAccess, GitRemote
-from tests.support.agent.fake_master import FakeMaster, script, task
+from tests.support.agent.fake_master import FakeMaster, an_assign, script, task, volume
 from tests.support.agent.fixtures import StartAgent
+from tests.support.agent.runtimes.contexts import with_contexts
 from tests.support.small_disks import a_small_disk, leave_free
 from tests.support.waiting import until
 
@@ -139,6 +141,25 @@ async def test_an_agent_that_stays_short_says_so_and_recovers(
     await master.until(lambda: len(master.hellos) == 2 and agent.session.is_connected)
     assert not master.hellos[1].is_leaving
     assert (await master.run(task(script("true")))).result.state is State.SUCCEEDED
+
+
+async def test_a_short_agent_takes_only_the_tasks_of_runs_whose_volumes_it_has(
+    disk: Path, master: FakeMaster, start_agent: StartAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pistage.agent.disk_space._POLL_IDLE_S", 3600)  # only an assignment finds the disk short
+    agent, plain = await start_agent("host"), task(script("true"))
+    mounted = with_contexts(plain, mounts=(Mount(kind="volume", source="v", target="/workspace/v"),))
+    old, bare, new = ({"run_id": wire.new_id(), "volumes": (volume("v"),)} for _ in range(3))
+    await master.run(mounted, **old)
+    await master.run(plain, **bare)
+    await until(lambda: not agent.attempt_count)
+    await agent._housekeeper._wait_for_pass()
+    leave_free(disk, 2)
+    for one in (gang := [an_assign(replace(mounted, gang="g"), cluster_id=master.cluster_id, **new) for _ in range(3)]):
+        agent.received(one)  # all at once
+    ends = [*[await master.finished(one) for one in gang], await master.run(replace(mounted, gang="g"), **bare)]
+    assert [(one.is_returned, one.result.reason) for one in ends] == [(True, agent.refusal)] * 4
+    assert (await master.run(plain, **old)).result.state is State.SUCCEEDED
 
 
 async def test_each_file_system_counts_alone_and_a_broken_cache_stops_no_other(disk: Path, tmp_path: Path) -> None:

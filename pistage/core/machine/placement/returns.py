@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from pistage.core.changes import GangBound
+from pistage.core.changes import AttemptReturned, GangBound
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.placement import gangs
 from pistage.core.model import Result
@@ -31,6 +31,7 @@ def take_back(tx: Transaction, key: TaskKey, attempt_id: str, result: Result) ->
     if has_begun or count >= RETURNS_MAX.get(result.failure, 0):
         return None
     tx.db.execute("UPDATE attempt SET is_returned = 1 WHERE id = ?", (attempt_id,))
+    tx.changes.append(AttemptReturned(key.run_id, attempt_id))
     if gang is not None:
         agent_id = gangs.agent_of(tx.db, key.run_id, gang)
         tx.changes.append(GangBound(key.run_id, gang, agent_id))

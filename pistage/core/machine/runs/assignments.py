@@ -20,7 +20,7 @@ from pistage.errors import Code, PistageError
 _TASK = """
 SELECT task.name, task.state, task.ready_at, task.attempts, task.gang, task.cpus_milli, task.memory_bytes, task.gpus,
   run.state, run.owner, run.project, run.queue, run.concurrency, run.concurrency_limit,
-  run.is_untrusted OR run.is_backfill
+  run.is_untrusted OR run.is_backfill, task.has_volumes
 FROM task JOIN run ON run.id = task.run_id WHERE task.run_id = ? AND task.position = ?
 """
 _USED = """
@@ -137,6 +137,7 @@ def _assign(
             memory_bytes=wanted[1],
             gpus=wanted[2],
             project=task[10],
+            has_volumes=bool(task[15]),
         )
     )
     if run_state == State.QUEUED:

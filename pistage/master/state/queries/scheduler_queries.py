@@ -76,14 +76,15 @@ ORDER BY task.run_id, task.position LIMIT ?
 """
 _ATTEMPTS = """
 SELECT attempt.id, attempt.agent_id, attempt.run_id, attempt.position, run.owner, run.project, task.gang,
-  task.cpus_milli, task.memory_bytes, task.gpus
+  task.cpus_milli, task.memory_bytes, task.gpus, task.has_volumes
 FROM attempt JOIN run ON run.id = attempt.run_id
 JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position
 """
 _LIVE_ATTEMPTS = f"{_ATTEMPTS} WHERE attempt.state IN ('queued', 'running') ORDER BY attempt.fence, attempt.id"
 # The latest attempt of a gang, live or not, tells which agent has its networks and volumes.
 _GANG_ATTEMPTS = f"""{_ATTEMPTS}
-WHERE run.state = 'running' AND task.gang IS NOT NULL AND attempt.is_returned IS NULL ORDER BY attempt.fence, attempt.id
+WHERE run.state = 'running' AND (task.gang IS NOT NULL OR task.has_volumes) AND attempt.is_returned IS NULL
+ORDER BY attempt.fence, attempt.id
 """
 
 
@@ -116,6 +117,7 @@ def _attempt_begun(row: Row) -> AttemptBegun:
         memory_bytes=row["memory_bytes"],
         gpus=row["gpus"],
         project=row["project"],
+        has_volumes=bool(row["has_volumes"]),
     )
 
 

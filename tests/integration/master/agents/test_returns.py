@@ -1,14 +1,15 @@
 """An assignment that has not begun moves to another agent, and uses no retry."""
 
+import json
 import os
 
 import pytest
 
 from pistage import wire
 from pistage.core import commands as c
-from pistage.core.model import Feature, Result, State
+from pistage.core.model import LOW_DISK, Feature, Result, State
 from pistage.core.plans.plan import FailureClass
-from pistage.core.scheduler import recalls
+from pistage.core.scheduler import decision, recalls
 from pistage.master.triggers.traces.spans import load_spans
 from tests.support import program
 from tests.support.master.backup.clusters import context_of
@@ -122,3 +123,35 @@ async def test_a_task_is_not_returned_for_ever(tmp_path):
         for _ in range(21):
             await give_back(agent, await agent.receive(wire.Assign), LOST)
         assert (await api.ended(run_id))["state"] == "lost"
+
+
+FILL, USE = {"run": "x", "volumes": ["data:/data"]}, {"run": "x", "needs": "a"}
+
+
+@pytest.mark.parametrize("tasks", [{"a": FILL}, {"a": FILL, "b": USE}], ids=["its retry", "a task without volumes"])
+async def test_an_agent_that_a_volume_has_filled_gets_the_rest_of_its_run(tmp_path, monkeypatch, tasks):
+    monkeypatch.setattr(decision, "_KEEP_LOOK_EVERY_MS", 0)
+    async with a_master(tmp_path, lease=600) as api, an_agent(api) as (agent, _):
+        run_id = (await api.submit(json.dumps({"name": "X", "image": "busybox", "uses": tasks})))["id"]
+        assign = await agent.receive(wire.Assign)
+        await agent.send(wire.Leaving(reason=LOW_DISK))
+        await (agent.finish(assign) if "b" in tasks else agent.report(c.Finished(**about(assign), result=LOST)))
+        await agent.finish(await agent.receive(wire.Assign))
+        assert (await api.ended(run_id))["state"] == "succeeded"
+
+
+async def test_a_short_agent_gets_no_task_that_another_could_run_or_whose_volume_it_never_had(tmp_path, monkeypatch):
+    monkeypatch.setattr(decision, "_KEEP_LOOK_EVERY_MS", 0)
+    async with a_master(tmp_path, lease=600) as api, an_agent(api) as (short, _):
+        runs = [await api.submit(json.dumps({"name": name, "image": "busybox", "uses": {"a": FILL}})) for name in "XY"]
+        assigns = {one.run_id: one for one in [await short.receive(wire.Assign) for _ in runs]}
+        returned, begun = (assigns[run["id"]] for run in runs)
+        await short.send(wire.Leaving(reason=LOW_DISK))
+        await give_back(short, returned, LOST)
+        async with an_agent(api) as (other, _):
+            await other.finish(await other.receive(wire.Assign))
+            await short.report(c.Finished(**about(begun), result=LOST))
+            await other.finish(await other.receive(wire.Assign))
+            for run in runs:
+                attempts = (await api.ended(run["id"]))["tasks"][0]["attempts"]
+                assert [one["agent_id"] for one in attempts] == [short.id, other.id]

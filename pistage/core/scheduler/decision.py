@@ -16,14 +16,14 @@ from heapq import heapify, heappop, heappush, heapreplace
 from itertools import islice
 from typing import Final
 
-from pistage.core.changes import TaskId
+from pistage.core.changes import TaskId, TaskQueued
 from pistage.core.scheduler.agents import AgentLoad
 from pistage.core.scheduler.places import Place
 from pistage.core.scheduler.projects import amounts_of
 from pistage.core.scheduler.shapes import Shape
 from pistage.core.scheduler.view import QueuedTask, View
 from pistage.core.scheduler.waiting_lines import Band, WaitingLine
-from pistage.value import Frozen
+from pistage.value import Frozen, replace
 
 KEEP_AFTER_MS: Final = 5 * 60_000
 _KEEP_LOOK_EVERY_MS = 5_000
@@ -65,6 +65,7 @@ def decide(view: View, now: int, *, most: int = PLACED_AT_ONCE_MAX) -> Decision:
     placements = _place_on_kept_agents(view, now)
     if now >= view.keeping_due:
         view.keeping_due = now + _KEEP_LOOK_EVERY_MS
+        _forget_refusals(view, now)
         placements += _place_on_short_agents(view, now, most - len(placements))
         _keep_agents_for_starving_tasks(view, now)
         _keep_quota_for_starving_tasks(view, now)
@@ -210,6 +211,14 @@ def _place_on_kept_agents(view: View, now: int) -> list[Placement]:
         elif agent.has_room(shape.demand.resources):
             placements.append(_placed(view, entry, agent, now))
     return placements
+
+
+def _forget_refusals(view: View, now: int) -> None:
+    """A task goes back to the agents that have refused it once no other is left, and fails or runs there."""
+    for shape in [one for one in view.shapes if one.refused_by and one.lines]:
+        if not any(agent.is_up and shape.suits(agent) for agent in view.fleet.agents.values()):
+            while shape.lines and (entry := view.entry(next(iter(shape.lines)).first[1:])) is not None:
+                view.take(TaskQueued(replace(entry.task, refused_by=frozenset())), now)
 
 
 def _place_on_short_agents(view: View, now: int, most: int) -> list[Placement]:

@@ -63,6 +63,21 @@ async def test_a_refused_task_fails_once_every_agent_that_fits_has_refused_it(tm
     assert [one["agent_id"] for one in run["tasks"][0]["attempts"]] == [first.id, second.id]
 
 
+async def test_a_refused_task_does_not_wait_for_ever_if_the_other_agent_goes(tmp_path, monkeypatch):
+    monkeypatch.setattr(decision, "_KEEP_LOOK_EVERY_MS", 0)
+    async with a_master(tmp_path, lease=600) as api, an_agent(api) as (first, _):
+        run_id = (await api.submit(ONE))["id"]
+        assign = await first.receive(wire.Assign)
+        async with an_agent(api) as (second, _):
+            await give_back(first, assign, REFUSED)
+            assign = await second.receive(wire.Assign)
+            await second.send(wire.Leaving(reason=wire.STOPPING))
+            await give_back(second, assign, LOST)
+        await api.call("DELETE", f"/api/v1/agents/{second.id}")
+        await give_back(first, await first.receive(wire.Assign), REFUSED)
+        assert (await api.ended(run_id))["state"] == "failed"
+
+
 async def test_a_refused_task_does_not_leave_the_volumes_that_its_run_has_used(tmp_path):
     async with a_master(tmp_path, lease=600) as api, an_agent(api) as (first, _):
         run_id = (await api.submit(GANG))["id"]

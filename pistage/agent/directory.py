@@ -50,14 +50,25 @@ def _agent_id(settings: AgentConfig) -> str:
 
 def renew_id(settings: AgentConfig) -> str:
     """Give the agent of this directory a new id, and return it."""
-    file, fresh = settings.data_dir / "id", new_id()
-    draft = file.with_suffix(".new")
-    with draft.open("w", encoding="ascii") as stream:
-        stream.write(fresh)
-        stream.flush()
-        os.fsync(stream.fileno())
-    draft.replace(file)
+    fresh = new_id()
+    replace_file(settings.data_dir / "id", fresh, mode=0o666)
     return fresh
+
+
+def replace_file(file: Path, text: str, *, mode: int) -> None:
+    """Write a small file atomically and durably. PistageError `storage` if that fails."""
+    draft = file.with_suffix(".new")
+    try:
+        draft.unlink(missing_ok=True)
+        with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "w", encoding="utf-8") as stream:
+            stream.write(text)
+            stream.flush()
+            os.fsync(stream.fileno())
+        draft.replace(file)
+        sync_names(file.parent)
+    except OSError as error:
+        hint = "free space there, or choose another data_dir"
+        raise PistageError(Code.STORAGE, f"cannot write {file}: {error.strerror}", hint=hint) from None
 
 
 def sync_names(directory: Path) -> None:

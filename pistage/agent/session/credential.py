@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import os
 import secrets
 import time
 from pathlib import Path
@@ -13,7 +12,7 @@ from typing import Any, Final
 
 import aiohttp
 
-from pistage.agent.directory import lock_directory, renew_id, sync_names
+from pistage.agent.directory import lock_directory, renew_id, replace_file
 from pistage.agent.idleness import alone_max_s
 from pistage.agent.session.access import MasterAccess
 from pistage.agent.session.master_calls import refusal_in
@@ -118,11 +117,4 @@ def _read(file: Path) -> dict[str, Any] | None:
 
 
 def _write(file: Path, known: dict[str, Any]) -> None:
-    draft = file.with_suffix(".new")
-    draft.unlink(missing_ok=True)
-    with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as stream:
-        json.dump(known, stream)
-        stream.flush()
-        os.fsync(stream.fileno())
-    draft.replace(file)
-    sync_names(file.parent)
+    replace_file(file, json.dumps(known), mode=0o600)

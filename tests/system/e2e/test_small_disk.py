@@ -3,6 +3,7 @@
 import json
 import random
 from contextlib import AsyncExitStack
+from pathlib import Path
 
 import pytest
 
@@ -13,6 +14,7 @@ from pistage.config import AgentConfig
 from pistage.core.limits import MIB
 from tests.support import nightly
 from tests.support.e2e.own_engine import OwnEngine
+from tests.support.e2e.processes import Processes
 from tests.support.git.server import WorkingTree, a_git_server
 from tests.support.master.fakes import TOKEN, Api, a_master
 from tests.support.oci_images import FakeRegistry, a_layer_with_a_shell
@@ -119,3 +121,17 @@ async def test_an_agent_starts_on_a_disk_that_its_caches_have_filled(
                 renew_id(settings)
             leave_free(disk, 0)
             await run_in(registry.push("small", [a_layer_with_a_shell(1)]))
+
+
+@pytest.mark.parametrize("is_first_start", [True, False])
+async def test_an_agent_that_cannot_start_on_a_full_disk_names_it(tmp_path: Path, is_first_start: bool) -> None:
+    owned = Processes(tmp_path)
+    with a_small_disk(tmp_path / "disk", "8m") as disk:
+        if not is_first_start:
+            renew_id(AgentConfig.model_validate({"data_dir": disk}))
+        leave_free(disk, 0)
+        flags = ("--runtime=oci", f"--masters={owned.url}", f"--data-dir={disk}")
+        code, _, said = await owned.cli("serve", "--role=agent", *flags)
+    error, hint = said.decode().splitlines()[-2:]
+    assert code == 7 and b"Traceback" not in said, said
+    assert str(disk) in error and "No space left" in error and "free space there" in hint

@@ -115,7 +115,7 @@ async def serve_agent(settings: AgentConfig) -> None:
         from pistage.agent.health import HealthPort
 
         health = HealthPort(settings.data_dir)
-    async with health.listening(settings.health_listen) if health else nullcontext():
+    async with signals.one_error(), health.listening(settings.health_listen) if health else nullcontext():
         settings, token = await joined(settings, read_token(settings))
         agent = AgentService(settings, token=token)
         if health:

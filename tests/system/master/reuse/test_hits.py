@@ -148,6 +148,8 @@ async def test_a_new_value_or_rule_of_a_secret_is_a_miss_and_a_removed_one_a_fai
     assert (second.miss(), await second.get("logs")) == ("changed since Sign#1: the secret key", "16\n")
     untrusted = await run(api, text, untrusted=True)
     assert (untrusted.shown["state"], untrusted.hits, len(await results(api))) == ("failed", [], 2)
+    await put(api, "secrets/key", untrusted=True)
+    assert (await run(api, text)).miss() == "changed since Sign#3: the secret key"
     await api.call("DELETE", "/api/v1/secrets/key")
     assert (await run(api, text)).shown["state"] == "failed"
     await put(api, "secrets/key", value="the first value, again")

@@ -58,10 +58,14 @@ class MirrorSpace:
         with suppress(OSError, TimeoutError):
             async with asyncio.timeout(0) as at_once, self._locks[mirror.name]:
                 at_once.reschedule(None)
-                (mirror / "HEAD").unlink(missing_ok=True)  # first: without it, Git reads nothing of the rest
-                await run_in_thread(shutil.rmtree, mirror)
-                self.evictions += 1
-                log.info("mirror=%s was evicted to free disk space", mirror.name)
+                await run_in_thread(self._remove, mirror)
+
+    def _remove(self, mirror: Path) -> None:
+        """Counts on its thread, which ends its work even if the caller is cancelled."""
+        (mirror / "HEAD").unlink(missing_ok=True)  # first: without it, Git reads nothing of the rest
+        shutil.rmtree(mirror)
+        self.evictions += 1
+        log.info("mirror=%s was evicted to free disk space", mirror.name)
 
     def _is_short(self) -> bool:
         try:

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import random
+import shutil
 from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
@@ -66,6 +67,23 @@ async def test_an_eviction_does_not_wait_for_a_fetch_that_waits_for_room(
         async with asyncio.timeout(30):
             await together(fetch(), space.make_room())
         assert (disk / "busy").exists()
+
+
+async def test_an_eviction_counts_although_the_end_of_a_fetch_cancels_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def cancel_while_removing(mirror: Path) -> None:
+        monkeypatch.undo()
+        eviction.get_loop().call_soon_threadsafe(eviction.cancel)
+        shutil.rmtree(mirror)
+
+    with a_small_disk(tmp_path / "mirrors", "3m") as disk:
+        plant(disk, "idle")
+        space = MirrorSpace(disk, 2 * MIB, defaultdict(asyncio.Lock))
+        monkeypatch.setattr(shutil, "rmtree", cancel_while_removing)
+        async with asyncio.TaskGroup() as group:
+            eviction = group.create_task(space.make_room())
+        assert (eviction.cancelled(), list(disk.iterdir()), space.evictions) == (True, [], 1)
 
 
 async def test_a_fetch_that_fills_the_disk_is_repeated_until_nothing_else_can_go(tmp_path: Path) -> None:

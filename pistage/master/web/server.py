@@ -164,6 +164,8 @@ class _Connection(web.RequestHandler):
 async def _note_request(request: web.Request, handler: Handler) -> web.StreamResponse:
     connection = request.protocol
     assert isinstance(connection, _Connection)
+    if connection.transport is None:  # its time limit ended in the same turn of the loop in which the header came
+        return web.Response(status=499)  # nobody reads this, and the body would never arrive
     connection.begin(request)
     try:
         return await handler(request)

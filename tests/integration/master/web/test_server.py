@@ -2,14 +2,19 @@
 
 import asyncio
 import socket
+import ssl
+import time
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from aiohttp import web
 
 from pistage.config import MasterConfig
+from pistage.core import limits
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.tls.certificates import MasterCertificates
+from pistage.master.web.http import read_body
 from pistage.master.web.server import PortTls, listening
 
 
@@ -48,3 +53,26 @@ async def test_a_client_that_never_ends_its_handshake_does_not_keep_a_master_fro
         client.setblocking(False)
         with client, suppress(ConnectionResetError):
             assert await asyncio.get_running_loop().sock_recv(client, 1) == b""
+
+
+async def test_a_request_that_comes_just_as_its_idle_connection_is_closed_is_not_begun(
+    certificates: MasterCertificates, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def echo(request: web.Request) -> web.Response:
+        begun.append(request.path)
+        monkeypatch.setattr(limits, "REQUEST_HEADER_TIMEOUT_S", 0.3)
+        return web.Response(body=await read_body(request))
+
+    begun, tls = [], PortTls(context=certificates.server, takes_plain=False)
+    trusting = ssl.create_default_context()
+    trusting.check_hostname, trusting.verify_mode = False, ssl.CERT_NONE
+    async with listening([("POST", "/{name}", echo)], (), "127.0.0.1", 0, tls) as port, asyncio.timeout(60):
+        reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=trusting)
+        writer.write(b"POST /first HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n")
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"POST /late HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\nhalf")
+        time.sleep(0.3)  # noqa: ASYNC251 - the master stands still, as after SIGSTOP
+        with suppress(ConnectionError, ssl.SSLError):
+            assert await reader.read() == b""
+        writer.close()
+    assert begun == ["/first"]

@@ -46,7 +46,7 @@ class GiteaSite:
         return (await self.gitea.call("POST", f"/repos/{path}/pulls?sudo=bob", pull))["number"], commit
 
     async def delete_fork(self, path: str) -> None:
-        await self.gitea.call("DELETE", f"/repos/bob/{path.split('/')[1]}")
+        await self.gitea.delete_repository(f"bob/{path.split('/')[1]}")
 
     async def statuses(self, path: str, commit: str) -> dict[str, dict[str, str]]:
         listed = await self.gitea.call("GET", f"/repos/{path}/statuses/{commit}")

@@ -71,14 +71,23 @@ LEVEL = Warn
 class Gitea:
     """The API of a running Gitea, as its administrator."""
 
-    def __init__(self, url: str, session: aiohttp.ClientSession) -> None:
-        self.url, self._session = url, session
+    def __init__(self, url: str, session: aiohttp.ClientSession, program: Path, directory: Path) -> None:
+        self.url, self._session, self._program, self._directory = url, session, program, directory
 
     async def call(self, method: str, path: str, body: Any = None) -> Any:
         """The JSON of the answer at a path below /api/v1. An error fails the test."""
         async with self._session.request(method, f"{self.url}/api/v1{path}", json=body) as answer:
             assert answer.ok, f"{method} {path}: {answer.status} {await answer.text()}"
             return await answer.json(content_type=None)
+
+    async def delete_repository(self, path: str) -> None:
+        """Flush Gitea's queues, then delete the repository.
+
+        In Gitea 1.25, the worker that processes pushes hangs if the repository that it reads is deleted. No later push
+        to any repository then gets a webhook or an entry in the activity feed.
+        """
+        await _run(self._program, self._directory, "manager", "flush-queues", "--timeout", f"{_PATIENCE_S}s")
+        await self.call("DELETE", f"/repos/{path}")
 
     async def add_user(self, name: str) -> None:
         user = {"username": name, "email": f"{name}@example.org", "password": PASSWORD, "must_change_password": False}
@@ -124,7 +133,7 @@ async def a_gitea(directory: Path) -> AsyncIterator[Gitea]:
         )
         headers = {"Authorization": aiohttp.encode_basic_auth(ADMINISTRATOR, PASSWORD)}
         async with aiohttp.ClientSession(headers=headers) as session:
-            yield Gitea(url, session)
+            yield Gitea(url, session, program, directory)
 
 
 def _prepare(directory: Path, port: int) -> None:

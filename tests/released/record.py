@@ -109,6 +109,13 @@ uses:
     approve: {by: [ada], message: "Deploy?", inputs: {ticket: {required: true}}}
     run: echo "$APPROVAL_TICKET by $APPROVED_BY"
 """,
+    "released": """
+name: released
+image: none
+tasks:
+  build: {reuse: {for: forever}, artifacts: {program: out}, run: mkdir out && echo 1 >out/version}
+  ship: {needs: build, deploys: staging, files: {in/: build.program}, run: ls -R in}
+""",
 }
 SCHEDULED = """
 name: report
@@ -183,6 +190,7 @@ TEAM_ROUTES = (
     *(f"{REPOSITORY_ROUTE}/heads?kind={kind}" for kind in ("branch", "tag", "pull_request")),
     f"{REPOSITORY_ROUTE}/deliveries",
     "/api/v1/schedules/shop%2Fprices%2Fnightly/source",
+    "/api/v1/environments",
 )
 
 
@@ -320,6 +328,8 @@ def do_some_of_everything(cluster: Cluster) -> None:
         store_files_and_secrets(cluster)
     if "/api/v1/repositories" in call("GET", "/openapi.json")["paths"]:
         use_repository(cluster, as_ada=add_team(cluster))
+    if "/api/v1/environments" in call("GET", "/openapi.json")["paths"]:
+        store_results(cluster)
     until(lambda: all(run["finished_at"] for run in call("GET", "/api/v1/runs")["items"]))
     cluster.run("waits")
     last = cluster.run("goes on")
@@ -339,6 +349,14 @@ def store_files_and_secrets(cluster: Cluster) -> None:
     cluster.json("PUT", "/api/v1/registries/registry.example", {"username": "ada", "password": PASSWORD})
     for _ in range(2):  # the second finds the cache of the first
         cluster.reaches(cluster.run("with files"), "succeeded")
+
+
+def store_results(cluster: Cluster) -> None:
+    """Store a reusable result, a hit, two deployments and the results of a backfill."""
+    for _ in range(2):
+        cluster.reaches(cluster.run("released"), "succeeded")
+    cluster.json("POST", "/api/v1/schedules/report/backfill", {"from": "2024-01-01", "to": "2025-01-01"})
+    until(lambda: cluster.json("GET", "/api/v1/schedules/report")["backfill"]["state"] == "finished")
 
 
 def add_team(cluster: Cluster) -> str:

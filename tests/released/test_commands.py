@@ -9,10 +9,17 @@ from tests.released.commands import fields
 
 RECORDS = sorted(Path(__file__).parent.glob("commands-*.txt"))
 #: The newest version of commands that each release knows.
-VERSIONS = {"commands-fdf35c0": 1, "commands-513f20e": 2, "commands-0bcaf88": 3, "commands-a0cac2ee": 4}
+VERSIONS = {
+    "commands-fdf35c0": 1,
+    "commands-513f20e": 2,
+    "commands-0bcaf88": 3,
+    "commands-a0cac2ee": 4,
+    "commands-3940e607": 5,
+}
 #: The fields that each version added to commands of earlier ones. Whoever proposes such a command leaves them empty for
 #: older masters, or `versions.version_of` says that it must wait until every master is upgraded.
 ADDED: dict[int, set[str]] = {}
+ADDED[6] = set()
 ADDED[5] = {
     "plan.fingerprints",
     *("plan.only", "plans.only", "matrix.only", "git.tree"),

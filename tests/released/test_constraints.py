@@ -1,9 +1,12 @@
-"""Settings, bodies, documents and messages accept and refuse what they did in the release that used pydantic."""
+"""Settings, bodies, documents and messages accept and refuse what they did in earlier releases."""
 
 from pathlib import Path
 
+import pytest
+
 from tests.released.constraints import constraints
 
+RECORDS = sorted(Path(__file__).parent.glob("constraints-*.txt"))
 #: Fields of foreign documents that also took what no program writes: base64 beyond ASCII, an infinite time.
 STRICTER = {
     "agent.runtimes.kubernetes.api.kubeconfig.ServerEntry.certificate-authority-data",
@@ -13,10 +16,12 @@ STRICTER = {
 }
 
 
-def test_every_field_accepts_and_refuses_the_same() -> None:
-    lines = Path(__file__).with_name("constraints-a0cac2ee.txt").read_text(encoding="ascii").splitlines()
+@pytest.mark.parametrize("record", RECORDS, ids=lambda path: path.stem)
+def test_every_field_accepts_and_refuses_the_same(record: Path) -> None:
+    lines = record.read_text(encoding="ascii").splitlines()
+    stricter = STRICTER if record.stem == "constraints-a0cac2ee" else set()
     released, today = dict(line.split(" ", 1) for line in lines), constraints()
     assert len(released) > 400
-    assert {name for name, text in released.items() if today.get(name) != text} == STRICTER
-    for name in STRICTER:
+    assert {name for name, text in released.items() if today.get(name) != text} == stricter
+    for name in stricter:
         assert all(was == "x" for was, now in zip(released[name], today[name], strict=True) if now == "x"), name

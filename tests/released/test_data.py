@@ -113,9 +113,10 @@ def missing(old: Any, new: Any, where: str = "") -> list[str]:
 def with_task_inline(text: str) -> str:
     """The API's document with the schema of a task in place of the reference to it, which means the same."""
     document = json.loads(text)
-    schemas = document["components"]["schemas"]
-    uses = schemas["JsonDefinition.definition"]["properties"]["uses"]
-    uses["additionalProperties"] = schemas[uses["additionalProperties"]["$ref"].rpartition("/")[2]]
+    schemas = document.get("components", {}).get("schemas", {})
+    uses = schemas.get("JsonDefinition.definition", {}).get("properties", {}).get("uses", {})
+    if reference := uses.get("additionalProperties", {}).get("$ref"):
+        uses["additionalProperties"] = schemas[reference.rpartition("/")[2]]
     return json.dumps(document)
 
 
@@ -123,7 +124,8 @@ def test_every_answer_is_as_it_was(cluster: Cluster) -> None:
     before = json.loads((cluster.directory / "answers.json").read_text())
     today = answers(cluster)
     assert len(before) > 40
-    today["/openapi.json"] = with_task_inline(today["/openapi.json"])
+    for version in (before, today):
+        version["/openapi.json"] = with_task_inline(version["/openapi.json"])
     wrong = []
     for path, old in before.items():
         if path.endswith("/logs"):

@@ -17,7 +17,7 @@ from pistage.core.since import versions_in
 #: The version of the first release. A cluster stays at it as long as one of its masters does.
 FIRST: Final = 1
 #: The newest version.
-NEWEST: Final = 5
+NEWEST: Final = 6
 #: From this version on, tasks can wait for approvals.
 APPROVALS_SINCE: Final = 4
 #: From this version on, runs of different strangers and caches of registered actions are kept apart.

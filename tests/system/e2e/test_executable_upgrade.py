@@ -15,7 +15,7 @@ from tests.support.e2e.secure_masters import SecureMasters
 from tests.support.executable import directory_for_programs, require_executable
 from tests.support.paths import ROOT
 
-RELEASE, RELEASE_VERSION = "a0cac2ee", "0.3.0"
+RELEASE, RELEASE_VERSION = "3940e607", "0.4.0"
 AGENTS = ("a1", "a2")
 
 

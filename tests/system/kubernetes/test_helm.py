@@ -103,6 +103,15 @@ async def test_reused_values_of_the_released_chart_lack_only_the_probes_that_its
     assert "health" not in json.dumps(made)
 
 
+@pytest.mark.parametrize("values", [{"existingSecret": "own"}, EXTRAS])
+async def test_values_of_the_last_release_render_the_same_objects(
+    kubernetes: Cluster, tmp_path: Path, values: dict[str, Any]
+) -> None:
+    reused = shutil.copytree(CHART, tmp_path / "chart")
+    shutil.copy(ROOT / "tests/released/chart-values-3940e607.yaml", reused / "values.yaml")
+    assert await rendered(kubernetes, reused, **values) == await rendered(kubernetes, **values)
+
+
 async def test_every_pod_can_leave_its_ids_to_the_namespace(kubernetes: Cluster) -> None:
     for given, expected in (("auto", None), (1_000_770_000, 1_000_770_000)):
         made = await rendered(kubernetes, ids={"user": given, "group": 0, "fsGroup": given}, **EXTRAS)

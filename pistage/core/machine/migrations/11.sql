@@ -1,0 +1,1 @@
+-- From schema 10. Statements end with a semicolon at the end of a line.

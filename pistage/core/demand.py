@@ -40,6 +40,7 @@ _FEATURES: Final = {
     Feature.CHECKOUT: "checkouts",
     Feature.LFS: "Git LFS",
     Feature.REUSE: "the key reuse",
+    Feature.TAGS: "the key pull",
     Feature.SERVICES: "shm_size, and ports, user, volumes, secrets and resources of services",
 }
 #: Why an agent that refuses a trait does not take a task.
@@ -194,6 +195,8 @@ def _features_of(task: Task) -> Iterator[Feature]:  # noqa: PLR0912 - one branch
         yield Feature.WORKSPACE
     if any(one.shm_bytes for one in task.contexts) or max(versions_in(task.services), default=1) > 1:
         yield Feature.SERVICES
+    if any(one.pull for one in task.containers):
+        yield Feature.TAGS
     if task.outputs:
         yield Feature.OUTPUTS
     if any(has_newer_type(one.declared) for one in task.outputs):

@@ -86,6 +86,7 @@ class Feature(StrEnum):
     SERVICES = "services"  # their ports, users, volumes, secrets, resources and logs; `shm_size`
     REUSE = "reuse"  # it gives a task only what its key covers, and tells the ids of images
     PULLS = "pulls"  # it reports their progress
+    TAGS = "tags"  # the key `pull`; it resolves tags, and reports their digests
     TRACES = "traces"  # it gives steps TRACEPARENT
     RECALLS = "recalls"  # it gives back attempts for which it has no place
 

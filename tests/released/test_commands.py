@@ -20,6 +20,7 @@ VERSIONS = {
 #: older masters, or `versions.version_of` says that it must wait until every master is upgraded.
 ADDED: dict[int, set[str]] = {}
 ADDED[6] = set()
+ADDED[6] |= {"contexts.pull", "services.pull"}
 ADDED[5] = {
     "plan.fingerprints",
     *("plan.only", "plans.only", "matrix.only", "git.tree"),

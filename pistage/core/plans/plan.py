@@ -22,6 +22,7 @@ from pistage.core.plans.languages import Installer
 from pistage.core.plans.late_values import LateKind, LateValue, Matrix, Output
 from pistage.core.plans.reuse import Reuse
 from pistage.core.plans.scheduled_time import ScheduledTime
+from pistage.core.runtimes import PullPolicy
 from pistage.core.since import Since
 from pistage.core.values.structures import INSIDE
 from pistage.value import Frozen, Hidden, Tagged, field, replace
@@ -179,6 +180,7 @@ class Service(Frozen):
     cpus_milli: Annotated[int | None, Since(5)] = None
     memory_bytes: Annotated[int | None, Since(5)] = None
     shm_bytes: Annotated[int, Since(5)] = 0
+    pull: Annotated[PullPolicy | None, Since(6)] = None
 
     @property
     def resources(self) -> Resources:
@@ -200,6 +202,7 @@ class Context(Frozen):
     networks: tuple[Attachment, ...] = ()
     mounts: tuple[Mount, ...] = ()
     shm_bytes: Annotated[int, Since(5)] = 0  # the size of /dev/shm; 0 for the default of the runtime
+    pull: Annotated[PullPolicy | None, Since(6)] = None  # None for the agent's default
 
 
 class Program(Frozen):

@@ -39,11 +39,13 @@ GUARDED: Final = {
         "deploys": "the leader refuses every deployment of an untrusted run",
     },
     Context: {
+        "pull": "`allow_untrusted` of agents",
         "image": "the rule of the registry's login",
         "mounts": "what outlasts the run is read-only",
         "networks": "`allow_untrusted` of agents",
     },
     Service: {
+        "pull": "`allow_untrusted` of agents",
         "image": "the rule of the registry's login",
         "mounts": "what outlasts the run is read-only",
         "secrets": "the rule of each secret",

@@ -44,13 +44,13 @@ KEYED: Final[Mapping[type, Mapping[str, str]]] = {
     },
     Reuse: {"'reuse'": "paths for_s"},
     Context: {
-        "the image": "image language auth",
+        "the image": "image language auth pull",
         "'resources'": "resources shm_bytes",
         "the steps": "id networks mounts",
     },
     Service: {
         "the service {}": """name image command env auth health ports user mounts links secrets cpus_milli memory_bytes
-            shm_bytes"""
+            shm_bytes pull"""
     },
     SequenceBlock: _OF_BLOCKS,
     ParallelBlock: _OF_BLOCKS,

@@ -25,6 +25,7 @@ from pistage.core.plans.plan import (
     Task,
     Workspace,
 )
+from pistage.core.runtimes import PullPolicy
 from pistage.core.values.nodes import MapNode, shortened
 from pistage.core.values.structures import INSIDE
 from pistage.value import Frozen, field, replace
@@ -50,6 +51,7 @@ class SharedSettings(Frozen):
     memory_bytes: int | None = None
     gpus: int | None = None
     shm_bytes: int | None = None
+    pull: PullPolicy | None = None
     constraints: tuple[Constraint | LateConstraint, ...] | None = None
     mounts: tuple[Mount, ...] = ()
     networks: tuple[Attachment, ...] = ()
@@ -83,6 +85,7 @@ class SharedSettings(Frozen):
             "'volumes'": self.mounts,
             "'networks'": self.networks,
             "'services'": self.services,
+            "'pull'": self.pull,
             **{f"'{name}'": True for sets, name in _REACHING_IN.items() if sets in self.fields},
             "a checkout (unless its group has 'checkout: false')": self.checkout,
             "a workspace ('workspace', 'artifacts', 'files', 'reports' or a plugin)": self.workspace,
@@ -108,6 +111,7 @@ class SharedSettings(Frozen):
         """These settings, with gaps filled from `far`."""
         if far == _NONE:
             return self
+        services = (*far.services, *_with_default_pull(self.services, far.pull))
         return SharedSettings(
             fields={**far.fields, **self.fields},
             env={**without(far.env, self.secrets), **self.env},
@@ -120,10 +124,11 @@ class SharedSettings(Frozen):
             memory_bytes=_first(self.memory_bytes, far.memory_bytes),
             gpus=_first(self.gpus, far.gpus),
             shm_bytes=_first(self.shm_bytes, far.shm_bytes),
+            pull=_first(self.pull, far.pull),
             constraints=_first(self.constraints, far.constraints),
             mounts=tuple({mount.target: mount for mount in (*far.mounts, *self.mounts)}.values()),
             networks=tuple({joined.network: joined for joined in (*far.networks, *self.networks)}.values()),
-            services=tuple({service.name: service for service in (*far.services, *self.services)}.values()),
+            services=tuple({service.name: service for service in services}.values()),
         )
 
 
@@ -139,6 +144,10 @@ def _first(near: T | None, far: T | None) -> T | None:
     return far if near is None else near
 
 
+def _with_default_pull(services: tuple[Service, ...], pull: PullPolicy | None) -> tuple[Service, ...]:
+    return tuple(replace(service, pull=service.pull or pull) for service in services)
+
+
 def read_settings(node: MapNode, report: DocumentReport, keys: Iterable[KeySpec]) -> SharedSettings:
     """The values of `keys` in a rendered mapping; other keys are skipped."""
     if not node.entries:
@@ -152,6 +161,7 @@ def read_settings(node: MapNode, report: DocumentReport, keys: Iterable[KeySpec]
             fields[key.sets] = value
     _check_set_once(said, node, report)
     cpus_milli, memory_bytes, gpus = said.pop("resources", (None, None, None))
+    pull = said.pop("pull", None)
     settings = SharedSettings(
         fields=fields,
         env=said.pop("env", {}),
@@ -163,10 +173,11 @@ def read_settings(node: MapNode, report: DocumentReport, keys: Iterable[KeySpec]
         memory_bytes=memory_bytes,
         gpus=gpus,
         shm_bytes=said.pop("shm_size", None),
+        pull=pull,
         constraints=said.pop("agent", None),
         mounts=said.pop("volumes", ()),
         networks=said.pop("networks", ()),
-        services=said.pop("services", ()),
+        services=_with_default_pull(said.pop("services", ()), pull),
     )
     assert not said, f"{list(said)} are read, and set nothing"
     return settings

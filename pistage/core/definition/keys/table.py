@@ -60,6 +60,7 @@ from pistage.core.definition.repository.events import events_schema
 from pistage.core.definition.repository.filters import patterns_schema
 from pistage.core.definition.repository.reuse import reuse_schema
 from pistage.core.plans.plan import Compat, OnPartition, Plan, Step, Task, Workspace
+from pistage.core.runtimes import PullPolicy
 from pistage.value import replace
 
 #: The same place in both dialects.
@@ -318,6 +319,15 @@ _SETTINGS: Final = (
         refer("resources"),
         EVERYWHERE,
         read=resources_field,
+    ),
+    KeySpec(
+        "pull",
+        "When images are pulled: `always`, `missing` or `never`.",
+        choice(PullPolicy, may_render=True),
+        EVERYWHERE,
+        read=partial(choice_field, choices=PullPolicy),
+        more="By default, each task [resolves its tags](../guides/pipelines.md#image-tags-and-pull-policy).",
+        is_minor=True,
     ),
     KeySpec(
         "shm_size",

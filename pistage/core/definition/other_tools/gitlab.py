@@ -38,6 +38,7 @@ from pistage.core.plans.plan import Compat
 from pistage.core.values.nodes import MapNode, Node, ScalarNode, below, shortened, text_values
 from pistage.value import Mutable, field, replace
 
+_PULL_POLICIES: Final = {"always": "always", "if-not-present": "missing", "never": "never"}
 _OF_ALL_JOBS: Final = ("image", "services", "cache", "before_script", "after_script")
 _HINTS: Final = {
     "trigger": "convert that pipeline, and write dep: ./FILE",
@@ -264,15 +265,27 @@ def _add_step(job: _Job, name: str, lines: list[str], **keys: object) -> None:
 
 
 def _set_image(job: _Job, node: Node) -> None:
-    said = as_mapping(node, "name", "entrypoint") if isinstance(node, MapNode) else None
+    said = as_mapping(node, "name", "entrypoint", "pull_policy") if isinstance(node, MapNode) else None
     if said and any(as_texts(said.get("entrypoint"))):
         raise NotConvertedError("scripts do not run through an entrypoint: call it in the script")
     job.task["image"] = job.variables.template(as_text(said.get("name") if said else node))
+    if pull := _pull_of(node):
+        job.task["pull"] = pull
+
+
+def _pull_of(image: Node | None) -> str:
+    """Convert `pull_policy`. Return "" for none, and for `always` with a fallback, which is the default here."""
+    policies = as_texts(image.get("pull_policy")) if isinstance(image, MapNode) else []
+    if not _PULL_POLICIES.keys() >= set(policies):
+        raise NotConvertedError("'pull_policy' is always, if-not-present or never")
+    has_fallback = len(set(policies)) > 1 and policies[0] == "always"
+    return _PULL_POLICIES[policies[0]] if policies and not has_fallback else ""
 
 
 def _add_services(job: _Job, node: Node) -> None:
     for item in as_items(node):
-        said = as_mapping(item, "name", "alias", "command", "variables") if isinstance(item, MapNode) else None
+        known = ("name", "alias", "command", "variables", "pull_policy")
+        said = as_mapping(item, *known) if isinstance(item, MapNode) else None
         image = job.variables.template(as_text(said.get("name") if said else item))
         if "dind" in image:
             raise NotConvertedError("steps have no Docker engine: use dep: Build and Push Image")
@@ -284,6 +297,8 @@ def _add_services(job: _Job, node: Node) -> None:
             name: job.variables.template(text) for name, text in _variables_in(said and said.get("variables")).items()
         }
         service = {"image": image, "env": job.task.get("env", {}) | own, "health": health_of(image)}
+        # A service does not inherit the policy of its job's image in GitLab, whose default is `always`.
+        service["pull"] = _pull_of(item) or (_pull_of(job.node.get("image")) and "always")
         service["command"] = [escaped(word) for word in as_texts(said and said.get("command"))]
         job.task.setdefault("services", {})[hosts[0]] = {key: value for key, value in service.items() if value}
         if missing := ", ".join(name for name in job.exports if name not in own):

@@ -173,5 +173,5 @@ _STEP: Final[Mapping[str, Rule]] = {
     "directory": workdir,
     "failure": lambda key: key.is_called("may_fail", f"write may_fail: {str(key.text == 'ignore').lower()}"),
     "detach": gone("write it as one of 'services', which are reached by their names and end with the task"),
-    "pull": _TAKE_OUT,
+    "pull": gone("remove it: tags are resolved for every task"),
 }

@@ -187,6 +187,7 @@ class TaskBuilder(Mutable, kw_only=False):
             networks=settings.networks,
             mounts=settings.mounts,
             shm_bytes=settings.shm_bytes or 0,
+            pull=settings.pull,
         )
         self.contexts.append(context)
         if isinstance(image, LateString):

@@ -24,7 +24,7 @@ from pistage.value import Frozen, field
 #: A character that no image reference contains, such as a typographic quote.
 _STRANGE = re.compile(r"[^A-Za-z0-9._/:@+\[\]-]")
 UNKNOWN = "?"  # the context of a step after an error; such a plan is never made
-_CONTEXT_KEYS = ("resources", "shm_size", "volumes", "networks")
+_CONTEXT_KEYS = ("resources", "shm_size", "pull", "volumes", "networks")
 
 
 class InheritedImages(Frozen):

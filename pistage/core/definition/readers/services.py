@@ -12,6 +12,7 @@ from pistage.core.definition.document import schemas
 from pistage.core.definition.document.declaration import KeySpec, Schema, level_of
 from pistage.core.definition.document.fields import (
     check_keys,
+    choice_field,
     count_field,
     duration_field,
     list_field,
@@ -27,6 +28,7 @@ from pistage.core.definition.readers.resources import RESOURCES, resources_field
 from pistage.core.definition.readers.secrets import secrets_field, secrets_schema
 from pistage.core.definition.readers.storage import is_path, mounts_field, mounts_schema
 from pistage.core.plans.plan import HealthCheck, Mount, Service, ServicePort, WorkspaceLink
+from pistage.core.runtimes import PullPolicy
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, shortened
 from pistage.value import replace
 
@@ -47,6 +49,7 @@ SERVICE: Final = level_of(
     "a service",
     KeySpec("name", "The name, which is also its host name.", schemas.text()),
     KeySpec("image", "Its image.", schemas.text()),
+    KeySpec("pull", "When its image is pulled.", schemas.choice(PullPolicy, may_render=True)),
     KeySpec("command", "Overrides the image's command.", schemas.words()),
     KeySpec("env", "Environment variables.", variables_schema()),
     KeySpec("environment", "Environment variables.", variables_schema()),
@@ -136,6 +139,7 @@ def _service(report: DocumentReport, node: Node, at: SourcePosition, name: str) 
         cpus_milli=cpus_milli,
         memory_bytes=memory_bytes,
         shm_bytes=shm_size_field(report, mapping.get("shm_size"), "shm_size") or 0,
+        pull=choice_field(report, mapping.get("pull"), "pull", PullPolicy),
     )
     return None if image is None else service
 

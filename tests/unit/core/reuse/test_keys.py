@@ -36,6 +36,7 @@ from pistage.core.plans.plan import (
 )
 from pistage.core.plans.reuse import Reuse
 from pistage.core.reuse.keys import KEYED, NOT_KEYED, TaskInputs, changed_inputs, key_of
+from pistage.core.runtimes import PullPolicy
 from pistage.value import Frozen, replace
 from tests.support.core.definition.documents import only_task
 
@@ -82,6 +83,7 @@ TASK = Task(
             image="i",
             language="l",
             auth=AUTH,
+            pull=PullPolicy.ALWAYS,
             resources=RESOURCES,
             networks=(Attachment(network="n", aliases=("a",)),),
             mounts=MOUNTS,
@@ -96,6 +98,7 @@ TASK = Task(
             command=("c",),
             env={"A": "1"},
             auth=AUTH,
+            pull=PullPolicy.ALWAYS,
             health=HealthCheck(command="c"),
             ports=(ServicePort(local=1, target=1),),
             user="1",

@@ -17,7 +17,7 @@ def main() -> int:
     parser.add_argument("mutants", nargs="*", metavar="mutants [NAME]", help="the table of mutants, all unless named")
     parser.add_argument("--seeds", default="0:400", metavar="FIRST[:END]", help="of 250 events each")
     modes = parser.add_mutually_exclusive_group()  # a mutant chooses its own
-    for mode, what in (("deploys", "deployments"), ("reuse", "reused results")):
+    for mode, what in (("deploys", "deployments"), ("reuse", "reused results"), ("pipelines", "generated pipelines")):
         modes.add_argument(f"--{mode}", dest="mode", action="store_const", const=mode, help=f"histories with {what}")
     parser.add_argument("--mutant", choices=sorted(mutants.BY_NAME))
     parser.add_argument("--invariant", metavar="NAME", help="go on to the next seed if another one falls")

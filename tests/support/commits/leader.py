@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 import sqlite3
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -45,7 +45,7 @@ class Leader:
 
     def __init__(self, directory: Path, forge: SimForge) -> None:
         self._directory, self._forge = directory, forge
-        self.db, self.index, self.term, self.at = open_database(), 0, 0, 1_000_000
+        self.db, self.index, self.term, self.at = open_database(cached_statements=1_024), 0, 0, 1_000_000
         machine.create_tables(self.db)
         self.reader, forge.now_ms = self, self.now_ms
         self.fuse: int | None = None  # odd: before the command is applied; even: after it
@@ -79,6 +79,10 @@ class Leader:
     def repository(self) -> StoredRepository:
         return StoredRepository.of(self.db.execute(f"SELECT {COLUMNS} FROM repository").fetchone())
 
+    @property
+    def planner(self) -> Planner:
+        return self._parts.planner
+
     async def look(self) -> None:
         await self._looker.look(self.repository, "a delivery")
 
@@ -94,12 +98,14 @@ class Leader:
         me: Any = self
         return await Deployer(me, lambda _: me).decide_due()
 
-    async def start_by_hand(self, ref: str, commit: str, *, run_id: str = "", is_fresh: bool = False) -> None:
+    async def start_by_hand(
+        self, ref: str, commit: str, *, run_id: str = "", is_fresh: bool = False, given: Mapping[str, str] | None = None
+    ) -> None:
         """As the route of manual runs does it."""
         me: Any = self
         await self._looker.look(self.repository, "a manual run", is_read=True)
         found = await read_manual_commit(me, "r", ref, commit, await self._looker.last_reader(self.repository))
-        submission = replace(manual_submission(found, "ci", {}), is_fresh=is_fresh)
+        submission = replace(manual_submission(found, "ci", given or {}), is_fresh=is_fresh)
         planned, source = await self._parts.planner.plan(submission, "default")
         about = {"project": "default", "owner": "ada", "repository_id": "r", "is_untrusted": submission.is_untrusted}
         await self.propose(c.SubmitRun(**about, run_id=run_id or wire.new_id(), plan=planned.plan, source=source))

@@ -6,26 +6,20 @@ import json
 import posixpath
 import sqlite3
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 from pistage import wire
 from pistage.core import commands as c
-from pistage.core import partial_retry
 from pistage.core.machine.cluster import restores
 from pistage.core.model import Result, State
 from pistage.core.plans.git import BRANCHES
 from pistage.core.plans.reuse import ObservedInputs
 from pistage.core.retention import Drop
 from pistage.errors import PistageError
-from pistage.master.files.bundle_reader import BundleReader
-from pistage.master.reuse.contents import ContentDigests
-from pistage.master.reuse.images import ImageCheck
 from pistage.master.reuse.reuser import Reuser
-from pistage.master.state.queries import artifact_queries, assignment_queries, file_queries, run_queries
+from pistage.master.state.queries import artifact_queries, assignment_queries, file_queries
 from tests.support.commits.builds import (
     DURATIONS_S,
     ArtifactModel,
@@ -39,7 +33,7 @@ from tests.support.commits.builds import (
 from tests.support.commits.developers import MAIN
 from tests.support.commits.oracle import QUEUE
 from tests.support.commits.results import BuildRun, Job, Ledger, Reading, ResultOracle
-from tests.support.commits.stores import SimBlocks, SimHistory, SimSessions
+from tests.support.commits.stores import SimBlocks, SimSessions, new_reuser
 from tests.support.commits.world import FAILED, PASSED, TaskRow, World
 from tests.support.sim.violation import Violation
 
@@ -153,13 +147,7 @@ class ReusingWorld(World):
     async def _decide_reuse(self) -> bool:
         """A new leader remembers no digest."""
         if (term := self.leader.term) not in self._reusers:
-            leader, history = self.leader, SimHistory(self.forge)
-            parts: Any = SimpleNamespace(history=history, blocks=self._blocks, sessions=self._sessions)
-            replica: Any = SimpleNamespace(
-                reader=leader, now_ms=leader.now_ms, on_applied=leader.on_applied, propose=self._propose
-            )
-            contents = ContentDigests(BundleReader(parts.blocks), lambda _: parts.history)
-            self._reusers = {term: Reuser(replica, contents, lambda: ImageCheck(parts.sessions, is_personal=False))}
+            self._reusers = {term: new_reuser(self.leader, self.forge, self._blocks, self._sessions, self._propose)}
         return await self._reusers[term].decide_due()
 
     async def _propose(self, command: c.DecideReuse) -> None:
@@ -324,18 +312,7 @@ class ReusingWorld(World):
     # --- users of Pistage --------------------------------------------------------------------------------------------
 
     async def retry(self) -> None:
-        """The whole run, its failed tasks, or from a task on."""
-        if run_id := self._a_run("finished_at NOT NULL"):
-            async with self.leader.snapshot() as snapshot:
-                tasks = (await run_queries.run_to_retry(snapshot, run_id)).tasks
-            kept, chance = (), self._rng.random()
-            with suppress(PistageError):  # nothing has failed, or the task is skipped
-                if chance < 0.5:
-                    kept = partial_retry.kept_when_retrying_from(tasks, self._rng.choice(tasks).name)
-                elif chance < 0.8:
-                    kept = partial_retry.kept_when_retrying_failed(tasks)
-            command = c.RetryRun(run_id=wire.new_id(), retry_of=run_id, owner="ada", kept=kept)
-            self.reached["retry"] += self.leader.apply(command).error is None
+        await self._retry_some_tasks()
 
     async def start_by_hand(self) -> None:
         if not self.forge.is_api_down and self.forge.stale_pulls is None:

@@ -12,12 +12,13 @@ from unittest import mock
 
 from pistage.git import program
 from tests.support.commits.deploying_world import DeployingWorld
+from tests.support.commits.generated.world import GeneratingWorld
 from tests.support.commits.reusing_world import ReusingWorld
 from tests.support.commits.world import World
 from tests.support.sim.violation import Violation
 
 EVENTS = 250  # of a seed
-_WORLDS = {"": World, "deploys": DeployingWorld, "reuse": ReusingWorld}
+_WORLDS = {"": World, "deploys": DeployingWorld, "reuse": ReusingWorld, "pipelines": GeneratingWorld}
 
 
 @dataclass
@@ -32,7 +33,7 @@ class CommitsReport:
 
 
 def run(seeds: Iterable[int], *, events: int = EVENTS, invariant: str | None = None, mode: str = "") -> CommitsReport:
-    """Until the first seed that fails; with an `invariant`, until that one falls. `mode` is deploys or reuse."""
+    """Until the first seed that fails; with an `invariant`, until that one falls. `mode` selects the world."""
     report = CommitsReport()
     for seed in seeds:
         # The forge's repository is a directory, which the product never fetches from.

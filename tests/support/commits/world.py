@@ -15,7 +15,7 @@ from pistage import wire
 from pistage.core import commands as c
 from pistage.core.access import Role
 from pistage.core.model import AgentInfo, Capacity, Feature, Result, State
-from pistage.core.partial_retry import kept_when_retrying_failed
+from pistage.core.partial_retry import kept_when_retrying_failed, kept_when_retrying_from
 from pistage.core.plans.git import BRANCHES
 from pistage.core.plans.plan import FailureClass
 from pistage.core.repositories.head_states import head_state_of
@@ -61,13 +61,19 @@ class World:
 
     _LUCK = 0.97  # the chance that a task passes which should
 
-    def __init__(self, seed: int, directory: Path, contents: Callable[[Random], Contents] = first_contents) -> None:
+    def __init__(
+        self,
+        seed: int,
+        directory: Path,
+        contents: Callable[[Random], Contents] = first_contents,
+        oracle: Callable[[SimForge], Oracle] = Oracle,
+    ) -> None:
         self._rng = rng = Random(seed)
         self.forge = forge = SimForge(directory / "forge.git", list(ForgeKind)[seed % len(ForgeKind)])
         first = forge.commit(contents(rng))
         for ref in (MAIN, RELEASE):
             forge.set_ref(ref, first)
-        self.oracle, self.leader, self.people = Oracle(forge), Leader(directory, forge), Developers(forge, rng)
+        self.oracle, self.leader, self.people = oracle(forge), Leader(directory, forge), Developers(forge, rng)
         forge.on_post, forge.post_fails = self.oracle.check_post, self._post_fails
         self.history: list[str] = []
         self._backup: sqlite3.Connection | None = None
@@ -192,15 +198,18 @@ class World:
             if task["state"] == "queued":
                 await self._begin(task)
             else:
-                self._end(task)
+                await self._finish(task)
         return has_resolved or bool(tasks)
+
+    async def _finish(self, task: sqlite3.Row) -> None:
+        self._end(task)
 
     def _goes_on(self, task: sqlite3.Row) -> bool:
         return self._is_calm or self._rng.random() < 0.6
 
     async def _begin(self, task: sqlite3.Row, agent: str = "a", epoch: int = 1) -> str:
         """Returns the id of the attempt; "" if the assignment is refused."""
-        run_id, attempt_id, commit = task["run_id"], wire.new_id(), task["git_commit"]
+        run_id, attempt_id = task["run_id"], wire.new_id()
         given = c.Assignment(
             attempt_id=attempt_id, run_id=run_id, position=task["position"], agent_id=agent, agent_epoch=epoch
         )
@@ -208,6 +217,11 @@ class World:
         if answer["refused"]:
             return ""
         await self._accept({**task, "attempt_id": attempt_id, "fence": answer["fence"]})
+        self._check_start(task)
+        return attempt_id
+
+    def _check_start(self, task: sqlite3.Row) -> None:
+        run_id, commit = task["run_id"], task["git_commit"]
         self._started.append(task)
         if task["retry_of"] is None and task["git_event"] not in {"manual", "schedule"}:
             self.oracle.note_start(run_id, (task["git_ref"], commit, task["git_event"]), task["git_file"])
@@ -220,7 +234,6 @@ class World:
             "SELECT 1 FROM task WHERE run_id = ? AND name = ? AND state = 'succeeded'", run_id, source
         ):
             raise Violation("files", f"{task['name']} of {commit} begins without the files of {source}")
-        return attempt_id
 
     async def _accept(self, task: TaskRow) -> None:
         self.leader.apply(c.RecordEvents(events=(c.Accepted(**self._about(task), runtime="docker"),)))
@@ -265,6 +278,20 @@ class World:
                 with suppress(PistageError):  # nothing has failed
                     kept = kept_when_retrying_failed((await run_queries.run_to_retry(snapshot, run_id)).tasks)
             command = c.RetryRun(run_id=wire.new_id(), retry_of=run_id, owner="ada", kept=self._rng.choice((kept, ())))
+            self.reached["retry"] += self.leader.apply(command).error is None
+
+    async def _retry_some_tasks(self) -> None:
+        """Retry a whole run, its failed tasks, or from a task on."""
+        if run_id := self._a_run("finished_at NOT NULL"):
+            async with self.leader.snapshot() as snapshot:
+                tasks = (await run_queries.run_to_retry(snapshot, run_id)).tasks
+            kept, chance = (), self._rng.random()
+            with suppress(PistageError):  # nothing has failed, or the task is skipped
+                if chance < 0.5:
+                    kept = kept_when_retrying_from(tasks, self._rng.choice(tasks).name)
+                elif chance < 0.8:
+                    kept = kept_when_retrying_failed(tasks)
+            command = c.RetryRun(run_id=wire.new_id(), retry_of=run_id, owner="ada", kept=kept)
             self.reached["retry"] += self.leader.apply(command).error is None
 
     def cancel(self) -> None:

@@ -1,0 +1,20 @@
+"""Histories with `--pipelines`, in which the seed also generates the pipelines and edits them.
+
+`generator` creates the `models` of a repository's pipeline and of one that follows it by `after`. The `agent` executes
+what Pistage assigns, and `reference` interprets the same models from scratch; both run the commands in `program`.
+`key_coverage` requires that each key of a pipeline file is generated together with each other key. `checks` verifies:
+
+green        a commit is green only if a fresh run passes; `shown`, `final`, `twice` and `trust` apply too
+inputs       each step gets the command, variables, date, files and artifacts that it gets in the reference
+results      each job and each run ends as in the reference, with the same outputs and artifacts
+skip         `paths` skips a job only if it has passed with the inputs that a fresh run would give it
+files        no skip takes an artifact away from a job that runs
+hit          a reused result has the same inputs and image, and comes from a trusted run on the same ref or on main
+failure      no result is reused after a failed attempt or step of its job with the same files
+cache        a restored cache has the right key, and comes from the same ref or from main
+concurrency  runs of one concurrency group do not overlap, and a matrix respects `max_parallel`
+deployed     after a successful push to main, each environment has what a fresh run would deploy
+live         every run ends
+
+`checks.EXPECTED` lists the known faults of deployments, which are counted instead of reported.
+"""

@@ -40,9 +40,9 @@ class SimAttempt:
         if skip_reason is not None or step.skip_reason is not None:
             return True
         env = step_environment(self._assign, step, "a", now_ms=0)
-        image = self._assign.task.context_of(step).image
-        inputs = read_inputs(step.script or "", env, self._checkout, self._artifacts, image=image)
-        self.steps[step.id] = replace(inputs, cache_key=step.cache.key if step.cache else "")
+        context = self._assign.task.context_of(step)
+        inputs = read_inputs(step.script or "", env, self._checkout, self._artifacts, image=context.image)
+        self.steps[step.id] = replace(inputs, pull=context.pull or "", cache_key=step.cache.key if step.cache else "")
         if inputs.passes and step.id != self._flaky:
             return True
         self.failed.append(step.id)

@@ -41,7 +41,7 @@ class ObservedRun:
     rolls_back: str = ""
     state: str = ""  # once it has ended
     skipped: frozenset[str] = frozenset()  # by `paths`
-    omitted: frozenset[str] = frozenset()  # deployments that a rollback skips
+    omitted: frozenset[str] = frozenset()  # deployments before the one that a rollback repeats
     forced: dict[str, str] = field(default_factory=dict)
     unsteady: set[str] = field(default_factory=set)  # jobs with a failed attempt or step
     executed: set[str] = field(default_factory=set)  # jobs that an agent has started

@@ -43,6 +43,7 @@ class GeneratedTask(TaskModel):
     steps: tuple[GeneratedStep, ...] = (GeneratedStep(),)
     options: tuple[str, ...] = ()  # of each command
     image: str = ""
+    pull: str = ""
     flag: str = ""
     has_day: bool = False  # it gets the date from a template
     has_checkout: bool = True
@@ -85,6 +86,7 @@ class GeneratedTask(TaskModel):
             "needs": self.all_needs,
             "when": " and ".join(filter(None, conditions)),
             "image": self.image,
+            "pull": self.pull,
             "env": _present(env),
             "paths": self.has_paths and list(self.reads),
             "reuse": {"paths": list(self.reads)} if self.reuse == "paths" else bool(self.reuse),

@@ -24,6 +24,7 @@ class StepInputs:
     variables: tuple[tuple[str, str], ...]
     files: tuple[tuple[str, str], ...]
     artifacts: tuple[tuple[str, str], ...]
+    pull: str = ""
     cache_key: str = field(default="", compare=False)  # a cache never changes a result
 
     @property

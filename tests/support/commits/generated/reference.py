@@ -116,7 +116,7 @@ class ReferenceRun:
                     script, variables = f"{script} {request.contents.tool}", env | {program.MODE: ""}
                 inputs = program.read_inputs(script, variables, checkout, artifacts, image=task.image or "alpine")
                 key = f"tools-{value}" if step.has_cache and request.has_caches else ""
-                steps.append(replace(inputs, cache_key=key))
+                steps.append(replace(inputs, pull=task.pull, cache_key=key))
                 has_failed |= not (steps[-1].passes or step.may_fail)
         return JobResult("failed" if has_failed else "succeeded", tuple(steps))
 

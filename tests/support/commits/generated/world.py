@@ -35,9 +35,12 @@ from tests.support.sim.violation import Violation
 
 _NEW_RUNS = "SELECT rowid, *, name || '#' || number AS title FROM run WHERE rowid > ? ORDER BY rowid"
 _TASKS = """
-SELECT name, state, position, legs_max, is_skip_planned, outputs,
+SELECT name, state, outputs,
   EXISTS (SELECT 1 FROM task AS job WHERE job.run_id = task.run_id AND job.leg_of = task.position) AS has_jobs
 FROM task LEFT JOIN task_values USING (run_id, position) WHERE run_id = ? AND name != 'approval'
+"""
+_BESIDE_ROLLBACK = """
+SELECT name, is_skip_planned FROM task WHERE run_id = ? AND leg_of IS NULL AND reason LIKE 'this run only rolls back %'
 """
 _HIT = "SELECT name, kept_from FROM task WHERE run_id = ? AND position = ? AND reuse_state = 'hit'"
 _RUNNING = "SELECT run_id, name FROM task WHERE state = 'running' AND attempt_id NOT NULL AND attempt_id != ?"
@@ -46,6 +49,7 @@ SELECT run_id, task FROM approval JOIN run ON id = run_id WHERE approval.state =
 """
 _FIRST_DAY = datetime(program.YEAR, 1, 10, 12, tzinfo=UTC)
 _DAY_MS = 86_400_000
+_LUCK_IF_MAY_FAIL = 0.7  # tasks get `may_fail` because they are flaky
 
 
 class GeneratingWorld(World):
@@ -117,12 +121,11 @@ class GeneratingWorld(World):
     def _retry_of(self, row: sqlite3.Row, command: c.RetryRun) -> ObservedRun:
         """Repeat the request and the skips of a run. A rollback also skips the deployments to other environments."""
         old = self.oracle.runs[command.retry_of]
-        run = replace(old, id=row["id"], title=row["title"], forced={}, unsteady=set(), executed=set())
+        run = replace(old, id=row["id"], title=row["title"], unsteady=set(), executed=set())
         run.rolls_back, run.state = command.rolls_back, ""
-        planned = {task["name"] for task in self.leader.rows(_TASKS, run.id) if task["is_skip_planned"] == 1}
-        run.omitted = (
-            frozenset(task.name for task in run.request.pipeline.tasks if task.deploys) & planned - run.skipped
-        )
+        others = self.leader.rows(_BESIDE_ROLLBACK, run.id)
+        run.omitted = frozenset(name for name, is_excused in others if is_excused)
+        run.forced = {name: "cancelled" for name, is_excused in others if not is_excused}
         return run
 
     def _observe(self, run_id: str) -> ObservedRun:
@@ -203,7 +206,8 @@ class GeneratingWorld(World):
             if assigned.deploys and run.id not in self._cancelled and self._is_run_cancelled(run):
                 self.oracle.report_known("cancel-old stops a running deployment", f"{job} of {run}")
             return
-        is_flaky = not self._is_calm and self._rng.random() > self._LUCK
+        luck = _LUCK_IF_MAY_FAIL if assigned.may_fail else 1 if self._is_calm else self._LUCK
+        is_flaky = self._rng.random() > luck
         attempt = self._attempt(task, self._rng.choice(list(assigned.steps())).id if is_flaky else "")
         passes, steps = await attempt.execute(), tuple(attempt.steps.values())
         events: list[c.AttemptEvent] = []

@@ -12,6 +12,7 @@
 #       - dep: Build and Push Image
 #         with: {image: 'registry.example.org/shop:7', path: shop}
 name: Build and Push Image
+effects: .push
 description: >-
   Builds an image from a Dockerfile and pushes it to a registry. DOCKER_USERNAME and DOCKER_PASSWORD must hold the login of the
   registry, or DOCKER_AUTH_CONFIG the contents of a Docker `config.json`.

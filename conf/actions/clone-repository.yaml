@@ -17,6 +17,7 @@
 #           GITEA_TOKEN, or `key` for the private key in SSH_PRIVATE_KEY, with the output of `ssh-keyscan HOST` in
 #           SSH_KNOWN_HOSTS
 name: Clone Repository
+effects: false
 image: alpine/git
 env: {GIVEN_REPO: '{{ .repo }}'} # by a template, so that no run starts without it
 run: |

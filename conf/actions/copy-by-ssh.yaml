@@ -11,6 +11,7 @@
 #       - dep: Copy by SSH
 #         with: {host: www.example.org, user: deploy, source: site, target: /srv/www}
 name: Copy by SSH
+effects: true
 description: >-
   Copies a file or directory to a machine by SSH, or from it. SSH_PRIVATE_KEY must hold a private key or the path of one, and
   SSH_KNOWN_HOSTS the output of `ssh-keyscan HOST`.

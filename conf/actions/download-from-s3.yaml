@@ -12,6 +12,7 @@
 #       - image: alpine
 #         run: ls birds
 name: Download from S3
+effects: false
 description: >-
   Downloads a file or everything below a path from Amazon S3 or a compatible store. AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
   must hold an access key, plus AWS_SESSION_TOKEN for temporary credentials.

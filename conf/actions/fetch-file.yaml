@@ -11,6 +11,7 @@
 #   path     the file to write; the last part of the URL if omitted
 #   sha256   the expected SHA-256 checksum, in hexadecimal
 name: Fetch File
+effects: false
 image: curlimages/curl
 user: root
 env: {GIVEN_URL: '{{ .url }}'} # by a template, so that no run starts without it

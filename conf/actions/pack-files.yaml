@@ -12,6 +12,7 @@
 #   files     what to pack, as shell words: names or patterns
 #   archive   the file to write
 name: Pack Files
+effects: false
 image: alpine
 run: |
   archive=$PISTAGE_PARAM_ARCHIVE own=$(mktemp -d)

@@ -8,6 +8,7 @@
 #         with: {text: Version 7 is out}
 #         secrets: {SLACK_WEBHOOK_URL: slack-webhook}
 name: Post to Slack
+effects: true
 description: Posts a message to a Slack channel. SLACK_WEBHOOK_URL must hold the address of an incoming webhook.
 image: python:3.12-alpine
 inputs:

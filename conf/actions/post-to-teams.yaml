@@ -8,6 +8,7 @@
 #         with: {title: Release, text: Version 7 is out}
 #         secrets: {TEAMS_WEBHOOK_URL: teams-webhook}
 name: Post to Teams
+effects: true
 description: >-
   Posts a message to a channel or chat of Microsoft Teams. TEAMS_WEBHOOK_URL must hold the address that Teams gives the
   workflow "Post to a channel when a webhook request is received".

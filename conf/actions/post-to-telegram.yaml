@@ -7,6 +7,7 @@
 #         with: {chat: '@releases', text: Version 7 is out}
 #         secrets: {TELEGRAM_BOT_TOKEN: telegram-bot}
 name: Post to Telegram
+effects: true
 description: Posts a message to a Telegram chat, group or channel. TELEGRAM_BOT_TOKEN must hold the token of a bot in it.
 image: python:3.12-alpine
 inputs:

@@ -11,6 +11,7 @@
 #       - dep: Run Ansible
 #         with: {path: machines, playbook: site.yml, inventory: production.ini}
 name: Run Ansible
+effects: not .check
 description: >-
   Runs an Ansible playbook. SSH_PRIVATE_KEY must hold a private key or the path of one, and SSH_KNOWN_HOSTS what
   `ssh-keyscan HOST` prints for each machine. ANSIBLE_VAULT_PASSWORD_FILE may hold the path of a vault's password.

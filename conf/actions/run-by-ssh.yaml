@@ -9,6 +9,7 @@
 #       - dep: Run by SSH
 #         with: {host: www.example.org, user: deploy, run: sudo systemctl restart shop}
 name: Run by SSH
+effects: true
 description: >-
   Runs commands on a machine by SSH. SSH_PRIVATE_KEY must hold a private key or the path of one, and SSH_KNOWN_HOSTS what
   `ssh-keyscan HOST` prints.

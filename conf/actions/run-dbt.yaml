@@ -11,6 +11,7 @@
 #       - dep: Run dbt
 #         with: {path: warehouse, target: production, select: orders+}
 name: Run dbt
+effects: ".command != 'compile'"
 description: >-
   Runs a dbt project. Its `profiles.yml` reads credentials with `env_var`, from variables that you choose; dbt hides those
   whose names begin with DBT_ENV_SECRET_.

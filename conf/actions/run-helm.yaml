@@ -13,6 +13,7 @@
 #           values: |
 #             replicas: 3
 name: Run Helm
+effects: true
 description: >-
   Installs or upgrades a Helm chart on a Kubernetes cluster. KUBECONFIG must hold the path of a kubeconfig, or its text.
 image: alpine/helm:3.16.3

@@ -11,6 +11,7 @@
 #   packages    packages to install for this step only, as npm takes them: 'zod@3 chalk'
 #   arguments   for the script, as shell words
 name: Run Node Script
+effects: false
 image: node:22-alpine
 run: |
   file=$PISTAGE_PARAM_FILE script={{ .script | q }}

@@ -11,6 +11,7 @@
 #   requirements   packages to install for this step only, as pip takes them: 'requests==2.32.3 rich>=13'
 #   arguments      for the script, as shell words
 name: Run Python Script
+effects: false
 image: python:3.12-alpine
 run: |
   file=$PISTAGE_PARAM_FILE script={{ .script | q }}

@@ -13,6 +13,7 @@
 #           database: shop
 #           sql: delete from basket where changed_at < now() - interval 30 day
 name: Run SQL on MySQL
+effects: true
 description: Runs SQL on a MySQL or MariaDB server. MYSQL_PWD must hold the password, if the server requires one.
 image: mariadb:10.11
 inputs:

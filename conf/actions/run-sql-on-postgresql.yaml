@@ -12,6 +12,7 @@
 #           database: shop
 #           sql: delete from basket where changed_at < now() - interval '30 days'
 name: Run SQL on PostgreSQL
+effects: true
 description: Runs SQL on a PostgreSQL server. PGPASSWORD must hold the password, if the server requires one.
 image: postgres:17-alpine
 inputs:

@@ -12,6 +12,7 @@
 #       - dep: Run Terraform
 #         with: {path: infrastructure, command: apply}
 name: Run Terraform
+effects: ".command == 'apply' or .command == 'destroy'"
 description: >-
   Runs Terraform on a directory of configuration. Its providers read their credentials from the variables that they document,
   such as AWS_ACCESS_KEY_ID, and values for `variable` blocks come from TF_VAR_NAME. Each step begins without

@@ -17,6 +17,7 @@
 #           text: It is attached.
 #           files: [report.txt]
 name: Send Mail
+effects: true
 description: >-
   Sends an email. If the server requires a login, SMTP_USERNAME and SMTP_PASSWORD must hold it. To attach what other containers
   have written, the task needs `workspace: shared`.

@@ -6,6 +6,7 @@
 #   method         the HTTP method
 #   content_type   the content type of the body
 name: Send Webhook
+effects: true
 image: curlimages/curl
 env: {GIVEN_URL: '{{ .url }}'} # by a template, so that no run starts without it
 run: |

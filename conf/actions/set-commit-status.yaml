@@ -14,6 +14,7 @@
 #         when: failure
 #         with: {service: github, repo: shop/web, commit: '{{ .commit }}', state: failure}
 name: Set Commit Status
+effects: true
 description: >-
   Sets the status of a commit at GitHub, GitLab or Gitea. GITHUB_TOKEN, GITLAB_TOKEN or GITEA_TOKEN must hold a token that
   may do so.

@@ -12,6 +12,7 @@
 #   archive   the file to unpack; required
 #   path      the directory to unpack into, created if missing
 name: Unpack Archive
+effects: false
 image: alpine
 env: {GIVEN_ARCHIVE: '{{ .archive }}'} # by a template, so that no run starts without it
 run: |

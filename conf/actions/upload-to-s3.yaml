@@ -11,6 +11,7 @@
 #       - dep: Upload to S3
 #         with: {source: report, target: 's3://shop-reports/daily', region: eu-central-1}
 name: Upload to S3
+effects: true
 description: >-
   Uploads a file or directory to Amazon S3 or a compatible store. AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY must hold an access
   key, plus AWS_SESSION_TOKEN for temporary credentials.

@@ -10,6 +10,7 @@
 #       - dep: Validate CSV
 #         with: {files: [people.csv], columns: [id, name], unique: [id], filled: [name]}
 name: Validate CSV
+effects: false
 description: Checks that files are valid CSV, with the columns and values that you ask for.
 image: python:3.12-alpine
 workspace: shared

@@ -10,6 +10,7 @@
 #       - dep: Validate JSON
 #         with: {files: ['data/*.json']}
 name: Validate JSON
+effects: false
 description: Checks that files are valid JSON, and match a JSON Schema if one is given.
 image: python:3.12-alpine
 workspace: shared

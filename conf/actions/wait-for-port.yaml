@@ -7,6 +7,7 @@
 #       - dep: Wait for Port
 #         with: {host: db.example.org, port: 5432, seconds: 60}
 name: Wait for Port
+effects: false
 description: Waits until something listens on a port, and fails after a timeout.
 image: python:3.12-alpine
 inputs:

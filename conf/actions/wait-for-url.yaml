@@ -10,6 +10,7 @@
 #   attempts   the maximum number of requests
 #   interval   seconds between two attempts
 name: Wait for URL
+effects: false
 image: curlimages/curl
 env: {GIVEN_URL: '{{ .url }}'} # by a template, so that no run starts without it
 run: |

@@ -88,6 +88,7 @@ class Feature(StrEnum):
     PULLS = "pulls"  # it reports their progress
     TAGS = "tags"  # the key `pull`; it resolves tags, and reports their digests
     TRACES = "traces"  # it gives steps TRACEPARENT
+    DATED_REUSE = "dated_reuse"  # it gives a task with `reuse` the logical date
     RECALLS = "recalls"  # it gives back attempts for which it has no place
 
 

@@ -34,12 +34,21 @@ def _section(name: str, text: str, about: str) -> str:
     assert image is not None, "a predefined action has no image"
     parts = [
         f"## {name}",
-        f"{prose(about)} It runs in `{image[1]}`.",
+        f"{prose(about)} It runs in `{image[1]}`.{_effects(text)}",
         table(("Input", "Default", "Description"), *_inputs(text)),
     ]
     if example := example_of(text):
         parts.append(f"<!-- planned only: tests of the actions run them -->\n```yaml\n{example}```")
     return "\n\n".join(parts)
+
+
+def _effects(text: str) -> str:
+    """Return a sentence on whether a task that calls the action can have `reuse`; "" if it always can."""
+    declared = re.search(r'^effects: "?(.+?)"?$', text, re.MULTILINE)
+    assert declared is not None, "a predefined action does not declare its effects"
+    if declared[1] == "false":
+        return ""
+    return " It rules out `reuse`" + ("." if declared[1] == "true" else f" if `{declared[1]}`.")
 
 
 def _about(text: str) -> str:

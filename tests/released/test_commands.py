@@ -19,7 +19,10 @@ VERSIONS = {
 #: The fields that each version added to commands of earlier ones. Whoever proposes such a command leaves them empty for
 #: older masters, or `versions.version_of` says that it must wait until every master is upgraded.
 ADDED: dict[int, set[str]] = {}
-ADDED[6] = set()
+ADDED[6] = {
+    "tasks.refusal",
+    *("decisions.files_key", "decisions.patterns", "decisions.failure"),
+}
 ADDED[6] |= {"contexts.pull", "services.pull"}
 ADDED[5] = {
     "plan.fingerprints",

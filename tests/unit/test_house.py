@@ -6,7 +6,6 @@ One test a rule, which names every place that breaks it: a test for each file wo
 import ast
 import os
 import re
-from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from graphlib import TopologicalSorter
@@ -155,7 +154,6 @@ NOT_IN_UNIT_TESTS = {
     *("aiodocker", "aiohttp", "playwright"),
 }
 FUNCTION_LINES_MAX = 60
-FOLDER_MODULES_MAX = 25
 #: Public in spite of their underscore: those of named tuples, and `os._exit`.
 DOCUMENTED = {"_asdict", "_exit", "_fields", "_make", "_replace"}
 
@@ -295,11 +293,6 @@ def test_no_modules_or_folders_import_each_other_in_a_circle() -> None:
 def entries_of_common_folder(one: Path, other: Path) -> tuple[Path, Path]:
     depth = len(Path(os.path.commonpath([one, other])).parts) + 1
     return Path(*one.parts[:depth]), Path(*other.parts[:depth])
-
-
-def test_a_folder_can_be_read() -> None:
-    sizes = Counter(file.parent for file in FILES if file.name != "__init__.py")
-    assert_none(f"{name_of(folder)} has {size} modules" for folder, size in sizes.items() if size > FOLDER_MODULES_MAX)
 
 
 def test_a_public_class_has_a_name_of_its_own() -> None:

@@ -13,6 +13,7 @@ from pistage.core.plans.git import GitEvent
 from pistage.core.plans.git_variables import git_variables
 from pistage.core.plans.plan import Step, Task, When
 from pistage.core.plans.plugin_variables import OF_COMMITS, OF_STEPS, PluginFacts, plugin_variables
+from pistage.core.reuse.dates import date_variables
 from pistage.value import replace
 from pistage.wire import Assign
 from pistage.wire.trace_ids import traceparent_of
@@ -56,6 +57,7 @@ def step_environment(
     known |= {matrix_variable_of(name): value for name, value in assign.matrix.items()}
     known |= {} if assign.git is None else {"CI": "true"}
     known |= {} if is_reusable else _of_run(assign, agent, own, has_several_users=has_several_users)
+    known |= _of_date(assign)
     if step.compat is not None:
         theirs = compat_variables(step.compat, assign.git, known).items()
         own = {name: text for name, text in theirs if not (is_reusable and is_fact_of_run(step.compat, name))} | own
@@ -64,7 +66,7 @@ def step_environment(
 
 
 def _of_run(assign: Assign, agent: str, own: Mapping[str, str], *, has_several_users: bool) -> dict[str, str]:
-    """The variables of the run, its commit and its date, and of the attempt."""
+    """The variables of the run, its commit, and of the attempt."""
     known = {
         "PISTAGE_RUN_ID": assign.run_id,
         "PISTAGE_RUN_NUMBER": str(assign.run_number),
@@ -81,8 +83,15 @@ def _of_run(assign: Assign, agent: str, own: Mapping[str, str], *, has_several_u
         is_local = assign.git is not None and assign.git.event is GitEvent.LOCAL  # it has the files as they are
         has_lfs = assign.task.checkout.has_lfs or is_local
         known |= git_environment(own, has_lfs=has_lfs, has_several_users=has_several_users)
-    if assign.scheduled is not None:
-        known |= assign.scheduled.variables
+    return known
+
+
+def _of_date(assign: Assign) -> dict[str, str]:
+    """Return the variables of the run's logical date. The key of a task with `reuse` covers those that it gets."""
+    if assign.task.reuse is not None:
+        known = date_variables(assign.task, assign.scheduled, assign.git)
+    else:
+        known = {} if assign.scheduled is None else assign.scheduled.variables
     if assign.scheduled_at is not None:
         moment = datetime.fromtimestamp(assign.scheduled_at / 1000, UTC)
         known["PISTAGE_SCHEDULED_AT"] = moment.isoformat(timespec="seconds").replace("+00:00", "Z")

@@ -10,6 +10,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from pistage.agent.attempt import checkout, environment, hints, results
 from pistage.agent.attempt.caches import StepCaches
 from pistage.agent.attempt.holds import AttemptHolds, StepHold
+from pistage.agent.attempt.observed_inputs import note_failed_try
 from pistage.agent.attempt.output import StepOutput
 from pistage.agent.attempt.outputs import AttemptOutputs
 from pistage.agent.attempt.secrets import AttemptSecrets
@@ -297,6 +298,8 @@ class StepRunner:
         bounds = StopConditions(self._deadline(step), cases)
         result, number = Result(state=State.FAILED), 0
         for number in range(step.retries + 1):
+            if number == 1:
+                note_failed_try(self._entry)
             if number and FailureClass.TIMEOUT in step.retried:
                 bounds = StopConditions(self._deadline_from_now(step), cases)
             result = await self._result_of_try(step, number, output, bounds)

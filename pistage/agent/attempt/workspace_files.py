@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import posixpath
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -79,11 +80,14 @@ class WorkspaceFiles:
                 self._remarks.add(f"{where}: {wanted.task} left no artifact {wanted.artifact}")
         if not self._assign.files:
             return
-        tree = await self._executor.workspace()
+        tree, now_ns = await self._executor.workspace(), time.time_ns()
         for files in self._assign.files:
             try:
                 below = _clean(files.directory) if files.directory else None
-                await self._transfers.put(files.bundle, tree, directory=below)
+                # Artifacts get the current time, like a checkout: a reused one may be older than a cached build that
+                # was made from other contents. Only the task's own checkpoint keeps its times.
+                mtime_ns = now_ns if files.directory else None
+                await self._transfers.put(files.bundle, tree, directory=below, mtime_ns=mtime_ns)
             except ExecutionError as error:
                 what = f"the files for {files.directory}" if files.directory else "the files of an earlier attempt"
                 raise ExecutionError(error.failure, f"{what} could not be put there: {error.reason}") from None

@@ -178,13 +178,19 @@ class FileTransfers:
         directory: str | None = None,
         placed: Renamed | None = None,
         is_kept: bool = False,
+        mtime_ns: int | None = None,
     ) -> StoredBundle:
-        """Write a stored set of files below `directory`, where `placed` says, or else where they were."""
+        """Write a stored set of files below `directory`, where `placed` says, or else where they were.
+
+        `mtime_ns` replaces their stored modification times.
+        """
         root, entries = await self._read(bundle, is_kept)
         if sum(block.length for block in root.contents) != sum(entry.size for entry in entries):
             raise _damaged()
         above = root.top if directory is None else directory
         entries = _renamed(entries, (lambda path: f"{above}/{path}") if above else placed)
+        if mtime_ns is not None:
+            entries = [replace(entry, mtime_ns=mtime_ns) for entry in entries]
         with self._kept.pinned(block.name for block in root.contents):
             await self._write(root, entries, tree, is_kept)
         return StoredBundle(name=bundle, files=root.files, size=root.size)

@@ -8,7 +8,7 @@ from typing import assert_never
 
 from pistage.core import commands as c
 from pistage.core.commands import versions
-from pistage.core.machine import idle_time, meta, status_scopes
+from pistage.core.machine import idle_time, last_passes, meta, status_scopes
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.times import results
 from pistage.errors import Code, PistageError
@@ -83,5 +83,7 @@ def raise_version(tx: Transaction, command: c.RaiseVersion) -> dict[str, object]
         idle_time.begin_all(tx.db)
     if before < versions.DATES_SINCE <= version:
         results.adopt_earlier(tx)
+    if before < versions.FAILED_ATTEMPTS_SINCE <= version:
+        last_passes.replace_earlier_results(tx.db)
     meta.put(tx.db, {"command_version": str(version)})
     return {"command_version": version}

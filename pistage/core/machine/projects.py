@@ -70,6 +70,7 @@ _LEFTOVERS: Final = (
     "DELETE FROM environment WHERE project = ?",
     "DELETE FROM deployment WHERE project = ?",
     "DELETE FROM pipeline WHERE project = ?",
+    "DELETE FROM last_pass WHERE repository_id = '' AND project = ?",
     "DELETE FROM retention WHERE project = ?",
     "DELETE FROM request WHERE key >= ?1 || '/' AND key < ?1 || '0'",
     "DELETE FROM project WHERE name = ?",

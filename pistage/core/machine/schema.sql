@@ -397,6 +397,8 @@ CREATE TABLE task_key (
   files TEXT NOT NULL, -- the digest of its files in a working tree, which its agent must confirm
   decided INTEGER NOT NULL, -- the log index of the hit or miss
   reason TEXT NOT NULL, -- of a miss
+  files_key TEXT NOT NULL DEFAULT '', -- a digest of the task's name and checkout, without its other inputs
+  patterns TEXT NOT NULL DEFAULT '[]', -- JSON list: those of `reuse.paths` that select files in a working tree
   images TEXT NOT NULL, -- JSON: the ids of the images with which it passed, by name
   inputs TEXT NOT NULL, -- JSON: of a miss, a digest of each input by its name
   PRIMARY KEY (run_id, position)
@@ -845,6 +847,7 @@ CREATE TABLE task_result (
   run_id TEXT NOT NULL, -- which may be of the default branch, if the task has not run on this ref
   position INTEGER, -- of the task in that run; NULL for the whole file
   commit_id TEXT NOT NULL, -- the newest one that is known to have the same files as that run, for this task
+  files_key TEXT NOT NULL DEFAULT '', -- that of its task_key
   definitions TEXT NOT NULL, -- JSON list, of its Fingerprint
   PRIMARY KEY (repository_id, ref, file, task, key)
 );
@@ -852,6 +855,21 @@ CREATE INDEX task_result_by_run ON task_result (run_id, task);
 CREATE INDEX task_result_by_key ON task_result (key) WHERE key != '';
 CREATE INDEX task_result_by_name ON task_result (file, repository_id, ref, task, key) WHERE key != '';
 CREATE INDEX task_result_by_age ON task_result (repository_id, ref, file, task, until) WHERE key != '';
+CREATE INDEX task_result_by_files ON task_result (files_key) WHERE files_key != '';
+
+-- Where each task with `paths` or `reuse` last passed, by ref. A row outlives its run.
+CREATE TABLE last_pass (
+  repository_id TEXT NOT NULL, -- this and the next are '' for a working tree
+  ref TEXT NOT NULL,
+  project TEXT NOT NULL,
+  pipeline TEXT NOT NULL, -- its file; for a working tree, its name
+  task TEXT NOT NULL, -- '' for `paths` in `on`
+  key TEXT NOT NULL, -- paths or reuse.paths
+  run_id TEXT NOT NULL, -- orders the records
+  commit_id TEXT NOT NULL,
+  patterns TEXT NOT NULL, -- JSON list: those that selected files in a working tree
+  PRIMARY KEY (repository_id, ref, project, pipeline, task, key)
+);
 
 -- Definitions that are run when runs of others have ended.
 CREATE TABLE after_rule (

@@ -10,6 +10,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from pistage.core import codec
+from pistage.core.commands import versions
+from pistage.core.machine import last_passes
+from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.model import INSTANT_MAX, State
 from pistage.core.plans.fingerprints import Fingerprint
@@ -67,8 +70,8 @@ WHERE task_key.run_id = ?1 AND task_key.position = ?2 AND task_key.key != '' AND
 """
 _PASSED: Final = """
 INSERT OR REPLACE INTO task_result
-  (repository_id, ref, file, task, key, until, run_id, position, commit_id, definitions)
-VALUES (?, ?, ?, ?, ?, ?, ?, ?, '', '[]')
+  (repository_id, ref, file, task, key, until, run_id, position, commit_id, definitions, files_key)
+VALUES (?, ?, ?, ?, ?, ?, ?7, ?8, '', '[]', (SELECT files_key FROM task_key WHERE run_id = ?7 AND position = ?8))
 """
 _EXPIRED: Final = """
 DELETE FROM task_result WHERE (repository_id, ref, file, task) = (?, ?, ?, ?) AND key != '' AND until <= ?
@@ -83,6 +86,17 @@ UPDATE task_key SET inputs = '{}' WHERE (run_id, position) = (
 _UNUSED: Final = "UPDATE task_key SET inputs = '{}' WHERE run_id = ? AND position = ?"
 _IMAGES: Final = "UPDATE task_key SET images = ? WHERE run_id = ? AND position = ?"
 _WITH_KEY: Final = "DELETE FROM task_result WHERE key != '' AND key = ?"
+_FAILED: Final = f"""
+SELECT task_key.files_key, run.project, run.name, COALESCE(run.repository_id, ''), {HAS_FAILED_STEP}
+FROM task_key JOIN task USING (run_id, position) JOIN run ON run.id = ?1
+WHERE task_key.run_id = ?1 AND task_key.position = ?2 AND NOT COALESCE(run.is_untrusted, 0)
+"""
+_WITH_FILES: Final = "DELETE FROM task_result WHERE files_key != '' AND files_key = ?"
+_OF_TASK: Final = """
+DELETE FROM task_result INDEXED BY task_result_by_name
+WHERE key != '' AND file = ?2 AND repository_id = ?3 AND task = ?4
+AND (SELECT project FROM run WHERE id = run_id) = ?1
+"""
 _LEFT_BY: Final = "DELETE FROM task_result WHERE run_id = ? AND position = COALESCE(?, position) AND key != ''"
 # No agent confirms this digest, so a task that still runs leaves no result.
 _INCOMPLETE: Final = "UPDATE task_key SET files = 'incomplete' WHERE run_id = ? AND position = ?"
@@ -117,6 +131,32 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
 def note_skips(tx: Transaction, ref: str, commit: str, skipped: Iterable[Fingerprint]) -> None:
     """Give a ref the results that it relies on. So they outlast those of the default branch, and diffs stay small."""
     tx.db.executemany(_RELIES, [{"ref": ref, "commit": commit} | _values_of(one) for one in skipped])
+
+
+def note_attempt(tx: Transaction, task: TaskKey, state: State, observed: ObservedInputs | None) -> None:
+    """Handle the end of an attempt of a task with `reuse`, also if the task is retried.
+
+    A failed attempt or step ends the task's results for the same files on every ref, whatever their other inputs, and
+    the task leaves no result. So does a success without `observed` inputs, as after a step's own retry. If the files
+    are unknown, a failed step ends all results of the task. An untrusted run changes nothing.
+    """
+    if command_version(tx.db) < versions.FAILED_ATTEMPTS_SINCE:
+        return
+    if (row := tx.db.execute(_FAILED, task.id).fetchone()) is None:
+        return
+    files_key, *pipeline, has_failed_step = row
+    if state is State.FAILED or has_failed_step or (state is State.SUCCEEDED and observed is None):
+        if files_key:
+            tx.db.execute(_WITH_FILES, (files_key,))
+        elif has_failed_step:  # not for a refusal, which any branch without the task's secrets can cause
+            tx.db.execute(_OF_TASK, (*pipeline, task.name))
+        tx.db.execute(_INCOMPLETE, task.id)
+
+
+def note_pass(tx: Transaction, task: TaskKey) -> None:
+    """Record that a task has passed, by running or by a hit."""
+    if command_version(tx.db) >= versions.FAILED_ATTEMPTS_SINCE:
+        last_passes.record(tx, task)
 
 
 def note_end(tx: Transaction, task: TaskKey, state: State, observed: ObservedInputs | None) -> None:
@@ -164,6 +204,7 @@ def forget_reusable(tx: Transaction, repository_id: str, ref: str) -> None:
 def forget_ref(tx: Transaction, repository_id: str, ref: str) -> None:
     """Forget the results of a ref that is gone."""
     tx.db.execute("DELETE FROM task_result WHERE repository_id = ? AND ref = ?", (repository_id, ref))
+    tx.db.execute("DELETE FROM last_pass WHERE repository_id = ? AND ref = ?", (repository_id, ref))
 
 
 def _values_of(one: Fingerprint) -> dict[str, object]:

@@ -87,7 +87,14 @@ def with_date_exported(task: Task, time: ScheduledTime) -> Task:
 
     Agents of earlier releases do not know these variables, and drop names with PISTAGE_ from `env`.
     """
-    start = f"export {shlex.join(f'{name}={value}' for name, value in time.variables.items())}; "
+    return with_exports(task, time.variables)
+
+
+def with_exports(task: Task, variables: Mapping[str, str]) -> Task:
+    """Return the task with scripts that export these variables in their first line."""
+    if not variables:
+        return task
+    start = f"export {shlex.join(f'{name}={value}' for name, value in variables.items())}; "
     body = with_steps(task.body, lambda step: replace(step, script=start + step.script) if step.script else step)
     return replace(task, body=body)
 

@@ -370,6 +370,7 @@ class Task(Frozen):
     approval: Annotated[Approval | None, Since(4)] = None  # it waits for a person before it is queued
     deploys: Annotated[str | None, Since(5)] = None  # an environment, whose lock it takes before it is queued
     reuse: Annotated[Reuse | None, Since(5)] = None  # the leader looks for an earlier result before it is queued
+    refusal: Annotated[str, Since(6)] = ""  # it fails for this reason instead of being queued
     checkout: Checkout | None = None  # only in a plan that has `git`
     names_env: Annotated[bool, Since(4)] = False  # one of its steps names $PISTAGE_ENV
     hold_s: Annotated[int, Since(4)] = (

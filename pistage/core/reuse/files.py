@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import pairwise
 from typing import Final
@@ -31,6 +31,7 @@ class CommitFiles:
     def __init__(self, listed: bytes) -> None:
         self._listed = listed
         self._digests: dict[tuple[str, ...], str] = {}
+        self._empty: dict[tuple[str, ...], bool] = {}
         self._matches_left = limits.REUSE_MATCHES_MAX
 
     def digest(self, patterns: Sequence[str]) -> str:
@@ -38,23 +39,35 @@ class CommitFiles:
         patterns = ("**", *patterns) if patterns[0].startswith(NOT) else tuple(patterns)
         if patterns == ("**",):
             return hashlib.sha256(self._listed).hexdigest()
-        # A file is selected if some pattern matches it, and no later exclusion. Tasks often share such a term.
-        terms = (
-            (one, *(later for later in patterns[at:] if later.startswith(NOT)))
-            for at, one in enumerate(patterns)
-            if not one.startswith(NOT)
-        )
-        special = self._special
-        submodules = reached_submodules(patterns, [path for path in special if special[path].startswith(_SUBMODULE)])
+        special, terms = self._special, _terms_of(patterns)
+        submodules = reached_submodules(patterns, self._submodules)
         of_git = (path for path in special if shapes_checkout(patterns, path, submodules))
         return _hashed([*map(self._digest_of_term, terms), *(special[path] for path in (*submodules, *of_git))])
+
+    def empty_patterns(self, patterns: Sequence[str]) -> tuple[str, ...]:
+        """Return the patterns that select no file. One that reaches into a submodule is assumed to select some."""
+        return tuple(term[0] for term in _terms_of(patterns) if term != ("**",) and self._is_empty(term))
+
+    def _is_empty(self, term: tuple[str, ...]) -> bool:
+        if term in self._digests:
+            self._empty[term] = self._digests[term] == _hashed(())
+        elif term not in self._empty:
+            paths, passes = self._sorted[0], expression_of_list(term).fullmatch
+            near = (paths[at] for span in self._spans_of(root_of(term[0])) for at in range(span.start, span.stop))
+            self._empty[term] = not any(map(passes, near))
+        return self._empty[term] and not reached_submodules(term, self._submodules)
+
+    def _spans_of(self, root: str) -> list[slice]:
+        """Return the ranges of the sorted paths that are at or below `root`."""
+        paths = self._sorted[0]
+        if not root:
+            return [slice(0, len(paths))]
+        return [slice(bisect_left(paths, root + low), bisect_left(paths, root + high)) for low, high in _AT_OR_BELOW]
 
     def _digest_of_term(self, term: tuple[str, ...]) -> str:
         if term not in self._digests:
             (paths, lines), root = self._sorted, root_of(term[0])
-            spans = [
-                slice(bisect_left(paths, root + low), bisect_left(paths, root + high)) for low, high in _AT_OR_BELOW
-            ]
+            spans = self._spans_of(root)
             near = [line for span in spans for line in lines[span]] if root else lines
             if term != (root,):
                 self._matches_left -= len(near) * len(term)
@@ -81,6 +94,15 @@ class CommitFiles:
         """By path, the lines of submodules and of the files that Git reads itself."""
         pairs = zip(*self._sorted, strict=True)
         return {path: line for path, line in pairs if line.startswith(_SUBMODULE) or ".git" in path}
+
+    @cached_property
+    def _submodules(self) -> list[str]:
+        return [path for path, line in self._special.items() if line.startswith(_SUBMODULE)]
+
+
+def selecting_patterns(patterns: Sequence[str], paths: Collection[str]) -> tuple[str, ...]:
+    """Return the patterns that select at least one of these files."""
+    return tuple(term[0] for term in _terms_of(patterns) if any(map(expression_of_list(term).fullmatch, paths)))
 
 
 def shapes_checkout(patterns: Sequence[str], path: str, submodules: Sequence[str] = ()) -> bool:
@@ -122,6 +144,13 @@ def named_files(digests: Mapping[str, str]) -> dict[str, str]:
 def printable(path: str) -> str:
     """A path as text that JSON and SQLite take, even if its bytes are not UTF-8."""
     return path.encode(errors="surrogateescape").decode(errors="backslashreplace")
+
+
+def _terms_of(patterns: Sequence[str]) -> Iterator[tuple[str, ...]]:
+    """Yield each pattern with the exclusions that follow it. Tasks often share such a term."""
+    for at, one in enumerate(patterns):
+        if not one.startswith(NOT):
+            yield (one, *(later for later in patterns[at:] if later.startswith(NOT)))
 
 
 def _hashed(lines: Sequence[str]) -> str:

@@ -18,7 +18,7 @@ from pistage.core.values.nodes import shortened
 from pistage.value import Frozen, field
 
 #: Raise it when the same inputs could give another result than before, as with a new predefined variable.
-_FORMAT: Final = 1
+_FORMAT: Final = 2
 #: The name of the input that is the checkout.
 FILES: Final = "the checkout"
 _NAMES_MAX: Final = 300  # of the inputs that are kept for explanations
@@ -68,6 +68,7 @@ NOT_KEYED: Final[Mapping[type, Mapping[str, str]]] = {
     Task: {
         "needs": "it only orders tasks: their outputs and artifacts are inputs of their own",
         "skip_reason": "a skipped task has no key",
+        "refusal": "a refused task has no key",
         "late": "the resolved task has the values",
         "matrix": "a job has only its own values",
         "gang": "it only places tasks",
@@ -88,6 +89,7 @@ class TaskInputs(Frozen):
     files: str = ""  # the digest of its checkout
     artifacts: Mapping[str, str] = field(default_factory=dict)  # by the directory that they go to
     secrets: Mapping[str, str] = field(default_factory=dict)  # versions, never values
+    dates: Mapping[str, str] = field(default_factory=dict)  # the variables of its logical date
 
 
 class ResultKey(Frozen):
@@ -106,6 +108,7 @@ def key_of(inputs: TaskInputs) -> ResultKey:
         *((f"the matrix value {name}", value) for name, value in inputs.matrix.items()),
         *((f"the artifact in {place}", digest) for place, digest in inputs.artifacts.items()),
         *((f"the secret {name}", version) for name, version in inputs.secrets.items()),
+        *(("the logical date", variable) for variable in inputs.dates.items()),
         *(("the order of the services", one.name) for one in inputs.task.services),  # it gives their logs their ids
         *_parts_of(with_shared_parameters(inputs.task), ""),
     ):
@@ -115,6 +118,11 @@ def key_of(inputs: TaskInputs) -> ResultKey:
     named[_NAMES_MAX:] = [("further inputs", _hashed(named[_NAMES_MAX:]))] if len(named) > _NAMES_MAX else []
     kept = {shortened(name, 200): digest[:_DIGEST_CHARS] for name, digest in named}
     return ResultKey(key=_hashed(sorted(digests.items())), inputs=kept)
+
+
+def files_key_of(scope: tuple[str, ...], task: str, files: str) -> str:
+    """Return the digest that a task's results share if they are for the same checkout, whatever their other inputs."""
+    return _hashed((scope, task, files))
 
 
 def changed_inputs(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:

@@ -12,7 +12,7 @@ from pistage.core.plans.plan import Step, Task
 from pistage.core.plans.secrets import ID_TOKEN
 
 #: The variables of Pistage that a task with `reuse` does not have.
-RUN_VARIABLE: Final = re.compile(r"PISTAGE_(?:(?:RUN|GIT|SCHEDULE)_\w+|SCHEDULED_AT|ATTEMPT|FENCE|AGENT)")
+RUN_VARIABLE: Final = re.compile(r"PISTAGE_(?:(?:RUN|GIT)_\w+|ATTEMPT|FENCE|AGENT)")
 _VARIABLE: Final = re.compile(r"\b(?:PISTAGE|GITHUB|GITLAB|CI)_[A-Z_]+\b")
 _COMMENT: Final = re.compile(r"^[ \t]*#.*", re.MULTILINE)
 _APART: Final = "move that to a task without 'reuse', and pass files to it as artifacts"
@@ -43,6 +43,11 @@ def obstacles_of(task: Task) -> Iterator[Obstacle]:
         yield Obstacle("it resumes from a checkpoint", "remove 'resume' or 'reuse'")
     if task.checkout is not None and task.checkout.depth != 1:
         yield Obstacle("it has 'checkout.depth', but gets no .git", "write checkout: {depth: 1} in this task")
+
+
+def obstacle_of_action(name: str) -> Obstacle:
+    """Return the obstacle for a task that calls an action with `effects`."""
+    return Obstacle(f"the action '{name}' has effects, which a hit would skip", _APART)
 
 
 def absent_variables(step: Step) -> Iterator[str]:

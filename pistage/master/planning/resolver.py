@@ -143,6 +143,8 @@ def _resolution(due: _DueTask) -> Resolution:
         task: Task = codec.from_json(Task, due.spec)
         needed = [_needed(one, due.needed) for one in due.needed if one.leg_of is None]
         made = resolved(task, needed)
+        if task.refusal and made.skip_reason is None:
+            return Resolution(run_id=due.run_id, position=due.position, failure=task.refusal)
     except (PistageError, ResolutionError) as error:
         return Resolution(run_id=due.run_id, position=due.position, failure=str(error))
     except Exception as bug:  # would stop this leader, and then each of its successors

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final, TypeVar
 
 from pistage.core.machine.repositories.rows import StoredRepository
@@ -41,6 +42,12 @@ class CommitHistory:
     async def list_files(self, commit: str) -> bytes:
         """The output of `git ls-tree -r -z`."""
         return await self._read(lambda mirror: mirror.list_files(commit), commit)
+
+    async def list_earlier_files(self, commit: str, other: str | None) -> bytes:
+        """List the files of `commit`, or those of its merge base with `other`."""
+        if other is not None:
+            commit = await self._read(partial(MasterMirror.merge_base, commit=commit, other=other), commit, other)
+        return await self.list_files(commit)
 
     async def changed_paths(self, since: str, commit: str) -> tuple[str, ...] | None:
         """As that of the mirror, but nothing is fetched."""

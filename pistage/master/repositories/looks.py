@@ -314,7 +314,8 @@ class Looker:
             return event_runs.for_version_4(
                 await event_runs.with_runs(planner, repository.project, event.moves, commits)
             )
-        skipper = None if event.has_new_base else Skipper(replica, repository.id, reader.mirror)  # tasks may read it
+        # Tasks may read the base of a pull request, so none is skipped when it changes.
+        skipper = Skipper(replica, repository.id, reader.mirror, may_skip=not event.has_new_base)
         return await event_runs.with_runs(planner, repository.project, event.moves, commits, skipper)
 
 

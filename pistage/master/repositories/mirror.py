@@ -116,6 +116,15 @@ class MasterMirror:
         """The output of `git ls-tree -r -z`. PistageError `too_large` for more files than a checkout can have."""
         return await self._git("ls-tree", "-r", "-z", commit, output_bytes_max=limits.BUNDLE_FILES_MAX * _CHANGE_BYTES)
 
+    async def list_earlier_files(self, commit: str, other: str | None) -> bytes:
+        """List the files of `commit`, which is fetched if necessary, or those of its merge base with `other`."""
+        await self._ensure(commit)
+        return await self.list_files(commit if other is None else await self.merge_base(commit, other))
+
+    async def merge_base(self, commit: str, other: str) -> str:
+        """Return the best common ancestor of two commits. PistageError if there is none."""
+        return (await self._git("merge-base", commit, other)).decode().strip()
+
     async def changed_paths(self, since: str, commit: str, *, from_merge_base: bool) -> tuple[str, ...] | None:
         """The paths that differ between two commits; None if they are too many, or `since` cannot be had.
 

@@ -3,26 +3,34 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Final
 
 from pistage.core.definition.planner.skips import commits_to_compare, skip_reason_of, with_skips
 from pistage.core.plans.fingerprints import WHOLE_FILE
+from pistage.core.plans.git import GitFacts
+from pistage.core.plans.plan import Plan
 from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.moves import FileRun, FileSkip
+from pistage.core.reuse.files import CommitFiles
+from pistage.errors import PistageError
 from pistage.master.group.replica import Replica
 from pistage.master.repositories.mirror import MasterMirror
-from pistage.master.state.queries.repositories.result_queries import last_results
+from pistage.master.repositories.stale_patterns import StalePatterns
+from pistage.master.state.queries.repositories.result_queries import LastPass, last_passes, last_results
 from pistage.value import replace
 
 _COMPARED_MAX: Final = 20  # commits for one event; usually all tasks have the same, that of the push before
 
 
 class Skipper:
-    """For the runs of one commit, which the mirror has."""
+    """For the runs of one commit, which the mirror has. Unless it `may_skip`, it only checks for stale patterns."""
 
-    def __init__(self, replica: Replica, repository_id: str, mirror: MasterMirror) -> None:
+    def __init__(self, replica: Replica, repository_id: str, mirror: MasterMirror, *, may_skip: bool = True) -> None:
         self._replica, self._repository_id, self._mirror = replica, repository_id, mirror
+        self._may_skip = may_skip
+        self._files: CommitFiles | None = None
         self._changed: dict[str, tuple[str, ...] | None] = {}  # by the commit that it was compared with
 
     async def apply(self, run: FileRun, commit: Commit, stands_for: Sequence[str]) -> tuple[FileRun | FileSkip, str]:
@@ -34,6 +42,12 @@ class Skipper:
             return run, ""
         async with self._replica.reader.snapshot() as snapshot:
             results = await last_results(snapshot, self._repository_id, commit.git, stands_for)
+            passes = await last_passes(snapshot, self._repository_id, commit.git, "paths")
+        if failures := await self._stale_patterns(run.plan, commit.git, passes):
+            run = replace(run, plan=_with_failures(run.plan, failures))
+        if WHOLE_FILE in failures or not self._may_skip:
+            return run, ""
+        results = {task: last for task, last in results.items() if not failures or task not in {*failures, WHOLE_FILE}}
         since = {
             other: replace(commit, changed=await self._changed_between(other, commit.git.commit))
             for other in commits_to_compare(run.plan, results)
@@ -44,7 +58,32 @@ class Skipper:
                 return FileSkip(file=commit.git.file, fingerprint=one), skip_reason_of(one, results[WHOLE_FILE])
         return replace(run, plan=plan), ""
 
+    async def _stale_patterns(self, plan: Plan, git: GitFacts, passes: Mapping[str, LastPass]) -> dict[str, str]:
+        """Return the reason for each task that fails because a pattern of its `paths` is stale."""
+        checked = [one for one in plan.fingerprints if one.paths and one.task in passes]
+        if not checked or (files := await self._list_files(git.commit)) is None:
+            return {}
+        stale, failures = StalePatterns(self._mirror.list_earlier_files, git), {}
+        empty = await asyncio.to_thread(lambda: [files.empty_patterns(one.paths) for one in checked])
+        for one, patterns in zip(checked, empty, strict=True):
+            key = "on.paths" if one.task == WHOLE_FILE else "paths"
+            if failure := await stale.failure(key, one.paths, patterns, passes[one.task]):
+                failures[one.task] = failure
+        return failures
+
+    async def _list_files(self, commit: str) -> CommitFiles | None:
+        if self._files is None:
+            with suppress(PistageError):  # too many files for a checkout, which then reports that
+                self._files = CommitFiles(await self._mirror.list_files(commit))
+        return self._files
+
     async def _changed_between(self, other: str, commit: str) -> tuple[str, ...] | None:
         if other not in self._changed and len(self._changed) < _COMPARED_MAX:
             self._changed[other] = await self._mirror.changed_paths(other, commit, from_merge_base=False)
         return self._changed.get(other)
+
+
+def _with_failures(plan: Plan, failures: Mapping[str, str]) -> Plan:
+    """Return the plan in which these tasks fail. A failure for the whole file applies to every task."""
+    of_file = failures.get(WHOLE_FILE, "")
+    return replace(plan, tasks=tuple(replace(one, refusal=failures.get(one.name, of_file)) for one in plan.tasks))

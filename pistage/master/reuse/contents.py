@@ -20,12 +20,20 @@ from pistage.git import working_files as tree
 from pistage.git.personal import run_git_in_tree
 from pistage.master.files.bundle_reader import BundleReader
 from pistage.master.repositories.history import CommitHistory
+from pistage.value import Frozen
 from pistage.wire.bundles import BundleEntry
 
 Patterns = tuple[str, ...]
 _GIT_S: Final = 60.0
 _RECENT_BYTES: Final = 16 * limits.MIB
 _MODES: Final = {tree.REGULAR: 0o644, tree.EXECUTABLE: 0o755, tree.LINK: 0o777}
+
+
+class SelectedFiles(Frozen):
+    """The digest of the files that a list of patterns selects in a commit, and the patterns that select none."""
+
+    digest: str
+    empty: Patterns
 
 
 class ContentDigests:
@@ -42,10 +50,17 @@ class ContentDigests:
     ) -> None:
         self._bundles, self._history_of, self._opened_trees = bundles, history_of, opened_trees
         self._recent: Recent[str] = Recent(_RECENT_BYTES)
+        self._selections: Recent[SelectedFiles] = Recent(_RECENT_BYTES)
 
     async def of_commit(self, repository: StoredRepository, commit: str, wanted: Sequence[Patterns]) -> list[str]:
         """A digest for each list of patterns. The commit is listed at most once."""
-        known = [self._recent.get((repository.id, commit, one)) for one in wanted]
+        return [one.digest for one in await self.selections(repository, commit, wanted)]
+
+    async def selections(
+        self, repository: StoredRepository, commit: str, wanted: Sequence[Patterns]
+    ) -> list[SelectedFiles]:
+        """Return what each list of patterns selects in a commit. The commit is listed at most once."""
+        known = [self._selections.get((repository.id, commit, one)) for one in wanted]
         if None not in known:
             return list(filter(None, known))
         try:
@@ -53,10 +68,14 @@ class ContentDigests:
                 listed = await self._history_of(repository).list_files(commit)
         except TimeoutError:
             raise PistageError(Code.UNAVAILABLE, f"the commit was not fetched within {_GIT_S:g} s") from None
-        digests = await asyncio.to_thread(lambda: list(map(CommitFiles(listed).digest, wanted)))
-        for patterns, digest in zip(wanted, digests, strict=True):
-            self._recent.keep((repository.id, commit, patterns), digest, sum(map(len, patterns)))
-        return digests
+        found = await asyncio.to_thread(_selections_in, CommitFiles(listed), wanted)
+        for patterns, selected in zip(wanted, found, strict=True):
+            self._selections.keep((repository.id, commit, patterns), selected, sum(map(len, patterns)))
+        return found
+
+    async def list_earlier_files(self, repository: StoredRepository, commit: str, other: str | None) -> bytes:
+        """List the files of `commit`, or those of its merge base with `other`."""
+        return await self._history_of(repository).list_earlier_files(commit, other)
 
     async def changed(self, repository: StoredRepository, old: str, new: str, patterns: Patterns) -> list[str]:
         """The files in the digest that differ between two commits; none if that is not known at once."""
@@ -94,6 +113,10 @@ class ContentDigests:
         """PistageError unless the masters have every block of these artifacts. No content is read."""
         for bundle in bundles:
             await self._bundles.refuse_unless_whole(await self._bundles.root(bundle))
+
+
+def _selections_in(files: CommitFiles, wanted: Sequence[Patterns]) -> list[SelectedFiles]:
+    return [SelectedFiles(digest=files.digest(one), empty=files.empty_patterns(one)) for one in wanted]
 
 
 def _among(paths: Sequence[str], patterns: Patterns) -> list[str]:

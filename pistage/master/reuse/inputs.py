@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Mapping
+from functools import partial
 from sqlite3 import Row
 
 from pistage.core import codec
@@ -15,17 +16,21 @@ from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.plan import Task
 from pistage.core.plans.registries import registries_of
 from pistage.core.plans.resolved_tasks import texts_of, with_late_values
+from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.plans.secrets import SECRET_GIVEN, SECRET_OF_REGISTRY, SecretRule
-from pistage.core.reuse.files import digest_of_files, named_files
-from pistage.core.reuse.keys import ResultKey, TaskInputs, key_of
+from pistage.core.reuse.dates import date_variables
+from pistage.core.reuse.files import digest_of_files, named_files, selecting_patterns
+from pistage.core.reuse.keys import ResultKey, TaskInputs, files_key_of, key_of
 from pistage.core.reuse.obstacles import obstacles_of
 from pistage.core.values.parameters import loads
 from pistage.errors import Code, PistageError
 from pistage.master.group.replica import Replica
+from pistage.master.repositories.stale_patterns import StalePatterns, failure_for
 from pistage.master.reuse.contents import ContentDigests, Patterns
 from pistage.master.secrets.attempt_secrets import refuse_unless_for_task
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import file_queries, reuse_queries
+from pistage.master.state.queries.repositories.result_queries import LastPass
 from pistage.value import Frozen, field, replace
 
 
@@ -37,6 +42,8 @@ class DueRun(Frozen):
     repository: StoredRepository | None
     patterns: tuple[Patterns, ...]
     owners: Mapping[int, CacheOwner]  # of the due tasks, by position
+    scheduled: ScheduledTime | None = None
+    last_passes: Mapping[str, LastPass] = field(default_factory=dict)  # by task
 
 
 class KeyedTask(Frozen):
@@ -45,10 +52,15 @@ class KeyedTask(Frozen):
     task: Task
     key: ResultKey
     files: str = ""
+    files_key: str = ""
+    patterns: Patterns = ()  # those that select files in a working tree
+    failure: str = ""  # set if a pattern is stale
 
 
 class _Files(Frozen):
     digest: str = ""
+    empty: Patterns = ()  # the patterns that select no file
+    selecting: Patterns = ()  # the others, for a working tree
     named: Mapping[str, str] = field(default_factory=dict)
 
 
@@ -59,6 +71,10 @@ class KeyMaker:
         self._replica, self._contents, self._run = replica, contents, run
         self._files: dict[tuple[Patterns, bool], _Files] = {}
         self._problem: PistageError | None = None  # of the commit, which is not tried again in this round
+        self._stale: StalePatterns | None = None
+        if run.repository is not None and run.git is not None:
+            list_files = partial(contents.list_earlier_files, run.repository)
+            self._stale = StalePatterns(list_files, run.git, is_retry=run.row["retry_of"] is not None)
 
     async def keyed(self, due: Row) -> KeyedTask:
         """PistageError, with a sentence for people, if the task can have no key."""
@@ -79,11 +95,33 @@ class KeyMaker:
             files=files.digest,
             artifacts=artifacts,
             secrets=secrets,
+            dates=self._dates_of(task),
         )
         key = await asyncio.to_thread(key_of, inputs)
         is_of_tree = self._run.git is not None and self._run.git.event is GitEvent.LOCAL
         key = replace(key, inputs={**key.inputs, **files.named})
-        return KeyedTask(task=task, key=key, files=files.digest if is_of_tree else "")
+        return KeyedTask(
+            task=task,
+            key=key,
+            files=files.digest if is_of_tree else "",
+            files_key=files_key_of((owner.project, owner.pipeline, owner.repository_id), task.name, files.digest),
+            patterns=files.selecting,
+            failure=await self._stale_patterns(task, files, self._run.last_passes.get(due["planned_name"])),
+        )
+
+    def _dates_of(self, task: Task) -> dict[str, str]:
+        dates, nominal = date_variables(task, self._run.scheduled, self._run.git), self._run.row["nominal"]
+        return dates if nominal is None else dates | {"PISTAGE_SCHEDULED_AT": str(nominal)}
+
+    async def _stale_patterns(self, task: Task, files: _Files, last: LastPass | None) -> str:
+        if task.reuse is None or last is None:
+            return ""
+        if self._stale is not None:
+            return await self._stale.failure("reuse.paths", task.reuse.paths, files.empty, last)
+        # A working tree may have switched to a branch that never had the files.
+        stale = [] if task.reuse.is_fresh else [one for one in files.empty if one in last.patterns]
+        failure = failure_for("reuse.paths", stale, last)
+        return failure and f"{failure}; --fresh accepts the working tree as it is"
 
     async def _files_of(self, task: Task) -> _Files:
         if task.checkout is None or task.reuse is None or (git := self._run.git) is None:
@@ -92,7 +130,7 @@ class KeyMaker:
         wanted = (patterns, is_of_tree and task.checkout.has_submodules)
         if wanted not in self._files and is_of_tree:
             digests = await self._contents.of_tree(git.directory, patterns, has_submodules=wanted[1])
-            self._files[wanted] = await asyncio.to_thread(_of_tree, digests)
+            self._files[wanted] = await asyncio.to_thread(_of_tree, digests, patterns)
         elif wanted not in self._files:
             await self._read_commit(git.commit)
         return self._files[wanted]
@@ -102,12 +140,14 @@ class KeyMaker:
             raise PistageError(Code.NOT_FOUND, "its repository was removed")
         if self._problem is None:
             try:
-                digests = await self._contents.of_commit(self._run.repository, commit, self._run.patterns)
+                found = await self._contents.selections(self._run.repository, commit, self._run.patterns)
             except PistageError as problem:
                 self._problem = PistageError(problem.code, f"the files of the commit are unknown: {problem}")
             else:
-                pairs = zip(self._run.patterns, digests, strict=True)
-                self._files |= {(patterns, False): _Files(digest=digest) for patterns, digest in pairs}
+                pairs = zip(self._run.patterns, found, strict=True)
+                self._files |= {
+                    (patterns, False): _Files(digest=one.digest, empty=one.empty) for patterns, one in pairs
+                }
                 return
         raise self._problem
 
@@ -117,8 +157,14 @@ def _resolved(due: Row) -> Task:
     return replace(task, name=due["name"], constraints=demands.from_json(due["demand"]).constraints)
 
 
-def _of_tree(digests: Mapping[str, str]) -> _Files:
-    return _Files(digest=digest_of_files(sorted(digests), digests), named=named_files(digests))
+def _of_tree(digests: Mapping[str, str], patterns: Patterns) -> _Files:
+    selecting = selecting_patterns(patterns, digests)
+    return _Files(
+        digest=digest_of_files(sorted(digests), digests),
+        empty=tuple(one for one in patterns if one not in selecting),
+        selecting=selecting,
+        named=named_files(digests),
+    )
 
 
 async def _secret_versions(snapshot: Snapshot, run: Row, position: int, task: Task) -> dict[str, str]:

@@ -51,12 +51,14 @@ class MissExplainer:
             why = f"only {ref_text(same['git_ref'])} reads its results"
         elif same["has_failed_step"]:
             why = "one of its steps failed"
+        elif same["has_failed_attempt"]:
+            why = "one of its attempts failed"
         elif same["run_id"] > self._run.row["id"]:
             why = "a run reuses only the results of older runs"
         elif same["until"] is not None:
             why = "its result has expired (reuse.for)"
         else:
-            why = "its result was removed, or its inputs changed while it ran"
+            why = "its result was removed, the task has failed on these files, or its inputs changed while it ran"
         return f"{title} passed with the same inputs, but {why}"
 
     async def _changes_since(self, last: Row, keyed: KeyedTask) -> str:

@@ -11,7 +11,7 @@ from typing import Final
 
 from pistage.core import codec, limits
 from pistage.core.changes import RunEnded
-from pistage.core.commands import DecideReuse, ReuseDecision
+from pistage.core.commands import DecideReuse, ReuseDecision, versions
 from pistage.core.machine import Outcome
 from pistage.core.model import AgentInfo
 from pistage.core.plans.plan import Plan, Task
@@ -24,7 +24,7 @@ from pistage.master.reuse.inputs import DueRun, KeyedTask, KeyMaker
 from pistage.master.reuse.misses import MissExplainer
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import reuse_queries
-from pistage.master.state.queries.repositories import repository_queries
+from pistage.master.state.queries.repositories import repository_queries, result_queries
 from pistage.value import replace
 
 log = logging.getLogger(__name__)
@@ -90,6 +90,10 @@ class _Round:
         try:
             keyed = await self._keys.keyed(due)
             made = replace(made, key=keyed.key.key, files=keyed.files)
+            if self._replica.command_version >= versions.FAILED_ATTEMPTS_SINCE:
+                made = replace(made, files_key=keyed.files_key, patterns=keyed.patterns, failure=keyed.failure)
+            if made.failure:
+                return replace(made, reason="a pattern of reuse.paths is stale")
             source_id, reason = await self._look_up(keyed)
         except PistageError as problem:
             return replace(made, reason=problem.message)
@@ -122,9 +126,15 @@ class _Round:
 async def _load_run(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> DueRun:
     row = await reuse_queries.run(snapshot, run_id)
     repository = row["repository_id"] and await repository_queries.with_id(snapshot, row["repository_id"])
+    plan: Plan = codec.from_json(Plan, row["plan"])
+    passes = plan.git and await result_queries.last_passes(
+        snapshot, row["repository_id"] or "", plan.git, "reuse.paths", tree=(row["project"], row["name"])
+    )
     return DueRun(
         row=row,
-        git=codec.from_json(Plan, row["plan"]).git,
+        git=plan.git,
+        scheduled=plan.scheduled,
+        last_passes=passes or {},
         repository=repository,
         patterns=tuple(await reuse_queries.patterns_of(snapshot, run_id)) if repository else (),
         owners=await reuse_queries.owners_in(snapshot, run_id, due),

@@ -285,8 +285,8 @@ _OF_REUSE = (
         "pipelines-share-results",
         "a task reuses that of another pipeline",
         "master.reuse.inputs",
-        "owner.pipeline, ",
-        "",
+        "owner.pipeline, owner.action",
+        "owner.action",
     ),
     _mutant(
         "every-ref-is-read",

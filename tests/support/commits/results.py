@@ -84,6 +84,7 @@ class ResultOracle:
         self.runs: dict[str, BuildRun] = {}
         self.ledger = Ledger()
         self._refs: set[str] = set()
+        self._retried: dict[str, str] = {}  # the run that each retry repeats
         self._fates: dict[Inputs, str] = {}  # what has last ended a result, for the counts
 
     def inputs_of(self, job: Job) -> Inputs:
@@ -103,7 +104,7 @@ class ResultOracle:
         self._forget("its ref was deleted", lambda ref, _, __: ref not in refs)
 
     def note_retry(self, run_id: str, retry_of: str, kept: Iterable[str]) -> None:
-        ledger = self.ledger
+        ledger, self._retried[run_id] = self.ledger, retry_of
         for name in (one for one in kept if (retry_of, one) in ledger.made):
             ledger.made[run_id, name] = ledger.made[retry_of, name]
             self._reached["hit kept by a retry"] += (retry_of, name) in ledger.hits
@@ -117,6 +118,8 @@ class ResultOracle:
         ledger, run = self.ledger, self.runs[job[0]]
         until = at + 1_000 * DURATIONS_S[run.commit.file.task_of(job[1]).lasts]
         ledger.made[job] = made = Made(job, product, bundle, self._sessions.image, until)
+        if self._is_dated(run.id):  # its key has a date, and runs with a date reuse nothing
+            return
         if job in ledger.keyed and run.changes_results and run.id not in ledger.debugged and run.ref in self._refs:
             ledger.results[run.ref, self.inputs_of(job)] = made
             self._fates.pop(self.inputs_of(job), None)
@@ -125,7 +128,8 @@ class ResultOracle:
         self.ledger.failed.add(job[0])
         if job in self.ledger.keyed and self.runs[job[0]].changes_results:
             failed = self.inputs_of(job)
-            self._forget("a failure", lambda _, inputs, __: inputs == failed)
+            same = (failed.pipeline, failed.name, failed.files)
+            self._forget("a failure", lambda _, one, __: (one.pipeline, one.name, one.files) == same)
 
     def note_removed_artifact(self, home: Job) -> None:
         self.ledger.removed.add(home)
@@ -255,6 +259,11 @@ class ResultOracle:
             if self.ledger.made[job].home == home and at < hit_at + keep_ms:
                 raise Violation("whole", f"the artifact of {job[1]} in {self.runs[job[0]]} expires before its time")
         self._reached["artifact expired"] += 1
+
+    def _is_dated(self, run_id: str) -> bool:
+        return self.runs[run_id].kind == "schedule" or (
+            run_id in self._retried and self._is_dated(self._retried[run_id])
+        )
 
     def _may_be_gone(self, made: Made) -> bool:
         return made.home in self.ledger.removed or made.home[0] in self.ledger.dropped

@@ -122,6 +122,15 @@ _OF_STRUCTURE: Final = (
         json_name="mayFail",
     ),
     KeySpec("async", "Run in the background when this pipeline is called as an action.", boolean(), Where.DEFINITION),
+    KeySpec(
+        "effects",
+        "Whether this action changes something outside its task: `true`, `false`, or a condition.",
+        word(),
+        Where.DEFINITION,
+        more="Its callers cannot have [`reuse`](../guides/result-reuse.md#tasks-that-cannot-be-reused).",
+        home=WHOLE_DEFINITION,
+        is_minor=True,
+    ),
     KeySpec("async", "Run the step in the background.", boolean(), Where.STEP),
     KeySpec(
         "inputs",

@@ -400,6 +400,8 @@ class Expander(Mutable, kw_only=False):
         own = evaluate_when(definition.when, inner_scope, self.renderer, definition.report)
         skip_reason = use.skip_reason or verdict.skip_reason or own.skip_reason
         conditions = _with(_with(use.conditions, verdict), own)
+        if spot.task.has_reuse and not skip_reason and self._has_effects(definition, inner_scope):
+            spot.task.actions_with_effects.append(definition.name)
         spot.task.add_constraints(None if skip_reason else beside.constraints, conditions)
         return Use(
             definition=definition,
@@ -416,6 +418,11 @@ class Expander(Mutable, kw_only=False):
             is_file=self.library.is_file(name),
             caller=use.caller or (report, step.node),
         )
+
+    def _has_effects(self, action: Definition, scope: Scope) -> bool:
+        """Evaluate the action's `effects`. A condition whose value is not known yet counts as true."""
+        node = action.node.get("effects")
+        return node is not None and evaluate_when(node, scope, self.renderer, action.report).skip_reason is None
 
     def _check_usage(self, report: DocumentReport, with_: MapNode, used: UsedParameters, action: str = "") -> None:
         """Report parameters in a `with` that nothing uses.

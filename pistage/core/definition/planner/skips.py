@@ -20,6 +20,7 @@ from pistage.value import Frozen, replace
 
 _SHORT_COMMIT_CHARS: Final = 7
 _DIGEST_BYTES: Final = 16
+_READ_BY_GIT: Final = ("**/.gitattributes", ".gitmodules")  # they shape a checkout
 
 
 class LastResult(Frozen):
@@ -46,7 +47,9 @@ def fingerprints_of(plan: Plan, paths: Mapping[str, NameFilter]) -> tuple[Finger
     for name in (name for name in flow.tasks if name in paths or flow.outputs[name]):
         sources = sorted(flow.all_sources_of([name]))
         if name in paths or not paths.keys().isdisjoint(sources):
-            digest = _hashed(" ".join(own[one] for one in (name, *sources)))
+            # Earlier releases ignored the files of sources without `paths`, so their results must not match.
+            unfiltered = (f"files of {one}" for one in sources if one not in paths)
+            digest = _hashed(" ".join([*(own[one] for one in (name, *sources)), *unfiltered]))
             patterns = paths[name].patterns if name in paths else ()
             found.append(Fingerprint(task=name, definitions=(digest,), paths=patterns))
     if WHOLE_FILE in paths:
@@ -96,14 +99,24 @@ def _holding(
 
     @cache
     def is_unchanged(commit: str, name: str) -> bool:
-        return name not in filters or changes[commit].reason_to_skip(filters[name]) is not None
+        files = filters[name] if name in filters else _files_without_paths(flow.tasks[name])
+        return changes[commit].reason_to_skip(files) is not None
+
+    def compared_for(name: str) -> frozenset[str]:
+        """A task without `paths` runs in any case, so only the files of its sources count."""
+        return flow.all_sources_of({name} - {WHOLE_FILE}) | ({name} & filters.keys())
 
     return {
         one.task: last
         for one in plan.fingerprints
         if (last := _of_same_definition(one, results))
-        and all(is_unchanged(last.commit, name) for name in {one.task, *flow.all_sources_of({one.task} - {WHOLE_FILE})})
+        and all(is_unchanged(last.commit, name) for name in sorted(compared_for(one.task)))
     }
+
+
+def _files_without_paths(task: Task) -> NameFilter:
+    """Return the files that a task without `paths` may read: those of its `reuse.paths`, else the whole commit."""
+    return NameFilter() if task.reuse is None else NameFilter((*task.reuse.paths, *_READ_BY_GIT))
 
 
 def _of_same_definition(fingerprint: Fingerprint, results: Mapping[str, LastResult]) -> LastResult | None:

@@ -120,6 +120,7 @@ class TaskBuilder(Mutable, kw_only=False):
     artifacts: frozenset[str] = frozenset()
     has_reports: bool = False
     has_reuse: bool = False
+    actions_with_effects: list[str] = field(default_factory=list)  # those that it calls
     checkout: Checkout | None = None
     retry: Retry = field(default_factory=Retry)  # unless its settings have one
     takes_matrix: bool = False  # from the action that is all of the task

@@ -192,7 +192,7 @@ def _task(expander: Expander, use: Use, group: GroupSource, needed: Sequence[Gro
         **builder.task_fields(settings),
     )
     _check_containers(task, group, expanded.image, expander.renderer, use.definition.report)
-    return with_reuse(task, group.reuse, use.definition.report)
+    return with_reuse(task, group.reuse, use.definition.report, actions_with_effects=builder.actions_with_effects)
 
 
 def _check_containers(

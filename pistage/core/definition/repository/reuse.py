@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import posixpath
+from collections.abc import Sequence
 from typing import Final
 
 from pistage.core.definition.document import schemas
@@ -17,7 +18,7 @@ from pistage.core.paths.filters import expression_of_list
 from pistage.core.paths.selection import root_of
 from pistage.core.plans.plan import Task
 from pistage.core.plans.reuse import Reuse
-from pistage.core.reuse.obstacles import absent_variables, obstacles_of
+from pistage.core.reuse.obstacles import absent_variables, obstacle_of_action, obstacles_of
 from pistage.core.values.nodes import MapNode, Node, ScalarNode, is_true, shortened
 from pistage.core.values.scalars import ScalarKind
 from pistage.value import replace
@@ -34,11 +35,19 @@ def reuse_schema() -> Schema:
     return schemas.any_of(schemas.boolean(), schemas.mapping(REUSE))
 
 
-def with_reuse(task: Task, node: Node | None, report: DocumentReport) -> Task:
+def with_reuse(
+    task: Task, node: Node | None, report: DocumentReport, *, actions_with_effects: Sequence[str] = ()
+) -> Task:
     """The task with the `reuse` in `node`. What a result could not replace is an error."""
     if node is None or (reuse := _reuse_field(report, node)) is None:
         return task
     name = shortened(task.name, 40)
+    if actions_with_effects:
+        # A schedule or an action that an earlier release accepted keeps working, without `reuse`.
+        reason, hint = obstacle_of_action(shortened(actions_with_effects[0], 40))
+        message = f"the task '{name}' cannot be reused: {reason}"
+        report.slip(node, "not-reusable", message, hint, effect="; it always runs")
+        return task
     for obstacle in obstacles_of(task):
         report.error(node, "not-reusable", f"the task '{name}' cannot be reused: {obstacle.reason}", obstacle.hint)
     for variable in dict.fromkeys(one for step in task.steps() for one in absent_variables(step)):

@@ -6,6 +6,7 @@ from typing import Final
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
+from pistage.core.machine import task_results
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.runs import attempts, states
 from pistage.core.machine.task_results import REUSABLE
@@ -15,7 +16,8 @@ _DUE: Final = """
 SELECT name, leg_of FROM task WHERE run_id = ? AND position = ? AND state = 'pending' AND reuse_state = 'due'
 """
 _KEEP_KEY: Final = """
-INSERT INTO task_key (run_id, position, key, files, decided, reason, images, inputs) VALUES (?, ?, ?, ?, ?, ?, '{}', ?)
+INSERT INTO task_key (run_id, position, key, files, decided, reason, images, inputs, files_key, patterns)
+VALUES (?, ?, ?, ?, ?, ?, '{}', ?, ?, ?)
 """
 _MISS: Final = "UPDATE task SET reuse_state = 'miss' WHERE run_id = ? AND position = ?"
 _HIT: Final = """
@@ -46,7 +48,9 @@ def decide(tx: Transaction, command: c.DecideReuse) -> dict[str, object]:
             continue
         _keep_key(tx, one, "its result was removed just now" if one.source_id else one.reason)
         tx.db.execute(_MISS, task.id)
-        if row[1] is None:  # a matrix queues its jobs when the run is settled
+        if one.failure:
+            states.end_task(tx, task, State.PENDING, State.FAILED, one.failure)
+        elif row[1] is None:  # a matrix queues its jobs when the run is settled
             states.queue_task(tx, task)
     for run_id in changed:
         states.settle(tx, run_id)
@@ -66,10 +70,12 @@ def _take_result(tx: Transaction, task: TaskKey, decision: c.ReuseDecision) -> b
             attempts.add_notes(tx, task.run_id, notes)
             tx.record(task.run_id, "task_reused", task=task.name, run=source_id, notes=list(notes))
             states.end_task(tx, task, State.PENDING, State.SUCCEEDED, f"reused from {title}")
+            task_results.note_pass(tx, task)
             return True
     return False
 
 
 def _keep_key(tx: Transaction, decision: c.ReuseDecision, reason: str) -> None:
     told = (reason[: limits.REASON_CHARS_MAX], codec.canonical_json(decision.inputs))
-    tx.db.execute(_KEEP_KEY, (decision.run_id, decision.position, decision.key, decision.files, tx.index, *told))
+    head = (decision.run_id, decision.position, decision.key, decision.files, tx.index)
+    tx.db.execute(_KEEP_KEY, (*head, *told, decision.files_key, codec.canonical_json(decision.patterns)))

@@ -193,11 +193,13 @@ def end(
 ) -> None:
     """End a running attempt, and with it its task, unless the task is retried."""
     row = tx.db.execute(_ENDING, (attempt_id,)).fetchone()
-    *key, state, failures, reuse_state, cancel_reason, unplaced_at = row[:8]
-    timings.note_end(tx, row[8:], at or tx.at)
+    *key, state, failures, reuse_state, cancel_reason, unplaced_at, git_event = row[:9]
+    timings.note_end(tx, row[9:], at or tx.at)
     if unplaced_at is not None:
         tx.db.execute(_NOTE_PLACE, (False, tx.at, attempt_id))
     key = TaskKey(*key)
+    if reuse_state is not None and not is_returned:
+        task_results.note_attempt(tx, key, result.state, observed)
     _close(tx, attempt_id, result, at or tx.at)
     counted: dict[str, int] = json.loads(failures)
     if is_returned and (times := returns.take_back(tx, key, attempt_id, result)) is not None:
@@ -217,6 +219,8 @@ def end(
         tx.db.execute(_KEEP_OUTPUTS, (*key.id, outputs))
     if reuse_state is not None:
         task_results.note_end(tx, key, result.state, observed)
+    if git_event is not None and result.state is State.SUCCEEDED:
+        task_results.note_pass(tx, key)
     states.end_task(tx, key, State(state), result.state, result.reason)
     if not _is_one_of_many(tx, key, result):
         states.settle(tx, key.run_id)
@@ -346,7 +350,7 @@ _REPORTED = f"SELECT attempt.fence, attempt.state, attempt.run_id, task.name {_O
 _STARTING = f"SELECT attempt.fence, attempt.state, attempt.run_id, task.name, {timings.COLUMNS} {_OF_ATTEMPT}"
 _ENDING = f"""
 SELECT attempt.run_id, attempt.position, task.name, task.state, task.failures, task.reuse_state, {CANCEL_REASON},
-task.unplaced_at, {timings.COLUMNS} {_OF_ATTEMPT}
+task.unplaced_at, run.git_event, {timings.COLUMNS} {_OF_ATTEMPT}
 """
 
 

@@ -369,7 +369,12 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
 
 def _is_late(task: Task) -> bool:
     """Whether the leader must make something of it known before it can be queued, or its approval be asked for."""
-    return bool(task.late) or task.matrix is not None or task.approval is not None or task.deploys is not None
+    return (
+        bool(task.late or task.refusal)
+        or task.matrix is not None
+        or task.approval is not None
+        or task.deploys is not None
+    )
 
 
 def _first_moves(

@@ -17,7 +17,7 @@ from pistage.core.commands.versions import SERVICE_LOGS_SINCE
 from pistage.core.machine.access.walls import HAS_WALLS
 from pistage.core.machine.runs.legs import SPEC
 from pistage.core.model import AgentInfo, Feature, Result, State
-from pistage.core.plans.changes import as_approved, with_date_exported, with_shared_mounts_read_only
+from pistage.core.plans.changes import as_approved, with_date_exported, with_exports, with_shared_mounts_read_only
 from pistage.core.plans.external_names import ReservedNameError, with_external_names
 from pistage.core.plans.late_values import LateKind
 from pistage.core.plans.plan import FailureClass, Plan, Task
@@ -25,6 +25,7 @@ from pistage.core.plans.registries import registries_of
 from pistage.core.plans.resolved_tasks import texts_of, with_late_values
 from pistage.core.plans.secrets import SECRET_OF_REGISTRY
 from pistage.core.plans.shared_parameters import with_shared_parameters
+from pistage.core.reuse.dates import date_variables
 from pistage.core.values.parameters import loads
 from pistage.errors import PistageError
 from pistage.master.state.database import Snapshot
@@ -114,6 +115,8 @@ def _assignment(row: Row) -> wire.Assign:
         task = with_shared_mounts_read_only(task, head.volumes)
     if head.scheduled is not None and not _has(row["info"], Feature.DATES):
         task, head = with_date_exported(task, head.scheduled), replace(head, scheduled=None)
+    elif task.reuse is not None and not _has(row["info"], Feature.DATED_REUSE):
+        task = with_exports(task, date_variables(task, head.scheduled, head.git))
     return wire.Assign(
         attempt_id=row["id"],
         fence=row["fence"],

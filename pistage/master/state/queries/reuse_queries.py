@@ -28,13 +28,15 @@ _DUE_RUNS: Final = f"""
 SELECT id, {IS_HELD} FROM run WHERE id IN (SELECT run_id FROM task INDEXED BY task_key_due WHERE {_IS_DUE}) ORDER BY id
 """
 _DUE_TASKS: Final = f"""
-SELECT task.position, task.name, task.demand, {SPEC} AS spec, task_values.late, task_values.matrix
+SELECT task.position, task.name, task.demand, {SPEC} AS spec, task_values.late, task_values.matrix,
+  (SELECT name FROM task AS planned WHERE planned.run_id = task.run_id
+   AND planned.position = COALESCE(task.leg_of, task.position)) AS planned_name
 FROM task INDEXED BY task_key_due LEFT JOIN task_values USING (run_id, position)
 WHERE task.run_id = ? AND {_IS_DUE} ORDER BY task.position LIMIT ?
 """
 _RUN: Final = """
-SELECT id, project, name, plan, is_untrusted, repository_id, retry_of,
-  nominal IS NOT NULL OR git_event IS 'schedule' AS is_scheduled
+SELECT id, project, name, plan, is_untrusted, repository_id, retry_of, nominal,
+  nominal IS NOT NULL OR is_backfill OR git_event IS 'schedule' AS is_scheduled
 FROM run WHERE id = ?
 """
 _PATTERNS: Final = """
@@ -53,6 +55,8 @@ LEFT JOIN agent ON agent.id = attempt.agent_id WHERE task_key.run_id = ?1 AND ta
 """
 _LAST_WITH_KEY: Final = f"""
 SELECT run.id AS run_id, {HAS_FAILED_STEP} AS has_failed_step,
+  EXISTS (SELECT 1 FROM attempt WHERE (attempt.run_id, attempt.position) = (task.run_id, task.position)
+          AND attempt.state = 'failed') AS has_failed_attempt,
   run.name || '#' || run.number AS title, task.state, run.is_untrusted, run.git_ref, run.debugged IS NOT NULL
   OR EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id AND hold.task = task.name) AS is_debugged,
   (SELECT until FROM task_result WHERE run_id = run.id AND task = task.name AND key != '') AS until

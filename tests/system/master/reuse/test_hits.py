@@ -128,11 +128,12 @@ async def test_a_failure_is_never_stored_and_removes_an_earlier_success(api: Api
     assert (await run(api, text)).shown["state"] == "failed"
 
 
-async def test_a_task_that_passes_in_a_retry_or_by_an_action_is_stored(api: Api, tmp_path: Path) -> None:
+async def test_a_task_leaves_a_result_only_if_it_passes_without_a_retry(api: Api, tmp_path: Path) -> None:
     action = f"name: Twice\nrun: test -e {tmp_path}/tried || ! touch {tmp_path}/tried"
     assert (await api.call("PUT", "/api/v1/actions/Twice", data=action))[0] == 201
     text = "name: Nested\ntasks:\n  main: {reuse: true, retry: {limit: 1, backoff: {initial: 10ms}}, dep: Twice}"
     assert len((await run(api, text)).tasks["main"]["attempts"]) == 2
+    assert (await run(api, text)).miss() == "Nested#1 passed with the same inputs, but one of its attempts failed"
     assert (await run(api, text)).hits == ["main"]
     await api.call("PUT", "/api/v1/actions/Twice", data="name: Twice\nrun: exit 1")
     assert (await run(api, text)).shown["state"] == "failed"

@@ -34,7 +34,7 @@ def facts(number: int) -> dict[str, Any]:
         "is_traced": bool(number % 2),
         "run_url": f"http://pistage/{number}",
         "scheduled": logical_time(None, number * 10**12),
-        "scheduled_at": number * 10**12,
+        "scheduled_at": 10**12,  # it is in the key
         **dict.fromkeys(("fence", "number", "run_number"), number),
     }
 

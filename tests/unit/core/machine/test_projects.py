@@ -261,7 +261,7 @@ def test_the_removal_knows_every_table_that_has_projects(cluster: Cluster) -> No
         " WHERE tables.type = 'table' AND columns.name IN ('project', 'projects')"
     )
     of_runs = {"run", "pipeline", "approval", "delivery", "cache", "retention", "project_stored", "run_count"}
-    of_runs.add("untrusted_stored")
+    of_runs |= {"untrusted_stored", "last_pass"}
     of_definitions = {"action", "secret", "schedule", "webhook", "after_rule", "after_pipeline", "receiver"}
     of_definitions |= {"forge", "repository", "suspension"}
     of_access = {"member", "token", "agent_projects", "agent_invitation"}

@@ -5,8 +5,9 @@ import json
 import pytest
 
 from pistage.core import limits
-from pistage.core.definition import lint
+from pistage.core.definition import lint, make_plan
 from pistage.core.plans.reuse import Reuse
+from pistage.predefined import predefined_actions
 from tests.support.core.definition.commits import a_commit, errors_at, plan_at
 from tests.support.core.definition.documents import library, only_task, plan_of
 
@@ -94,3 +95,30 @@ def test_it_has_no_effect_inside_an_action_and_a_warning_says_so() -> None:
 )
 def test_paths_that_cannot_cover_what_the_task_reads_are_a_warning(keys: str, codes: list[str]) -> None:
     assert [one.code for one in lint(a_file(keys), actions=None).findings] == codes
+
+
+@pytest.mark.parametrize("name", predefined_actions())
+def test_every_predefined_action_declares_its_effects(name: str) -> None:
+    assert "\neffects: " in predefined_actions()[name]
+
+
+@pytest.mark.parametrize(
+    ("step", "has_effects"),
+    [
+        ("{dep: Send Webhook, with: {url: 'https://example.org'}}", True),
+        ("{dep: Send Webhook, with: {url: 'https://example.org'}, when: false}", False),
+        ("{dep: Outer}", True),
+        ("{dep: Run Terraform, with: {command: apply}}", True),
+        ("{dep: Run Terraform, with: {command: validate}}", False),
+        ("{dep: Build and Push Image, with: {image: 'registry.example.org/a:latest'}}", True),
+        ("{dep: Build and Push Image, with: {image: 'registry.example.org/a:latest', push: false}}", False),
+        ("{dep: Wait for URL, with: {url: 'https://example.org'}}", False),
+    ],
+)
+def test_a_task_that_calls_an_action_with_effects_cannot_be_reused(step: str, has_effects: bool) -> None:
+    outer = "name: Outer\ntasks: {main: [{dep: Send Webhook, with: {url: 'https://example.org'}}]}"
+    actions = library(predefined_actions() | {"Outer": outer})
+    text = f"name: CI\ntasks:\n  main: {{reuse: true, workspace: shared, steps: [{step}]}}"
+    assert [one.code for one in lint(text, actions=actions).errors] == ["not-reusable"] * has_effects
+    stored = make_plan(text, actions=actions, is_stored=True)
+    assert (stored.plan.tasks[0].reuse is None) == has_effects

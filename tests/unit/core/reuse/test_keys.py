@@ -127,7 +127,13 @@ TASK = Task(
     checkout=Checkout(),
 )
 INPUTS = TaskInputs(
-    scope=("project", "CI"), task=TASK, matrix={"n": "1"}, files="f", artifacts={"in": "a"}, secrets={"s": "1"}
+    scope=("project", "CI"),
+    task=TASK,
+    matrix={"n": "1"},
+    files="f",
+    artifacts={"in": "a"},
+    secrets={"s": "1"},
+    dates={"D": "1"},
 )
 
 

@@ -1,4 +1,4 @@
-"""Queries for the last results of tasks, by which `paths` skips them."""
+"""Queries for the last results of tasks, by which `paths` skips them, and for where they last passed."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from pistage.core.definition.planner.skips import LastResult
 from pistage.core.machine.environments.deployments import IS_REPLACED
 from pistage.core.plans.git import BRANCHES, GitFacts
 from pistage.master.state.database import Snapshot
+from pistage.value import Frozen
 
 _COUNTS: Final = "run.debugged IS NULL AND (run.is_untrusted IS NULL OR ?4)"  # for a run that ?4 says is untrusted
 # A deployment has passed only for as long as it is what its environment has.
@@ -26,6 +27,34 @@ FROM task_result AS result JOIN run ON run.id = result.run_id
 LEFT JOIN task ON task.run_id = result.run_id AND task.position = result.position
 WHERE result.repository_id = ?1 AND result.ref = ?2 AND result.file = ?3 AND result.key = ''
 """
+_LAST_PASSES: Final = """
+SELECT task, commit_id, patterns FROM last_pass
+WHERE repository_id = ? AND ref = ? AND (ref != '' OR project = ?) AND pipeline = ? AND key = ?
+"""
+
+
+class LastPass(Frozen):
+    """Where a task last passed. For a working tree `ref` is empty, and `patterns` are those that selected files."""
+
+    ref: str
+    commit: str
+    patterns: tuple[str, ...]
+
+
+async def last_passes(
+    snapshot: Snapshot, repository_id: str, git: GitFacts, key: str, *, tree: tuple[str, str] = ("", "")
+) -> dict[str, LastPass]:
+    """Load where each task with `key` last passed on the ref of `git`, or else on the default branch.
+
+    For a working tree, `repository_id` is empty and `tree` has the project and the pipeline's name.
+    """
+    refs = (BRANCHES + git.default_branch, git.ref) if repository_id else ("",)
+    project, pipeline = ("", git.file) if repository_id else tree
+    found = {}
+    for ref in dict.fromkeys(refs):
+        for task, commit, patterns in await snapshot.rows(_LAST_PASSES, (repository_id, ref, project, pipeline, key)):
+            found[task] = LastPass(ref=ref, commit=commit, patterns=tuple(json.loads(patterns)))
+    return found
 
 
 async def last_results(

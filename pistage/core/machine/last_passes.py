@@ -1,0 +1,89 @@
+"""Records where each task with `paths` or `reuse` last passed, so that the leader can detect a stale pattern.
+
+A pattern is stale if it selected files then and selects none now. A row outlives its run: neither retention nor a
+series of failures may hide a directory that has moved.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import Final
+
+from pistage.core.machine.outcome import TaskKey, Transaction
+
+# A matrix job counts for its task. `{key}` and `{task}` are SQL expressions.
+_RECORD: Final = """
+INSERT INTO last_pass (project, repository_id, ref, pipeline, task, key, run_id, commit_id, patterns)
+SELECT run.project, COALESCE(run.repository_id, ''), IIF(run.repository_id IS NULL, '', run.git_ref),
+  IIF(run.repository_id IS NULL, run.name, run.git_file), {task}, '{key}', run.id, {commit}, {patterns}
+FROM {source}
+ON CONFLICT (repository_id, ref, project, pipeline, task, key) DO UPDATE
+SET run_id = excluded.run_id, commit_id = excluded.commit_id, patterns = excluded.patterns
+WHERE excluded.run_id > last_pass.run_id
+"""
+_TASK: Final = """
+task JOIN run ON run.id = task.run_id
+JOIN task AS planned ON planned.run_id = task.run_id AND planned.position = COALESCE(task.leg_of, task.position)
+"""
+_HAS_HEAD: Final = "EXISTS (SELECT 1 FROM head WHERE head.repository_id = run.repository_id AND head.ref = run.git_ref)"
+# A retry of an older commit must not replace the record of a newer one.
+_IS_LATEST: Final = f"""
+{_HAS_HEAD} AND (run.retry_of IS NULL OR run.git_commit = (
+  SELECT commit_id FROM head WHERE head.repository_id = run.repository_id AND head.ref = run.git_ref))
+"""
+# Only the runs of pushes and pull requests have had their `paths` checked.
+_FOR_PATHS: Final = _RECORD.format(
+    key="paths",
+    task="result.task",
+    commit="run.git_commit",
+    patterns="'[]'",
+    source=f"""{_TASK} JOIN task_result AS result
+ON (result.repository_id, result.ref, result.file, result.key) = (run.repository_id, run.git_ref, run.git_file, '')
+AND result.task IN (planned.name, '')
+WHERE task.run_id = ? AND task.position = ? AND run.git_event IN ('push', 'pull_request') AND {_IS_LATEST}""",
+)
+_FOR_REUSE: Final = _RECORD.format(
+    key="reuse.paths",
+    task="planned.name",
+    commit="run.git_commit",
+    patterns="task_key.patterns",
+    source=f"""{_TASK} JOIN task_key ON task_key.run_id = task.run_id AND task_key.position = task.position
+WHERE task.run_id = ? AND task.position = ? AND run.git_event != 'manual'
+AND IIF(run.repository_id IS NULL, task_key.patterns != '[]', {_IS_LATEST})""",
+)
+_FROM_RESULTS: Final = """
+task_result AS result JOIN run ON run.id = result.run_id
+LEFT JOIN task ON task.run_id = result.run_id AND task.position = result.position
+LEFT JOIN task AS planned ON planned.run_id = task.run_id AND planned.position = task.leg_of
+WHERE result.ref = run.git_ref AND result.repository_id != '' AND COALESCE(task.state, run.state) = 'succeeded'
+AND result.key {} ORDER BY result.repository_id, result.ref, result.file, result.task, result.key
+"""
+_ADOPT: Final = tuple(
+    _RECORD.format(
+        key=key,
+        task="COALESCE(planned.name, result.task)",
+        commit="run.git_commit",
+        patterns="'[]'",
+        source=_FROM_RESULTS.format(condition),
+    )
+    for key, condition in (("paths", "= ''"), ("reuse.paths", "!= ''"))
+)
+_UNFINISHED_LEAVE_NO_RESULT: Final = """
+UPDATE task_key SET files = 'incomplete' WHERE (run_id, position) IN (
+  SELECT run_id, position FROM task WHERE state IN ('pending', 'queued', 'running'))
+"""
+
+
+def record(tx: Transaction, task: TaskKey) -> None:
+    """Record that a task of a commit or a working tree has passed, by running or by a hit."""
+    tx.db.execute(_FOR_PATHS, task.id)
+    tx.db.execute(_FOR_REUSE, task.id)
+
+
+def replace_earlier_results(db: sqlite3.Connection) -> None:
+    """Create records from the results of earlier releases, then delete their results for `reuse`.
+
+    Those may hide a failed attempt, and lack the `files_key` by which a later failure would find them.
+    """
+    for statement in (*_ADOPT, "DELETE FROM task_result WHERE key != ''", _UNFINISHED_LEAVE_NO_RESULT):
+        db.execute(statement)

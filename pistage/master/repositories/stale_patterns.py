@@ -1,0 +1,61 @@
+"""Detects stale patterns in `paths` and `reuse.paths`: they selected files when the task last passed, and select none.
+
+This usually means that a directory has moved. A task that searches for its tests would pass without running any, and a
+task with `paths` would be skipped from then on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+
+from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.reuse.files import CommitFiles
+from pistage.core.values.nodes import shortened
+from pistage.errors import PistageError
+from pistage.master.state.queries.repositories.result_queries import LastPass
+
+#: Lists the files of a commit or, given a second commit, those of the merge base of the two.
+ListEarlierFiles = Callable[[str, str | None], Awaitable[bytes]]
+
+
+class StalePatterns:
+    """Checks the patterns of one run's commit. Each earlier commit is listed at most once."""
+
+    def __init__(self, list_earlier_files: ListEarlierFiles, git: GitFacts, *, is_retry: bool = False) -> None:
+        self._list_earlier_files, self._git = list_earlier_files, git
+        self._may_be_older = is_retry or git.event is GitEvent.MANUAL
+        self._earlier: dict[tuple[str, str | None], CommitFiles | None] = {}
+
+    async def failure(self, key: str, patterns: Sequence[str], empty: Sequence[str], last: LastPass | None) -> str:
+        """Return why the task fails, or "". `empty` are those of its `patterns` that select no file in this commit."""
+        if not empty or last is None or (earlier := await self._files_at(last)) is None:
+            return ""
+        was_empty = await asyncio.to_thread(earlier.empty_patterns, patterns)
+        return failure_for(key, [one for one in empty if one not in was_empty], last)
+
+    async def _files_at(self, last: LastPass) -> CommitFiles | None:
+        """Return the files to compare with, or None if the Git server has lost that commit.
+
+        An older commit or another branch may never have had the files, so it is compared with the merge base.
+        """
+        is_successor = last.ref == self._git.ref and not self._may_be_older
+        wanted = (last.commit, None if is_successor else self._git.commit)
+        if wanted not in self._earlier:
+            try:
+                self._earlier[wanted] = CommitFiles(await self._list_earlier_files(*wanted))
+            except PistageError:
+                self._earlier[wanted] = None
+        return self._earlier[wanted]
+
+
+def failure_for(key: str, stale: Sequence[str], last: LastPass) -> str:
+    """Return the reason for a task's failure that names its `stale` patterns; "" if there are none."""
+    if not stale:
+        return ""
+    names = shortened(", ".join(f"'{one}'" for one in stale), 300)
+    verb, when = "selects" if len(stale) == 1 else "select", f" at {last.commit[:7]}" if last.ref else ""
+    return (
+        f"{names} in {key} {verb} no file, but did when the task last passed{when}: "
+        "correct the pattern if the files have moved, or remove it"
+    )

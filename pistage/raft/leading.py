@@ -25,7 +25,7 @@ def begin(node: NodeState) -> None:
 
 def tick(node: NodeState, leadership: Leadership) -> None:
     """Heartbeats; and a leader that cannot lead steps down by itself."""
-    if not node.is_disk_well:
+    if _must_resign(node):
         # Heartbeats go past the disk: without this a leader whose disk hangs would lead for ever, to nowhere.
         node.become_follower(node.term, None)
         return
@@ -59,6 +59,15 @@ def receive(
             _on_heartbeat_resp(node, leadership, progress, message)
         case _:
             assert_never(message)
+
+
+def _must_resign(node: NodeState) -> bool:
+    """Return whether the leader steps down because of its disk.
+
+    The only voter has no successor, so it waits for a slow disk: resigning would only reject requests meanwhile.
+    """
+    is_only_voter = node.log.config.voters == (node.id,)
+    return not node.is_disk_well and (node.writes.is_disk_full or not is_only_voter)
 
 
 def _on_heartbeat_resp(

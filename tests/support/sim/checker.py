@@ -66,7 +66,8 @@ class Checker:
             elif isinstance(action, raft.Send) and action.after_seq is None:
                 self.promised(host, action.message)
         waits_since = host.write_ticks[0] if host.write_ticks and isinstance(event, raft.Tick) else node.now
-        if node.leadership is not None and node.now - waits_since > node.settings.election_ticks + 1:
+        has_successor = node.leadership is not None and node.log.config.voters != (node.id,)
+        if has_successor and node.now - waits_since > node.settings.election_ticks + 1:
             raise Violation("stalled", f"{host.name} leads although its disk has not answered for long")
         if node.commit > commit:
             self._commit(host, node, commit)

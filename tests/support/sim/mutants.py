@@ -155,7 +155,7 @@ MUTANTS = (
     _core(
         "frozen-disk-leads",
         "a leader whose disk hangs stays (Consul #22064)",
-        ("leading", "    if not node.is_disk_well:", "    if False:"),
+        ("leading", "    if _must_resign(node):", "    if False:"),
     ),
     _core(
         "removed-node-never-campaigns",

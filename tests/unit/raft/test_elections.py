@@ -243,6 +243,20 @@ def test_a_leader_whose_disk_hangs_or_is_full_steps_down_although_it_is_answered
     assert group["a"].role is raft.RoleName.FOLLOWER
 
 
+@pytest.mark.parametrize("learners", ["", "b"])
+def test_the_only_voter_keeps_leading_while_its_disk_is_slow(learners: str) -> None:
+    group = Group("a", learners=learners)
+    group.elect("a")
+    term = group["a"].term
+    group.is_disk_slow["a"] = True
+    for text in "xy":
+        group.propose("a", text)
+        group.tick("a", times=100)
+    assert (group["a"].role, group["a"].term) == (raft.RoleName.LEADER, term)
+    group.sync("a")
+    assert group.texts("a") == ["x", "y"]
+
+
 def test_a_failed_disk_ends_the_node() -> None:
     node = one("a")
     (fatal,) = node.step(raft.DiskFault(fault=raft.FaultKind.FAILED))

@@ -42,7 +42,11 @@ def engine_images(*more: str) -> dict[str, Any]:
     home.mkdir(exist_ok=True)
     assert home.lstat().st_uid == os.geteuid(), f"{home} belongs to another user"
     described = subprocess.run(["docker", "image", "inspect", *_SMALL, *more], capture_output=True, check=True).stdout
-    images = json.loads(described)
+    # Other tests push these images to registries of their own, under tags that come and go.
+    images = [
+        image | {"RepoTags": [name for name in image["RepoTags"] if not name.startswith(("127.", "localhost"))]}
+        for image in json.loads(described)
+    ]
     real = [image for image in images if image["RepoTags"][0] in REAL]  # they share their large layer
     with (home / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

@@ -31,12 +31,14 @@ from pistage.agent.journal.entries import JournalEntry, JournalError
 from pistage.agent.output import masked_log
 from pistage.agent.output.masking import Masks
 from pistage.agent.output.outbox import Outbox
-from pistage.agent.runtimes.common.contract import ExecutionError, Executor, FetchLogin, Runtime, no_login
+from pistage.agent.runtimes.common.contract import ExecutionError, Executor, FetchLogin, Runtime, no_login, refused
 from pistage.core import limits
 from pistage.core.approvals import APPROVED_BY
 from pistage.core.attempt_events import Accepted, AttemptEvent, AttemptWaits, Finished, HoldEnded, ShellOpened, StepHeld
 from pistage.core.model import Result, State
+from pistage.core.plans.alphabets import problems_of
 from pistage.core.plans.plan import FailureClass, When
+from pistage.core.runtimes import WITH_IMAGES
 from pistage.value import replace
 from pistage.wire import now_ms
 
@@ -347,6 +349,7 @@ class Runner:
             self._executor.pulls.tell = partial(self._tell_waiting, is_pull=True)
             if self._steps.has_begun(self._assign.task.body):  # an earlier agent process may have ended during a pull
                 await self._executor.pulls.tell("")
+        self._check_alphabets()
         await self._wait_for_place()
         self._deadline = asyncio.get_running_loop().call_later(self._time_left_s(), self._time_out)
         try:
@@ -362,6 +365,14 @@ class Runner:
         if stop is not None and not ended_by_itself:
             return stop.result()
         return Result(state=State.SUCCEEDED, exit_code=0) if is_ok else self._steps.first_failure()
+
+    def _check_alphabets(self) -> None:
+        """Fail the attempt before it creates anything if an engine could misread one of its strings."""
+        assign, has_images = self._assign, self._runtime.name in WITH_IMAGES
+        problem = next(problems_of(assign.task, (*assign.volumes, *assign.networks), has_images=has_images), None)
+        if problem is not None and not self._steps.has_begun(assign.task.body):
+            self._returns.discard(FailureClass.REFUSED)  # every agent would refuse it
+            self._fail_at_once(refused(problem))
 
     async def _lost_if_crowded_out(self, result: Result) -> Result:
         """A full disk is the machine's fault if a fetch has met it, or if the agent's idle caches had the space."""

@@ -18,6 +18,7 @@ from pistage.agent.runtimes.common import volumes
 from pistage.agent.runtimes.common.contract import refused
 from pistage.agent.runtimes.common.volumes import NAME, OURS
 from pistage.core import limits
+from pistage.core.plans.alphabets import Alphabet
 from pistage.core.plans.plan import HealthCheck, Network, Resources
 from pistage.value import Frozen, field
 
@@ -197,6 +198,9 @@ def _check_mount(mount: Mapping[str, Any], vetted_binds: Sequence[str]) -> None:
         raise refused("a mount has options that no task may set")
     if not str(mount["Target"]).startswith("/"):
         raise refused(f"a mount needs an absolute path in the container, not {mount['Target']!r}")
+    for path in (mount["Target"], *([mount["Source"]] if mount["Type"] == "bind" else ())):
+        if not Alphabet.MOUNT_PATH.allows(path):  # Podman would read what follows a comma as options
+            raise refused(f"{path!r} cannot be mounted: expected {Alphabet.MOUNT_PATH.expected}")
     match mount["Type"]:
         case "volume" if NAME.fullmatch(mount["Source"]):
             return

@@ -17,6 +17,7 @@ from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.names import HINT, problem_of_name, with_plain_spaces
 from pistage.core.definition.document.units import words_of
 from pistage.core.definition.document.unknown_keys import explain_unknown_key
+from pistage.core.plans.alphabets import Alphabet
 from pistage.core.values.durations import seconds_of
 from pistage.core.values.nodes import (
     ListNode,
@@ -164,7 +165,7 @@ def user_field(report: DocumentReport, node: Node | None, label: str = "user") -
     text = word_field(report, node, label)
     if text is None or node is None:
         return None
-    if not text or not text.isprintable() or " " in text or len(text) > 100:
+    if not text or not Alphabet.USER.allows(text) or len(text) > 100:
         report.error(
             node, "bad-user", f"'{shortened(text)}' cannot be a user", "write a name or a number, as in 1000:1000"
         )

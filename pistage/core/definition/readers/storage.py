@@ -22,6 +22,7 @@ from pistage.core.definition.document.fields import (
     wrong_kind,
 )
 from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.plans.alphabets import Alphabet
 from pistage.core.plans.plan import Attachment, Mount, Network, Volume
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, is_null, shortened
 from pistage.value import replace
@@ -131,9 +132,11 @@ def _declaration(report: DocumentReport, node: Node | None, label: str) -> tuple
     if mapping is None:
         return None, False
     check_keys(report, mapping, DECLARED[label])
-    return text_field(report, mapping.get("driver"), "driver"), boolean_field(
-        report, mapping.get("external"), "external"
-    )
+    driver = text_field(report, mapping.get("driver"), "driver")
+    if driver and not Alphabet.DRIVER.allows(driver):
+        message = f"'{shortened(driver)}' cannot be a driver"
+        report.error(mapping.entries["driver"], "bad-name", message, f"write {Alphabet.DRIVER.expected}")
+    return driver, boolean_field(report, mapping.get("external"), "external")
 
 
 def _is_mount_or_attachment(item: MapNode) -> bool:
@@ -212,6 +215,10 @@ def _mount(report: DocumentReport, at: SourcePosition, source: str, target: str,
         return None
     paths = [source, target] if is_bind else [target]
     if [path for path in paths if not is_path(report, at, path, "a volume's path")]:
+        return None
+    if odd := [path for path in paths if not Alphabet.MOUNT_PATH.allows(path)]:
+        message = f"'{shortened(odd[0])}' cannot be mounted, since an engine could read a part of it as options"
+        report.error(at, "bad-path", message, f"use {Alphabet.MOUNT_PATH.expected}")
         return None
     if posixpath.normpath(target) == "/":
         report.error(at, "bad-path", "a volume's target cannot be '/'", "mount it at a directory below")

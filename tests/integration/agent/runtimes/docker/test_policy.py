@@ -302,6 +302,7 @@ ALLOWED: dict[str, Any] = ContainerSpec(image="busybox", networks=[("n", ())]).r
         {"Mounts": [{"Type": "bind", "Source": "/", "Target": "/h"}]},
         {"Mounts": [{"Type": "volume", "Source": "/etc", "Target": "/h"}]},
         {"Mounts": [{"Type": "volume", "Source": "v", "Target": "relative"}]},
+        {"Mounts": [{"Type": "volume", "Source": "v", "Target": "/h,volume-opt=device=/etc"}]},
         {"Mounts": [{"Type": "npipe", "Source": "v", "Target": "/h"}]},
         {"Mounts": [{"Type": "volume", "Source": "v", "Target": "/h", "VolumeOptions": {"DriverConfig": {}}}]},
         {"DeviceRequests": [{"DeviceIDs": ["0"], "Capabilities": [["utility"]]}]},

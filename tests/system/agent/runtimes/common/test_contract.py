@@ -16,8 +16,9 @@ import pytest
 from pistage.agent.service import AgentService
 from pistage.core.commands import Accepted, StepStarted
 from pistage.core.model import State
-from pistage.core.plans.plan import Block, FailureClass, Parameter, Step, When
+from pistage.core.plans.plan import Block, FailureClass, Mount, Parameter, Step, When
 from pistage.errors import PistageError
+from pistage.value import replace
 from pistage.wire import Cancel, OutputRefused, ShellTerminal
 from tests.support import nightly
 from tests.support.agent.fake_master import FakeMaster, script, task
@@ -93,6 +94,14 @@ async def test_a_step_that_fails_says_how(master: FakeMaster) -> None:
     end = await master.run(task(script("exit 7")))
     assert (end.result.state, end.result.failure, end.result.exit_code) == (State.FAILED, FailureClass.FAILURE, 7)
     assert end.result.reason == "step 1: the command ended with exit code 7"
+
+
+async def test_a_mount_target_with_a_comma_is_refused_before_anything_starts(master: FakeMaster) -> None:
+    usual, mount = task(script("true")), Mount(kind="volume", source="v", target="/x,volume-opt=device=/etc")
+    end = await master.run(replace(usual, contexts=(replace(usual.contexts[0], mounts=(mount,)),)))
+    assert (end.result.failure, end.is_returned) == (FailureClass.REFUSED, False)
+    assert "the mount target '/x,volume-opt=device=/etc' is not allowed" in end.result.reason
+    assert "step_started" not in [event.kind for event in master.events]
 
 
 async def test_a_known_time_and_memory_are_measured_within_a_tenth(master: FakeMaster) -> None:

@@ -1,0 +1,82 @@
+"""The allowed alphabet of each string that a plan passes to a container engine.
+
+An engine may parse a string again. Podman, for example, joins the fields of a mount with commas and splits the result,
+so a comma in a target would add mount options. Planning reports such a string, and every agent checks it again.
+
+Commands, scripts and the values of variables have no alphabet: they are separate JSON strings that only the container
+reads.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from enum import Enum
+from typing import Final
+
+from pistage.core.plans.plan import Network, Task, Volume
+from pistage.core.values.nodes import shortened
+
+_NON_ASCII: Final = "\xa1-\U0010ffff"
+_IMAGE_PART: Final = r"[A-Za-z0-9\[][A-Za-z0-9._:@+\[\]-]*(?<!:)"
+_ACCOUNT: Final = rf"[A-Za-z0-9_.@+$\\{_NON_ASCII}-]*"
+
+
+class Alphabet(Enum):
+    """A kind of string, with the pattern that it must match and a description of that pattern."""
+
+    MOUNT_PATH = (
+        rf"/[A-Za-z0-9 !#$%&'(*)._+/:;<=>?@\[\]^`{{|}}~{_NON_ASCII}-]*",
+        "an absolute path without a comma, a double quote or a backslash",
+    )
+    PATH = (rf"[ -~{_NON_ASCII}]*", "a path of printable characters")
+    NAME = (r"[A-Za-z0-9][A-Za-z0-9_.-]*", "letters, digits, '_', '.' and '-'")
+    DRIVER = (r"[A-Za-z0-9][A-Za-z0-9_./:@-]*", "the name of a driver or a plugin, such as local or vendor/plugin:1")
+    IMAGE = (rf"{_IMAGE_PART}(?:/{_IMAGE_PART})*", "[REGISTRY/]NAME[:TAG][@DIGEST]")
+    USER = (rf"{_ACCOUNT}(?::{_ACCOUNT})?", "a name or a number, optionally with a group, as in 1000:1000")
+    VARIABLE = (rf"[!-<>-~{_NON_ASCII}]+", "a name without spaces or '='")
+
+    def __init__(self, pattern: str, expected: str) -> None:
+        self._pattern, self.expected = re.compile(pattern), expected
+
+    def allows(self, text: str) -> bool:
+        return self._pattern.fullmatch(text) is not None and text.isprintable()
+
+
+def problems_of(task: Task, storage: Iterable[Volume | Network] = (), *, has_images: bool = True) -> Iterator[str]:
+    """Yield a message for each string of a task, a volume or a network that is outside its alphabet."""
+    strings = [*_strings_of(task), *(one for item in storage for one in _strings_of_storage(item))]
+    if has_images:
+        strings += [("the image", Alphabet.IMAGE, image) for image in task.images if not _is_placeholder(task, image)]
+    for label, alphabet, text in dict.fromkeys(strings):
+        if not alphabet.allows(text):
+            yield f"{label} {shortened(text, 200)!r} is not allowed: expected {alphabet.expected}"
+
+
+def _is_placeholder(task: Task, image: str) -> bool:
+    """Return whether `image` only marks the container of skipped steps, which is never created."""
+    users = [step for step in task.steps() if task.context_of(step).image == image]
+    return image.startswith("<") and bool(users) and all(step.skip_reason is not None for step in users)
+
+
+def _strings_of(task: Task) -> Iterator[tuple[str, Alphabet, str]]:
+    for mount in (mount for container in task.containers for mount in container.mounts):
+        yield "the mount source", Alphabet.MOUNT_PATH if mount.kind == "bind" else Alphabet.NAME, mount.source
+        yield "the mount target", Alphabet.MOUNT_PATH, mount.target
+    for joined in (joined for context in task.contexts for joined in context.networks):
+        yield "the network", Alphabet.NAME, joined.network
+        yield from (("the network alias", Alphabet.NAME, alias) for alias in joined.aliases)
+    for step in task.steps():
+        yield "the working directory", Alphabet.PATH, step.workdir
+        yield "the user", Alphabet.USER, step.user or ""
+        yield from (("the variable", Alphabet.VARIABLE, name) for name in step.env)
+    for service in task.services:
+        yield "the service", Alphabet.NAME, service.name
+        yield "the user", Alphabet.USER, service.user or ""
+        yield from (("the variable", Alphabet.VARIABLE, name) for name in service.env)
+        yield from (("the path", Alphabet.PATH, path) for link in service.links for path in (link.source, link.target))
+
+
+def _strings_of_storage(item: Volume | Network) -> Iterator[tuple[str, Alphabet, str]]:
+    yield "the volume" if isinstance(item, Volume) else "the network", Alphabet.NAME, item.name
+    yield "the driver", Alphabet.DRIVER, item.driver

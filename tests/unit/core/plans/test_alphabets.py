@@ -1,0 +1,77 @@
+"""Strings that an engine could parse again are rejected, by planning and by the agent's check."""
+
+import csv
+from random import Random
+
+import pytest
+
+from pistage.core.definition import lint
+from pistage.core.plans.alphabets import Alphabet, problems_of
+from pistage.core.plans.changes import with_steps
+from pistage.core.plans.plan import Attachment, Mount, Service, Volume
+from pistage.value import replace
+from tests.support.core.definition.documents import only_task
+
+TASK = only_task("name: a\nimage: alpine\nrun: make")
+
+
+@pytest.mark.parametrize(
+    ("alphabet", "allowed", "rejected"),
+    [
+        (Alphabet.MOUNT_PATH, ["/data", "/My Files/a=b:c", "/données/日本"], ["/a,U", '/a"b', "/a\\b", "a", "/a\n"]),
+        (Alphabet.USER, ["", "1000:1000", ":5", "www-data", "host$"], ["a,b", "a b", "a:b:c", "--user=0", "a\0"]),
+        (Alphabet.DRIVER, ["local", "vieux/sshfs:latest"], ["local,o=bind", "../a", ""]),
+        (Alphabet.VARIABLE, ["A", "a.b-c"], ["", "A=B", " A", "A\n"]),
+        (
+            Alphabet.IMAGE,
+            ["alpine", "[::1]:5000/a/b:1", f"r.example:443/a_b@sha256:{'0' * 64}"],
+            ["a/../../containers", "dir:/etc", "docker://a", "a?force=1", "a#b", "a%2f", "-a"],
+        ),
+    ],
+)
+def test_an_alphabet_allows_usual_strings_only(alphabet: Alphabet, allowed: list[str], rejected: list[str]) -> None:
+    assert [text for text in allowed + rejected if alphabet.allows(text)] == allowed
+
+
+def test_an_allowed_mount_path_stays_one_field_of_a_mount_option() -> None:
+    """Podman reads the option as a CSV record."""
+    rng = Random(0)
+    paths = ["/" + "".join(rng.choices('ab /=,"\\\n\r\t;é', k=rng.randrange(6))) for _ in range(3_000)]
+    allowed = list(filter(Alphabet.MOUNT_PATH.allows, paths))
+    assert 500 < len(allowed) < 2_500
+    for path in allowed:
+        assert list(csv.reader([f"type=volume,target={path}"], strict=True)) == [["type=volume", f"target={path}"]]
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        "volumes: ['v:/x,volume-opt=device=/etc']",
+        "volumes: [{source: '/srv/a,b', target: /x}]",
+        "services: {db: {image: redis, volumes: ['v:/x,U']}}",
+        "volumes: [{name: v, driver: 'local,o=bind'}]",
+        "user: 'a,b'",
+    ],
+)
+def test_lint_reports_a_string_outside_its_alphabet(keys: str) -> None:
+    (error,) = lint(f"name: a\nimage: alpine\nrun: make\n{keys}", actions=None).errors
+    assert "," in error.message
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"contexts": (replace(TASK.contexts[0], image="a,b"),)},
+        {"contexts": (replace(TASK.contexts[0], mounts=(Mount(kind="volume", source="v", target="/a,b"),)),)},
+        {"contexts": (replace(TASK.contexts[0], mounts=(Mount(kind="bind", source="/a,b", target="/x"),)),)},
+        {"contexts": (replace(TASK.contexts[0], networks=(Attachment(network="n", aliases=("a,b",)),)),)},
+        {"body": with_steps(TASK.body, lambda step: replace(step, user="a,b"))},
+        {"body": with_steps(TASK.body, lambda step: replace(step, env={"a,b=": ""}))},
+        {"services": (Service(name="a,b", image="redis"),)},
+        {"services": (Service(name="db", image="redis", mounts=(Mount(kind="volume", source="a,b", target="/x"),)),)},
+    ],
+)
+def test_a_plan_that_bypassed_the_planner_is_checked_again(change: dict) -> None:
+    assert list(problems_of(TASK, [Volume(name="v")])) == []
+    (problem,) = problems_of(replace(TASK, **change))
+    assert "a,b" in problem

@@ -369,7 +369,8 @@ class AgentService:
                 self._runners[attempt_id].recall()
             case OpenShell():
                 self._on_open_shell(message)
-            case Reported(number=number, refused=refused):
+            case Reported(number=number, refused=refused, digests=digests):
+                self._on_digests(digests)
                 self._on_reported(number, refused)
             case OutputAck():
                 self._outbox.on_ack(message)
@@ -557,6 +558,11 @@ class AgentService:
         runner.abandon(reason)
         if runner.is_done:
             self._forget(self._entries[attempt_id])
+
+    def _on_digests(self, digests: Sequence[tuple[str, str, str]]) -> None:
+        for attempt_id, name, digest in digests:
+            if (runner := self._runners.get(attempt_id)) is not None:
+                runner.images.take_answer(name, digest)
 
     def _on_reported(self, number: int, refused: Sequence[str]) -> None:
         self._settled.set()

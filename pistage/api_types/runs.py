@@ -122,11 +122,19 @@ class Step(PlannedStep, total=False):
     usage: ShownUsage | None  # once it has ended; steps of less than 0.2 s are not measured
 
 
+class AttemptImage(TypedDict, total=False):
+    """An image of the steps or services of an attempt."""
+
+    name: str
+    digest: str | None  # null for an image that came from no registry
+
+
 class Attempt(AttemptHead, total=False):
     """One execution of a task on one agent."""
 
     id: str
     runtime: str
+    images: list[AttemptImage]
     fence: int
     assigned_at: str | None
     steps: list[Step]

@@ -462,6 +462,11 @@ class AgentConfig(_Section):
     drain_timeout: Annotated[
         Wait, "how long the agent waits for running tasks after SIGTERM; it accepts no new tasks meanwhile"
     ] = 30.0
+    pull: Annotated[
+        Literal["always", "missing", "never"] | None,
+        "pull policy of images for which a pipeline sets none: always, missing or never (default: resolve each tag,"
+        " and use the local copy if the registry is unavailable)",
+    ] = None
     pull_timeout: Annotated[Seconds, "timeout for pulling an image or fetching a checkout"] = 1800.0
     registry_mirrors: Annotated[
         Labels,

@@ -52,6 +52,20 @@ class AttemptWaits(Tagged, tag="attempt_waits", since=4):
     is_pull: Annotated[bool, Since(5)] = False  # it waits for an image instead, also after its first step
 
 
+class ImageResolved(Tagged, tag="image_resolved", since=6):
+    """The attempt has chosen an image for `name`. `digest` is "" if no registry is known to have it.
+
+    With `is_shared`, it waits for the answer, and uses the digest of the first job of its matrix.
+    """
+
+    at: Instant
+    attempt_id: str
+    fence: int
+    name: Annotated[str, Meta(max_length=1_000)]
+    digest: Annotated[str, Meta(pattern=r"^(?:sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128})?$")]
+    is_shared: bool = False
+
+
 class StepStarted(Tagged, tag="step_started"):
     """A step started. `container` is the id of its container, "" if there is none.
 
@@ -173,6 +187,7 @@ class CacheStored(Tagged, tag="cache_stored", since=2):
 AttemptEvent = (
     Accepted
     | AttemptWaits
+    | ImageResolved
     | StepStarted
     | StepHeld
     | HoldEnded

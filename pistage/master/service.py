@@ -71,6 +71,7 @@ from pistage.master.repositories.status_poster import StatusPoster
 from pistage.master.repositories.watcher import Watcher
 from pistage.master.reuse.contents import ContentDigests
 from pistage.master.reuse.images import ImageCheck
+from pistage.master.reuse.lookups import TagLookups
 from pistage.master.reuse.reuser import Reuser
 from pistage.master.secrets.cluster_key import ClusterKey, read_cluster_keys
 from pistage.master.secrets.credentials import Credentials
@@ -282,7 +283,8 @@ class Master:
 
     def _reuser(self, context: ApiContext) -> Reuser:
         contents = ContentDigests(context.files.reader, context.watcher.history_of, self._opened_trees)
-        image_check = partial(ImageCheck, context.sessions, is_personal=self._takes_working_trees)
+        lookups = TagLookups(context.replica, context.secrets, context.audit)
+        image_check = partial(ImageCheck, context.sessions, is_personal=self._takes_working_trees, lookups=lookups)
         return Reuser(context.replica, contents, image_check)
 
     def _key_proofs(self) -> tuple[str, ...]:

@@ -19,10 +19,12 @@ from pistage.core.model import INSTANT_MAX, AgentInfo, HoldOutcome, Instant
 from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import Network, Task, Volume
 from pistage.core.plans.scheduled_time import ScheduledTime
+from pistage.core.runtimes import PullPolicy
 from pistage.errors import Code, PistageError
-from pistage.value import Frozen, Tagged, field
+from pistage.value import Frozen, Hidden, Tagged, field
 from pistage.wire.codecs import Codec, compress, decompress
 from pistage.wire.packing import pack_value, pack_with_bytes, unpack_value
+from pistage.wire.secrets import RegistryLogin
 
 PROTOCOL: Final = 2
 #: The refusal of an agent whose runtime is not open yet, and has reported no fault.
@@ -185,6 +187,7 @@ class Assign(Tagged, tag="assign"):
     scheduled: ScheduledTime | None = None
     keeps_service_logs: bool = False  # all masters take output under the ids of services
     shows_pulls: bool = False  # all masters take `AttemptWaits.is_pull`
+    records_images: bool = False  # all masters take `ImageResolved`
     is_traced: bool = False  # the leader exports the spans of its steps
 
 
@@ -253,6 +256,7 @@ class Reported(Tagged, tag="reported"):
 
     number: int
     refused: tuple[str, ...] = ()
+    digests: tuple[tuple[str, str, str], ...] = ()  # attempt, name and digest for each shared `ImageResolved`
 
 
 class OutputAck(Tagged, tag="log_ack"):
@@ -296,10 +300,13 @@ class AskImages(Tagged, tag="ask_images"):
 
     question: str
     names: tuple[str, ...]
+    policies: Mapping[str, PullPolicy] = field(default_factory=dict)  # those that the task sets, by name
+    tags: tuple[str, ...] = ()  # the names that are known to be in a registry, even if the agent lacks them
+    logins: Hidden[Mapping[str, RegistryLogin]] = field(default_factory=dict)  # by registry, for this question only
 
 
 class ImageIds(Tagged, tag="image_ids"):
-    """The ids of those images that the agent has, by name; None if its runtime cannot be asked now."""
+    """The images that a task would get, by name, as in `ObservedInputs`; None if the runtime cannot be asked now."""
 
     question: str
     runtime: str

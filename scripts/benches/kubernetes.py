@@ -202,7 +202,7 @@ async def _an_agent(directory: Path, kubeconfig: Path, slots: int) -> AsyncItera
     """A client, a master, and the process of its connected agent."""
     master = Pistage(directory, free_ports(1), nodes=1)
     where = ["--data-dir", str(directory / "agent"), "--masters", master.urls[0], "--slots", str(slots)]
-    how = ["--runtime", "kubernetes", "--kubeconfig", str(kubeconfig)]
+    how = ["--runtime", "kubernetes", "--kubeconfig", str(kubeconfig), "--pull", "missing"]  # as bare pods do
     async with running(master), Client(master.urls, TOKEN, network=AioNetwork()) as client:
 
         async def is_connected() -> bool:

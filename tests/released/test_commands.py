@@ -24,6 +24,7 @@ ADDED[6] = {
     *("decisions.files_key", "decisions.patterns", "decisions.failure"),
 }
 ADDED[6] |= {"contexts.pull", "services.pull"}
+ADDED[6] |= {f"events[image_resolved].{name}" for name in ("at", "attempt_id", "fence", "name", "digest", "is_shared")}
 ADDED[5] = {
     "plan.fingerprints",
     *("plan.only", "plans.only", "matrix.only", "git.tree"),

@@ -107,7 +107,7 @@ INSIDE: dict[str, dict[str, set[str]]] = {
         "triggers": _MASTER_GROUP | {"planning"},
         "repositories": _MASTER_SECRETS | {"planning"},
         "agents": _MASTER_GROUP | {"audit", "files", "output"},
-        "reuse": _MASTER_SECRETS | {"agents", "files", "repositories"},
+        "reuse": _MASTER_SECRETS | {"agents", "audit", "files", "repositories"},
         "api": _MASTER_ALL | {"sso"},
         "recovery": _MASTER_GROUP | {"output"},
         "backup": {"state", "output", "files"},

@@ -30,7 +30,13 @@ def masked(event: AttemptEvent, masks: Masks) -> AttemptEvent:  # noqa: PLR0911 
             return replace(event, result=result, reports=reports, notes=_notes(event.notes, masks))
         case events.StepStarted():
             return replace(event, note=masks.in_text(event.note))
-        case events.ArtifactStored() | events.CacheStored() | events.HoldEnded() | events.ShellOpened():
+        case (
+            events.ArtifactStored()
+            | events.CacheStored()
+            | events.HoldEnded()
+            | events.ShellOpened()
+            | events.ImageResolved()
+        ):
             return event  # their texts are of the plan or the masters, or hashes
         case _:
             assert_never(event)

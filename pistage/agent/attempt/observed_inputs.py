@@ -8,9 +8,11 @@ from pistage.agent.attempt import checkout
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.contract import Runtime
 from pistage.agent.runtimes.common.image_ids import fetch_image_ids
+from pistage.agent.runtimes.common.registry.attempt_tags import PIN
+from pistage.core.plans.registries import digest_in
 from pistage.core.plans.reuse import ObservedInputs
 
-_IMAGES: Final = "image-ids"  # journal key: those before the first step
+_IS_PINNED: Final = "images-pinned"  # journal key: no step was started by an older agent, which pins no images
 _FAILED_TRY: Final = "failed-try"  # journal key: a step has failed and was retried in its container
 
 
@@ -28,14 +30,14 @@ class InputObserver:
 
     async def begin(self) -> None:
         """Call it before the first step."""
-        if self._task.reuse is not None and (ids := await fetch_image_ids(self._runtime, self._task.images)):
-            self._entry.write(_IMAGES, ids)
+        if self._task.reuse is not None:
+            self._entry.write(_IS_PINNED, True)
 
     async def end(self) -> ObservedInputs | None:
-        """The inputs of an attempt that has succeeded; None if a name has stood for two images meanwhile."""
-        if self._entry.read(_FAILED_TRY):
+        """Return the inputs of an attempt that has succeeded; None if a local image has been replaced meanwhile."""
+        if self._entry.read(_FAILED_TRY) or not self._entry.read(_IS_PINNED):
             return None
-        if self._task.reuse is None or (ids := await fetch_image_ids(self._runtime, self._task.images)) is None:
-            return None
-        is_steady = dict(self._entry.read(_IMAGES) or {}).items() <= ids.items()
-        return ObservedInputs(files=checkout.inputs_digest_in(self._entry), images=ids) if is_steady else None
+        pins = {key.removeprefix(PIN): pin for key, pin in self._entry.notes(PIN) if pin}
+        local = {name: pin for name, pin in pins.items() if not digest_in(pin)}
+        is_steady = await fetch_image_ids(self._runtime, local) == local
+        return ObservedInputs(files=checkout.inputs_digest_in(self._entry), images=pins) if is_steady else None

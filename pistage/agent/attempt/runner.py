@@ -13,6 +13,7 @@ from pistage.agent.attempt import environment, hints, results
 from pistage.agent.attempt.caches import StepCaches
 from pistage.agent.attempt.checkout import AttemptCheckout
 from pistage.agent.attempt.holds import AttemptHolds
+from pistage.agent.attempt.image_reports import ImageReports
 from pistage.agent.attempt.masked_events import masked
 from pistage.agent.attempt.observed_inputs import InputObserver
 from pistage.agent.attempt.outputs import AttemptOutputs
@@ -32,6 +33,7 @@ from pistage.agent.output import masked_log
 from pistage.agent.output.masking import Masks
 from pistage.agent.output.outbox import Outbox
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, FetchLogin, Runtime, no_login, refused
+from pistage.background import running
 from pistage.core import limits
 from pistage.core.approvals import APPROVED_BY
 from pistage.core.attempt_events import Accepted, AttemptEvent, AttemptWaits, Finished, HoldEnded, ShellOpened, StepHeld
@@ -88,6 +90,8 @@ class Runner:
         self._executor: Executor = runtime.executor(entry.assign, entry, gpus, self._secrets.login)
         self._outputs = AttemptOutputs(entry, self._executor, self._secrets.title_of)
         self._remarks = Remarks(entry)
+        self.images = ImageReports(entry.assign, self._report)
+        self._executor.pulls.record, self._executor.pulls.remark = self.images.record, self._remarks.add
         self._reports = ReportFiles(entry, self._executor, self._remarks)
         self._checkout = AttemptCheckout(entry, self._executor, checkouts, self._remarks)
         self._inputs = InputObserver(entry, runtime)
@@ -353,9 +357,10 @@ class Runner:
         await self._wait_for_place()
         self._deadline = asyncio.get_running_loop().call_later(self._time_left_s(), self._time_out)
         try:
-            await self._prepare()
-            async with self._files.checkpoints():
-                is_ok = await AttemptWalk(self._steps, self._brake, self.holds).through(self._assign.task.body)
+            async with running(self._resolve_tags()):
+                await self._prepare()
+                async with self._files.checkpoints():
+                    is_ok = await AttemptWalk(self._steps, self._brake, self.holds).through(self._assign.task.body)
         finally:
             self._deadline.cancel()
         stop = self._brake.stop
@@ -441,6 +446,10 @@ class Runner:
         if reason != self._waits_for() and self.finished is None:
             waits = AttemptWaits(at=now_ms(), attempt_id=self.attempt_id, fence=self.fence, reason=reason)
             await self._report(replace(waits, is_pull=is_pull))
+
+    async def _resolve_tags(self) -> None:
+        if self._brake.stop is None:  # the names of a refused task must not reach an engine
+            await self._executor.resolve_tags()
 
     async def _prepare(self) -> None:
         # If an earlier agent process has stopped the attempt, its cleanup steps still need the containers.

@@ -130,7 +130,11 @@ def _settings_in(environ: Mapping[str, str]) -> MasterConfig:
 
 def _kubernetes_settings() -> dict[str, Any]:
     """Those of the runtime `kubernetes`, from the environment."""
-    known = load(AgentConfig, environ={key: text for key, text in os.environ.items() if key.startswith("PISTAGE_KUBE")})
+    return _agent_settings("PISTAGE_KUBE", "PISTAGE_REGISTRY_MIRRORS")
+
+
+def _agent_settings(*prefixes: str) -> dict[str, Any]:
+    known = load(AgentConfig, environ={key: text for key, text in os.environ.items() if key.startswith(prefixes)})
     return known.settings.model_dump(exclude_unset=True)
 
 
@@ -155,6 +159,7 @@ async def _agent(home: Home, url: str, token: str, choice: RuntimeChoice | None)
         allow_host_runtime=choice.runtime == "host",
         bind_paths=choice.open_paths,
         disk_free_min=0,  # no other agent would take the task, which would wait for ever
+        **_agent_settings("PISTAGE_PULL"),
         **(_kubernetes_settings() if choice.runtime == "kubernetes" else {}),
         **(_oci_settings(home, choice) if choice.runtime == "oci" else {}),
     )

@@ -60,6 +60,8 @@ METRICS_SINCE: Final = 5
 RETURNS_SINCE: Final = 5
 #: From this version on, any failed attempt ends the results for the same files, and stale patterns fail their task.
 FAILED_ATTEMPTS_SINCE: Final = 6
+#: From this version on, attempts record the digests of their images.
+DIGESTS_SINCE: Final = 6
 #: The version in which a kind of command was added, if it is not the first.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 

@@ -494,7 +494,8 @@ CREATE TABLE attempt (
   assigned_at INTEGER NOT NULL,
   started_at INTEGER,
   finished_at INTEGER,
-  placed_at INTEGER -- when its wait on the agent ended; NULL without one
+  placed_at INTEGER, -- when its wait on the agent ended; NULL without one
+  images TEXT -- JSON: image name -> [digest, whether the jobs of its matrix share it]
 ) WITHOUT ROWID;
 CREATE INDEX attempt_by_run ON attempt (run_id, position, number);
 CREATE INDEX attempt_by_agent ON attempt (agent_id, state);

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
+from pistage.core.runtimes import PullPolicy
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
@@ -20,6 +21,8 @@ _LABEL: Final = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 _HOST: Final = re.compile(rf"({_LABEL}(?:\.{_LABEL})*|\[[0-9a-f:.]+\])(?::([0-9]{{1,5}}))?")
 _HOST_CHARS_MAX: Final = 253 + len(":65535")
 _PORT_MAX: Final = 65_535
+#: From the policy that asks a registry least often to the one that asks most often.
+_POLICIES: Final = (PullPolicy.NEVER, PullPolicy.MISSING, None, PullPolicy.ALWAYS)
 
 
 def registry_host(text: str) -> str:
@@ -76,6 +79,22 @@ def registries_of(task: Task) -> frozenset[str]:
     """The registries of the images of a task that say nothing themselves about who pulls them."""
     images = [(one.image, one.auth) for one in task.containers]
     return frozenset(registry_of(image) for image, auth in images if image and not (auth and auth.username))
+
+
+def policies_of(task: Task, default: PullPolicy | None = None) -> dict[str, PullPolicy | None]:
+    """Return the pull policy of each image of a task. Of several for one name, the one that asks most often applies."""
+    ranked = sorted(task.containers, key=lambda one: _POLICIES.index(one.pull or default))
+    return {one.image: one.pull or default for one in ranked if one.image}
+
+
+def digest_in(image: str) -> str:
+    """Return the digest in an image reference, or "" if it has none."""
+    return image.partition("@")[2]
+
+
+def with_digest(image: str, digest: str) -> str:
+    """Return the reference of `image` at this digest."""
+    return f"{image.partition('@')[0]}@{digest}"
 
 
 def _is_host(first: str) -> bool:

@@ -23,4 +23,4 @@ class ObservedInputs(Frozen):
     """The inputs of an attempt that may have changed since the leader made its key."""
 
     files: str = ""  # the digest of its copy of a working tree
-    images: Mapping[str, str] = field(default_factory=dict)  # ids by name, where the runtime knows them
+    images: Mapping[str, str] = field(default_factory=dict)  # by name: `NAME@DIGEST`, or the id of a local image

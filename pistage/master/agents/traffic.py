@@ -161,13 +161,15 @@ class SessionTraffic:
             foreign = [e.attempt_id for e in report.events if not await self._is_own(e.attempt_id)]
             own = tuple([await self._checked_return(one) for one in report.events if one.attempt_id not in foreign])
             refused = list(foreign)
+            digests: tuple[tuple[str, str, str], ...] = ()
             if self._session.invited is not None and self._own_files is not None:
                 own, sent = await self._own_files.checked(self._session.invited, own), own
                 refused += [event.attempt_id for event in own if event not in sent]  # the masters end these
             if own:
                 outcome = await self._replica.propose(RecordEvents(events=own))
                 refused += [str(attempt) for attempt in outcome.value["refused"]]  # type: ignore[attr-defined]
-            self._send(wire.Reported(number=report.number, refused=tuple(dict.fromkeys(refused))))
+                digests = tuple(outcome.value.get("digests", ()))  # type: ignore[arg-type]
+            self._send(wire.Reported(number=report.number, refused=tuple(dict.fromkeys(refused)), digests=digests))
             for event in own:
                 if isinstance(event, Finished):
                     self._session.run_of.pop(event.attempt_id, None)

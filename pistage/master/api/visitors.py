@@ -60,7 +60,7 @@ _TASK: Final = _only(
     holds=_HOLD,
     attempts=_only(
         f"id number agent_id agent_name is_returned runtime state failure exit_code fence assigned_at {_TIMES}",
-        _REASON,
+        _REASON | {"images": []},
         steps=_steps,
         holds=_HOLD,
     ),

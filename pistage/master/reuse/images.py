@@ -1,6 +1,7 @@
-"""Finds out whether the images of a result are still what their names stand for, on the agent that made it.
+"""Finds out whether a task would still get the images of an earlier result.
 
-Agents pull only what they lack, so no registry knows what a task would run in. That one agent does, for one message.
+An agent resolves the names as it would for the task. Any agent that could run the task can resolve a tag in a registry.
+Only the agent that made the result knows its local images.
 """
 
 from __future__ import annotations
@@ -8,15 +9,22 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from sqlite3 import Row
 from typing import Final
 
 from pistage import wire
 from pistage.core import codec
 from pistage.core.model import AgentInfo, Feature
+from pistage.core.plans.plan import Task
+from pistage.core.plans.registries import digest_in, policies_of
+from pistage.core.runtimes import PullPolicy
 from pistage.master.agents.sessions import Sessions
+from pistage.master.reuse.lookups import TagLookups
+from pistage.value import replace
+from pistage.wire.secrets import RegistryLogin
 
 _ANSWER_S: Final = 5.0
 _POLL_S: Final = 0.02
@@ -25,29 +33,64 @@ _CONNECT_S, _OWN_CONNECT_S = 3.0, 15.0
 
 
 class ImageCheck:
-    """For one round of decisions. If the agent is away, images count by name, unless the master `is_personal`."""
+    """For one round of decisions. Local images of an absent agent count by name, unless the master `is_personal`."""
 
-    def __init__(self, sessions: Sessions, *, is_personal: bool) -> None:
-        self._sessions, self._is_personal = sessions, is_personal
-        self._answers: dict[tuple[str, Sequence[str]], wire.ImageIds | None] = {}
+    def __init__(self, sessions: Sessions, *, is_personal: bool, lookups: TagLookups | None = None) -> None:
+        self._sessions, self._is_personal, self._lookups = sessions, is_personal, lookups
+        self._answers: dict[object, wire.ImageIds | None] = {}
 
-    async def change_since(self, source: Row, names: Sequence[str]) -> str:
-        """What has or may have changed since the attempt `source`, for people; "" if nothing."""
-        agent_id = source["agent_id"]
+    async def change_for(self, run: Row, task: Task, source: Row) -> str:
+        """Describe what has or may have changed since the attempt `source`. Return "" if nothing has."""
+        old = json.loads(source["images"])
+        policies = {name: policy for name, policy in policies_of(task).items() if policy is not None}
+        tags = {
+            name: pin
+            for name, pin in old.items()
+            if digest_in(pin) and not digest_in(name) and policies.get(name) in {None, PullPolicy.ALWAYS}
+        }
+        if tags and (change := await self._change_of_tags(run, task, source, tags, policies)):
+            return change
+        return await self.change_since(source, tuple(name for name in task.images if name not in tags), policies)
+
+    async def change_since(
+        self, source: Row, names: Sequence[str], policies: Mapping[str, PullPolicy] | None = None
+    ) -> str:
+        """Describe a change of these images on the agent of `source`. Return "" if there is none."""
         if not names or not (await self._can_be_asked(source) or self._is_personal):
             return ""
-        if (agent_id, names) not in self._answers:
-            self._answers[agent_id, names] = await self._ask(agent_id, names)
-        if (answer := self._answers[agent_id, names]) is None or answer.ids is None:
+        asked = wire.AskImages(question="", names=tuple(names), policies=policies or {})
+        if (answer := await self._ask(source["agent_id"], asked)) is None or answer.ids is None:
             return "its agent has not told whether the images have changed"
         if answer.runtime != source["runtime"]:
             return f"the runtime has changed from {source['runtime']} to {answer.runtime}"
         for name, old in json.loads(source["images"]).items():
-            if name not in answer.ids and "@" not in name:  # the evicted image may have been a newer one
+            if name in names and name not in answer.ids and "@" not in name:  # it may have been a newer one
                 return f"the image {name} was removed from its agent, and may have changed"
             if answer.ids.get(name, old) != old:
                 return f"the image {name} has changed"
         return ""
+
+    async def _change_of_tags(
+        self, run: Row, task: Task, source: Row, tags: Mapping[str, str], policies: Mapping[str, PullPolicy]
+    ) -> str:
+        unknown = f"no agent could resolve the tag of the image {min(tags)}, which may have changed"
+        await self._can_be_asked(source)  # after an election, this waits for the agents to connect
+        # The credentials of a definition are given only to its attempts.
+        if self._lookups is None or any(one.auth and one.auth.username for one in task.containers if one.image in tags):
+            return unknown
+        agents = [one for one in await self._lookups.load_agents(run, task) if self._sessions.takes_work(one.id)]
+        if not agents:
+            return unknown
+        agent = min(agents, key=lambda one: (one.id != source["agent_id"], source["runtime"] not in one.runtimes))
+        asked = wire.AskImages(question="", names=tuple(tags), policies=policies, tags=tuple(tags))
+        answer = await self._ask(agent.id, asked, partial(self._lookups.hand_out, run, task, tags, agent))
+        if answer is None or answer.ids is None:
+            return unknown
+        if agent.id == source["agent_id"] and answer.runtime != source["runtime"]:
+            return f"the runtime has changed from {source['runtime']} to {answer.runtime}"
+        if changed := [name for name, pin in tags.items() if answer.ids.get(name, pin) != pin]:
+            return f"the image {changed[0]} has changed"
+        return "" if tags.keys() <= answer.ids.keys() else unknown
 
     async def _can_be_asked(self, source: Row) -> bool:
         if source["info"] is None or Feature.REUSE not in codec.from_json(AgentInfo, source["info"]).features:
@@ -57,8 +100,18 @@ class ImageCheck:
             await asyncio.sleep(_POLL_S)
         return self._sessions.is_connected(source["agent_id"])  # one that takes no work gives no answer: a miss
 
-    async def _ask(self, agent_id: str, names: Sequence[str]) -> wire.ImageIds | None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_ANSWER_S):
-                return await self._sessions.ask(agent_id, wire.AskImages(question=wire.new_id(), names=tuple(names)))
-        return None
+    async def _ask(
+        self,
+        agent_id: str,
+        asked: wire.AskImages,
+        hand_out: Callable[[], Awaitable[Mapping[str, RegistryLogin]]] | None = None,
+    ) -> wire.ImageIds | None:
+        """Ask once in this round. Return None if the agent gives no answer."""
+        key = (agent_id, asked.names, asked.tags, frozenset(asked.policies.items()))
+        if key not in self._answers:
+            asked = replace(asked, question=wire.new_id(), logins=await hand_out() if hand_out else {})
+            self._answers[key] = None
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_ANSWER_S):
+                    self._answers[key] = await self._sessions.ask(agent_id, asked)
+        return self._answers[key]

@@ -119,7 +119,7 @@ class _Round:
             await self._contents.refuse_unless_whole(json.loads(source["bundles"]))
         except PistageError as problem:
             return "", f"the artifacts of {title} are not complete: {problem.message}"
-        change = await self._images.change_since(source, keyed.task.images)
+        change = await self._images.change_for(self._run, keyed.task, source)
         return ("", f"{change} since {title}") if change else (source_id, "")
 
 

@@ -203,6 +203,7 @@ async def test_doctor_checks_rights_and_admission_and_a_run_needs_no_server(
         assert await namespace.listed("pods,jobs") == []
         (tmp_path / "hello.yaml").write_text("name: Hello\nimage: busybox\nrun: id -u\n")
         patient = environ | {"PISTAGE_KUBERNETES_LEASE": "4m", "PISTAGE_KUBERNETES_USER": "4321"}
+        patient["PISTAGE_REGISTRY_MIRRORS"] = json.dumps(kubernetes.mirrors)
         code, out, err = await program.call(("run", "--runtime", "kubernetes", str(tmp_path / "hello.yaml")), patient)
         assert (code, b"4321\n" in out) == (0, True), err
         removal = json.dumps([{"op": "remove", "path": "/rules/1"}])

@@ -174,7 +174,7 @@ class Release:
         self.namespace = namespace
         # Nothing is to be lost because this machine is slow, and other tests' pods need room on the node.
         master = {"settings": {"lease": "5m", "election_timeout": "3s"}, "resources": {"requests": None}}
-        agent = {"settings": {"kubernetes_lease": "5m"}, "resources": {"requests": None}}
+        agent = {"settings": {"kubernetes_lease": "5m", "pull": "missing"}, "resources": {"requests": None}}
         self.values = {"image": image, "master": master, "agent": agent, "ingress": {"host": "ci.example.org"}}
 
     async def helm(self, verb: str, *words: str) -> None:

@@ -13,6 +13,7 @@ TASK = json.dumps({"name": "held", "image": "busybox", "run": "work", "retry": 0
 
 async def test_a_pod_costs_three_requests_and_little_memory_beside_its_connection(tmp_path: Path) -> None:
     flags = ("--kubeconfig", str(tmp_path / "kubeconfig"), "--slots", str(MANY), "--kubernetes-lease", "5m")
+    flags += ("--pull", "missing")
     async with (
         a_simulated_cluster(tmp_path / "kubeconfig") as cluster,
         a_cluster(tmp_path, "kubernetes", flags) as (owned, api),

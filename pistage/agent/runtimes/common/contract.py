@@ -253,6 +253,12 @@ class Executor(Protocol):
         Returns whether the task's time begins only now. Called before `prepare`, by each agent process.
         """
 
+    async def resolve_tags(self) -> None:
+        """Resolve the tags of the images that are present, concurrently with `prepare` and the steps.
+
+        A failure is not raised here, but when the image is first used.
+        """
+
     async def prepare(self) -> None:
         """Create what all contexts need: networks and volumes. ExecutionError if that fails."""
 

@@ -8,9 +8,15 @@ from contextlib import suppress
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError, Runtime
+from pistage.agent.runtimes.common.registry.logins import auth_of
+from pistage.agent.runtimes.common.registry.tags import ResolvingRuntime, TagResolver
+from pistage.background import together
+from pistage.core.plans.plan import RegistryAuth
+from pistage.core.plans.registries import registry_of
 from pistage.wire import AskImages, ImageIds
 
 _WAITING_MAX: Final = 1_000  # further questions get no answer, and their tasks run
+_RESOLVE_S: Final = 4.0  # less than the leader waits; an engine that takes longer is downloading a new image
 
 
 class ImageAnswers:
@@ -29,8 +35,30 @@ class ImageAnswers:
         """Send answers, until cancelled."""
         while True:
             asked = await self._asked.get()
-            ids = await fetch_image_ids(self._runtime, asked.names)
+            ids = await self._resolve(asked)
             await send(ImageIds(question=asked.question, runtime=self._runtime.name, ids=ids))
+
+    async def _resolve(self, asked: AskImages) -> dict[str, str] | None:
+        """Return the pins that a task would get now, by name; None if that is unknown."""
+        pins: dict[str, str] = {}
+        try:
+            if isinstance(self._runtime, ResolvingRuntime):
+                resolver = self._runtime.tag_resolver()
+                async with asyncio.timeout(_RESOLVE_S):
+                    await together(*(_add_pin(pins, resolver, asked, name) for name in asked.names))
+        except (ExecutionError, TimeoutError):
+            return None
+        return pins
+
+
+async def _add_pin(pins: dict[str, str], resolver: TagResolver, asked: AskImages, name: str) -> None:
+    async def find_auth() -> RegistryAuth | None:
+        login = asked.logins.get(registry_of(name))
+        return None if login is None else auth_of(registry_of(name), login)
+
+    policy = asked.policies.get(name) or resolver.default
+    if pin := (await resolver.resolve(name, policy, find_auth, looks_up_missing=name in asked.tags)).pin:
+        pins[name] = pin
 
 
 async def fetch_image_ids(runtime: Runtime, names: Iterable[str]) -> dict[str, str] | None:

@@ -38,10 +38,16 @@ class PullProgress:
 
 
 class AttemptPulls:
-    """The pulls of one attempt. If `tell` is set, it gets `sentence` from time to time, and "" at the end."""
+    """The pulls of one attempt. If `tell` is set, it gets `sentence` from time to time, and "" at the end.
+
+    `remark` gets notes for the run. `record` takes an image's name, its digest and whether the jobs of a matrix share
+    it, and returns the digest to use.
+    """
 
     def __init__(self) -> None:
         self.tell: Callable[[str], Awaitable[None]] | None = None
+        self.remark: Callable[[str], None] = lambda _: None
+        self.record: Callable[[str, str, bool], Awaitable[str]] = _unrecorded
         self._awaited: list[tuple[str, PullProgress]] = []
         self._notes: dict[str, str] = {}
 
@@ -52,8 +58,12 @@ class AttemptPulls:
         what = "an image" if len(pulls) == 1 else f"{len(pulls)} images"
         return f"pulling {what} ({'; '.join(map(str, pulls.values()))}): {', '.join(pulls)}" if pulls else ""
 
+    def add_note(self, note: str) -> None:
+        """Add a note for the next step that starts."""
+        self._notes[note] = note
+
     def take_notes(self) -> list[str]:
-        """A note on each pull that has ended since the last call."""
+        """Return the notes on pulls and digests since the last call."""
         notes, self._notes = list(self._notes.values()), {}
         return notes
 
@@ -82,3 +92,7 @@ class AttemptPulls:
             await asyncio.sleep(wait_s)
             await self.tell(self.sentence)
             wait_s = min(_SLOWER * wait_s, _REPORT_MAX_S)
+
+
+async def _unrecorded(name: str, digest: str, is_shared: bool) -> str:
+    return digest

@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 from pistage.agent.gpus import GpuPool
 from pistage.agent.runtimes import supervisor
@@ -27,6 +28,7 @@ from pistage.agent.runtimes.common.contract import (
 from pistage.agent.runtimes.common.devices import AttemptGpus
 from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
+from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.step_users import marked_if_private
 from pistage.agent.runtimes.common.volumes import declared, own_volumes, physical_volume, volume_names
 from pistage.agent.runtimes.docker import policy
@@ -48,6 +50,7 @@ from pistage.agent.runtimes.supervisor.ports import forward_words, wait_until_fo
 from pistage.background import all_of
 from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, RegistryAuth, Service, Step
+from pistage.core.plans.registries import digest_in
 from pistage.core.plans.users import is_root
 from pistage.value import replace
 from pistage.wire import Assign
@@ -69,7 +72,8 @@ class DockerExecutor:
     ) -> None:
         self._resources = resources
         self._engine = resources.engine
-        self._images = AttemptImages(resources.images, assign, fetch_login)
+        tags = AttemptTags(resources.tags, assign, notebook, fetch_login)
+        self._images = AttemptImages(resources.images, assign, fetch_login, tags, takes_ids=True)
         self.pulls = self._images.pulls
         self._assign = assign
         self._notebook = notebook
@@ -98,6 +102,9 @@ class DockerExecutor:
     async def wait_for_place(self, tell: TellWaiting) -> bool:
         """See `Executor`: the masters have reserved it."""
         return False
+
+    async def resolve_tags(self) -> None:
+        await self._images.resolve_tags()
 
     async def prepare(self) -> None:
         if self._engine.is_away:
@@ -257,9 +264,9 @@ class DockerExecutor:
     async def known_user(self, step: Step) -> str | None:
         if step.user or not (name := self._assign.task.context_of(step).image):
             return step.user
-        with translated_errors(), suppress(EngineError):  # the step tells what is wrong with its image
-            if (image := await self._engine.image(name)) is not None:
-                return (image.get("Config") or {}).get("User") or "0"
+        with translated_errors(), suppress(EngineError, ExecutionError):  # the step tells what is wrong with its image
+            if await self._engine.image(name) is not None:
+                return await self._image_user(self._assign.task.context_of(step))
         return None
 
     async def files_of(self, step: Step) -> FileTree:
@@ -397,9 +404,24 @@ class DockerExecutor:
     async def _create_as(
         self, name: str, spec: policy.ContainerSpec, auth: RegistryAuth | None, vetted: Sequence[str]
     ) -> str | None:
-        """Create a container that the caller removes."""
+        """Create a container that the caller removes, from the image that the attempt has pinned."""
+        image = await self._images.ensure(spec.image, auth)
+        pin = self._images.reference_of(spec.image)
+        if not digest_in(pin):  # `docker ps` shows a name, which is more useful than an id, but the name may have moved
+            container = await self._create_from(spec.image, name, spec, auth, vetted)
+            created = container and await self._engine.inspect(container)
+            if not created or created.get("Image") in {None, image["Id"]}:
+                return container
+            await self._engine.remove(name)
+        return await self._create_from(pin, name, spec, auth, vetted)
+
+    async def _create_from(
+        self, reference: str, name: str, spec: policy.ContainerSpec, auth: RegistryAuth | None, vetted: Sequence[str]
+    ) -> str | None:
+        image = spec.image
         spec = replace(
             spec,
+            image=reference,
             env=self._gpus.container_environment(spec.env, spec.gpus),
             labels=self._labels | dict(spec.labels),
             resources=self._resources.limits_of(spec.resources),
@@ -409,16 +431,15 @@ class DockerExecutor:
         policy.refuse_unless_allowed(body, vetted_binds=vetted)
         for _ in range(2):
             try:
-                container = await retry_during_shortage(
-                    lambda: self._resources.complete_call(self._engine.create(name, body))
-                )
+                container = await retry_during_shortage(partial(self._send_creation, name, body))
                 break
             except EngineError as error:
                 match error.status:
                     case 404:
                         # The image has been removed since it was checked.
-                        self._images.forget(spec.image)
-                        await self._images.ensure(spec.image, auth)
+                        self._images.forget(image)
+                        await self._images.ensure(image, auth)
+                        body = replace(spec, image=self._images.reference_of(image)).render()
                     case 409 if await self._was_started(name):
                         return None
                     case 409:
@@ -432,6 +453,9 @@ class DockerExecutor:
             # Engines before API 1.44 accept one network at creation; join the others before the start.
             await self._resources.objects.join(network, container, aliases)
         return container
+
+    async def _send_creation(self, name: str, body: Mapping[str, Any]) -> str:
+        return await self._resources.complete_call(self._engine.create(name, body))
 
     async def _was_started(self, name: str) -> bool:
         known = await self._engine.inspect(name)

@@ -50,6 +50,9 @@ class OwnImages:
         self._pulled[image_id] = (names | {name}, time.time_ns())
         self._save()
 
+    def has_pulled(self, name: str, image_id: str) -> bool:
+        return image_id in self._pulled and name in self._pulled[image_id][0]
+
     def note_use(self, image_id: str) -> None:
         if image_id in self._pulled:
             self._pulled[image_id] = (self._pulled[image_id][0], time.time_ns())
@@ -107,9 +110,14 @@ class OwnImages:
             log.warning("%s is written later: %s", self._file, error.strerror)
 
 
+def has_containerd_store(about: Mapping[str, Any]) -> bool:
+    """Check whether an engine with this `/info` uses the containerd image store."""
+    return ["driver-type", "io.containerd.snapshotter.v1"] in (about.get("DriverStatus") or ())
+
+
 def images_directory(about: Mapping[str, Any]) -> Path:
     """Where an engine with this `/info` keeps layers. The containerd image store is outside of its data root."""
-    if ["driver-type", "io.containerd.snapshotter.v1"] not in (about.get("DriverStatus") or ()):
+    if not has_containerd_store(about):
         return Path(about.get("DockerRootDir") or "", about.get("Driver") or "")
     with suppress(OSError, ValueError, KeyError, TypeError):
         return Path(tomllib.loads(_CONTAINERD_CONFIG.read_text(encoding="utf-8"))["root"])

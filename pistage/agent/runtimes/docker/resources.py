@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
@@ -14,10 +15,12 @@ from pistage.agent.journal.entries import JournalError
 from pistage.agent.runtimes.common.contract import ExecutionError, Notebook
 from pistage.agent.runtimes.common.pulls import PullProgress
 from pistage.agent.runtimes.common.registry.attempt_images import FindLogin, failed_pull, require_image
+from pistage.agent.runtimes.common.registry.tags import TagResolver
 from pistage.agent.runtimes.docker.binds import BindPolicy
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.shortages import is_shortage
+from pistage.agent.runtimes.docker.image_source import EngineSource, note_pull_line
 from pistage.agent.runtimes.docker.objects import Objects
 from pistage.agent.runtimes.docker.own_images import OwnImages
 from pistage.agent.runtimes.docker.scripts import DockerPackages
@@ -29,6 +32,7 @@ from pistage.value import replace
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
+_IMAGE_ID = re.compile(r"sha256:[0-9a-f]{64}")
 _KNOWN_FOR_S = 30.0  # saves a request for the next task; a removed image is noticed when a container is created
 
 
@@ -39,6 +43,9 @@ class DockerResources:
         self.engine = Engine(settings.engine)
         self.own_images = OwnImages(self.engine, settings.data_dir / "pulled_images.json")
         self.images = EngineImages(self.engine, timeout_s=settings.pull_timeout, own=self.own_images)
+        self.image_source = EngineSource(self.images, self.own_images, settings)
+        self.images.on_pulled = partial(self.image_source.find_local, is_pulled=True)
+        self.tags = TagResolver(self.image_source, settings.pull)
         self.objects = Objects(self.engine, self.complete_call)
         self.binds = BindPolicy(
             settings.bind_paths,
@@ -105,9 +112,14 @@ class EngineImages:
     def __init__(self, engine: Engine, *, timeout_s: float, own: OwnImages | None = None) -> None:
         self._engine, self._own = engine, own
         self._timeout_s = timeout_s
+        self.on_pulled: Callable[[str], Awaitable[object]] | None = None
         self._known: dict[str, tuple[float, dict[str, Any]]] = {}
-        self._locks: dict[str, asyncio.Lock] = {}
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._pulls: WeakValueDictionary[str, PullProgress] = WeakValueDictionary()
+
+    @property
+    def engine(self) -> Engine:
+        return self._engine
 
     def progress_of(self, name: str) -> PullProgress:
         """See `PulledImages`."""
@@ -139,11 +151,13 @@ class EngineImages:
         self._known.clear()
 
     async def _pull(self, name: str, auth: RegistryAuth | None) -> dict[str, Any]:
+        if _IMAGE_ID.fullmatch(name):
+            raise ExecutionError(FailureClass.PULL, f"the local image {name} is not in the engine: build or load it")
         log.info("image=%s pull", name)
         (progress := self.progress_of(name)).begin()
         try:
             foreign = () if self._own is None else await self._own.fetch_foreign_ids()
-            await self._engine.pull(name, auth, timeout_s=self._timeout_s, on_line=partial(_note_line, progress))
+            await self._engine.pull(name, auth, timeout_s=self._timeout_s, on_line=partial(note_pull_line, progress))
             image = await self._engine.image(name)
         except EngineError as error:
             raise failed_pull(name, error.message, auth, is_shortage=is_shortage(error)) from None
@@ -155,16 +169,6 @@ class EngineImages:
             raise ExecutionError(FailureClass.PULL, f"image {name} was pulled, but the engine does not have it")
         if self._own is not None and image["Id"] not in foreign:
             self._own.note_pull(name, image["Id"])
+        if self.on_pulled is not None:
+            await self.on_pulled(name)
         return image
-
-
-def _note_line(progress: PullProgress, line: Mapping[str, Any]) -> None:
-    """Take a line of the engine's report. It tells the size of a layer only once that is under way."""
-    layer, detail = str(line.get("id")), line.get("progressDetail") or {}
-    match line.get("status"):
-        case "Pulling fs layer":
-            progress.sizes[layer] = 0
-        case "Downloading":
-            progress.sizes[layer], progress.received[layer] = max(0, detail.get("total", 0)), detail.get("current", 0)
-        case "Download complete" | "Extracting" if layer in progress.sizes:
-            progress.sizes[layer] = progress.received[layer] = progress.sizes[layer] or detail.get("total", 0)

@@ -15,11 +15,12 @@ from pistage.agent import gpus
 from pistage.agent.gpus import Gpu, GpuPool
 from pistage.agent.runtimes.common.contract import Executor, FetchLogin, Notebook, RuntimeOffer, no_login
 from pistage.agent.runtimes.common.disk_caches import DiskCache, NeededImages
+from pistage.agent.runtimes.common.registry.tags import TagResolver
 from pistage.agent.runtimes.docker import mounts
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.executor import DockerExecutor
 from pistage.agent.runtimes.docker.failures import translated_errors
-from pistage.agent.runtimes.docker.own_images import images_directory
+from pistage.agent.runtimes.docker.own_images import has_containerd_store, images_directory
 from pistage.agent.runtimes.docker.resources import DockerResources
 from pistage.wire import Assign
 from pistage.wire.orphans import WorkOwner
@@ -65,8 +66,9 @@ class DockerRuntime(DockerResources):
                 has_said = True
                 await asyncio.sleep(_CONNECT_RETRY_S)
         components = [str(part.get("Name", "")).lower() for part in version.get("Components") or ()]
-        if any(_NO_LOCAL_DRIVER in name for name in components):
+        if is_podman := any(_NO_LOCAL_DRIVER in name for name in components):
             self.log_driver = "json-file"
+        self.image_source.digests_prove_origin = not (is_podman or has_containerd_store(self._about))
         self.loses_newlines = self.log_driver == "local" and self.engine.api_version < _KEEPS_NEWLINES
         self.binds.engine_closes_below = self.engine.api_version >= _CLOSES_BELOW and mounts.can_be_closed_at_once()
         background.create_task(self.engine.watch())
@@ -86,6 +88,9 @@ class DockerRuntime(DockerResources):
     def installs(self) -> tuple[str, ...]:
         """See `Runtime`: images provide the installers."""
         return ()
+
+    def tag_resolver(self) -> TagResolver:
+        return self.tags
 
     async def image_id(self, name: str) -> str | None:
         with translated_errors():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, TypeVar
 
 from pistage.agent.runtimes.common import output_files
 from pistage.agent.runtimes.common.containers import WORKSPACE, owner_of, secret_paths, words_of
@@ -21,17 +21,19 @@ from pistage.agent.runtimes.common.contract import (
     TellWaiting,
 )
 from pistage.agent.runtimes.common.file_trees import FileTree
-from pistage.agent.runtimes.common.pulls import AttemptPulls
+from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.registry.client import RegistryClient
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
+from pistage.agent.runtimes.common.registry.known_digests import KnownDigests
 from pistage.agent.runtimes.common.registry.logins import AttemptLogins
+from pistage.agent.runtimes.common.registry.tags import TagResolver
 from pistage.agent.runtimes.common.volumes import own_volumes
 from pistage.agent.runtimes.kubernetes import specs
 from pistage.agent.runtimes.kubernetes.api.client import Manifest
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.command import PodCommand
 from pistage.agent.runtimes.kubernetes.files import PodTree
-from pistage.agent.runtimes.kubernetes.images import PodImages
+from pistage.agent.runtimes.kubernetes.images import NodeSource, PodImages, as_pulled
 from pistage.agent.runtimes.kubernetes.link import ContainerLink
 from pistage.agent.runtimes.kubernetes.placement import CREATED, PodPlacement
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
@@ -40,11 +42,16 @@ from pistage.agent.runtimes.kubernetes.services import PodService
 from pistage.agent.runtimes.kubernetes.site import PodSite, translated_errors
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.orders import directory_orders, secret_orders, secret_removals
+from pistage.background import together
 from pistage.core.plans.left_files import ENV
-from pistage.core.plans.plan import Context, FailureClass, OnPartition, Step
+from pistage.core.plans.plan import Context, FailureClass, OnPartition, Service, Step, Task
+from pistage.core.plans.registries import digest_in
 from pistage.core.plans.users import numbers_of
+from pistage.core.runtimes import PullPolicy
 from pistage.value import replace
 from pistage.wire import Assign
+
+Container = TypeVar("Container", Context, Service)
 
 _POD: Final = "pod:running"  # note: its uid, the length of its lease, and its level of security
 _STARTED: Final = "exec:"  # note, before the key of a command
@@ -63,19 +70,25 @@ class KubernetesExecutor:
         template: Manifest,
         registries: RegistryClient,
         fetch_login: FetchLogin,
+        tags: TagResolver | None = None,
     ) -> None:
         self._site = site
         self._assign = assign
         self._notebook = notebook
         self._name = specs.pod_name(assign)
-        self.pulls = AttemptPulls()
+        self._tags = AttemptTags(
+            tags or TagResolver(NodeSource(registries, KnownDigests())), assign, notebook, fetch_login
+        )
+        if specs.pull_policy_in(template) == "Never":  # nodes have such images by their tags only
+            self._tags.policies = dict.fromkeys(self._tags.policies, PullPolicy.NEVER)
+        self.pulls = self._tags.pulls
         noted, settings = notebook.read(_POD), site.settings
         if noted is not None:  # its users are as they were when it was made
             settings = settings.model_copy(update={"kubernetes_security": noted[2]})
         self._containers = {one.name: one for one in specs.containers_of(assign.task, settings)}
         logins = AttemptLogins(assign, fetch_login)
         self._placement = PodPlacement(site, assign, notebook, logins, template)
-        self._images = PodImages(registries, logins, specs.architecture_of(site.settings, template))
+        self._images = PodImages(registries, logins, specs.architecture_of(site.settings, template), self._tags.pin_of)
         self._scripts: dict[str, PodScripts] = {}
         self._furnished: set[str] = set()  # containers that have their directories
         self._is_closed = False
@@ -104,12 +117,32 @@ class KubernetesExecutor:
         """See `Executor`: until all containers of its pod run."""
         if self._running is not None:
             return False
-        state = await self._placement.place(tell, self.pulls.tell)
+        specs.refuse_unless_possible(self._assign, self._site.settings)
+        await together(*(self._tags.pin(name, auth) for name, auth in self._tags.used_images().items()))
+        state = await self._placement.place(tell, self.pulls.tell, self._pinned_task())
+        for one in self._containers.values():
+            pulled = as_pulled(one.image, state.containers[one.name].image_id)
+            if digest_in(pulled) and not self._tags.pin_of(one.image):
+                await self._tags.note_pulled(one.image, digest_in(pulled))
         settings = self._site.settings
         self._notebook.write(_POD, [state.uid, settings.kubernetes_lease, settings.kubernetes_security])
         await self._notebook.flush()  # else a later agent process could run the steps again, in a new pod
         self._hold()
         return True
+
+    def _pinned_task(self) -> Task:
+        """Return the task as its pod runs it: with pinned images and the policies that apply."""
+
+        def pinned(one: Container) -> Container:
+            return replace(
+                one, image=self._tags.pin_of(one.image) or one.image, pull=self._tags.policies.get(one.image)
+            )
+
+        task = self._assign.task
+        return replace(task, contexts=tuple(map(pinned, task.contexts)), services=tuple(map(pinned, task.services)))
+
+    async def resolve_tags(self) -> None:
+        """See `Executor`: that is done before the pod is created."""
 
     async def prepare(self) -> None:
         await self.wait_for_place(None)

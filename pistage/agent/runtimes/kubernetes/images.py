@@ -3,23 +3,52 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.registry.client import RegistryClient
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration, ImagePlatform
+from pistage.agent.runtimes.common.registry.known_digests import KnownDigests
 from pistage.agent.runtimes.common.registry.logins import AttemptLogins
 from pistage.agent.runtimes.common.registry.references import DIGEST, parse_reference
 from pistage.agent.runtimes.kubernetes.specs import PodContainer
+from pistage.core.plans.plan import RegistryAuth
+from pistage.core.plans.registries import digest_in, with_digest
 from pistage.value import replace
 
 _PULLED: Final = re.compile(rf"(?:[a-z-]+://)?([^@]+)@({DIGEST})")
 
 
-class PodImages:
-    """The images of one pod."""
+class NodeSource:
+    """See `ImageSource`. Nodes pull by digest, so the digest that was resolved last is what they are likely to have."""
 
-    def __init__(self, registries: RegistryClient, logins: AttemptLogins, architecture: str) -> None:
+    is_remote = True
+
+    def __init__(self, registries: RegistryClient, known: KnownDigests) -> None:
+        self._registries, self._known = registries, known
+
+    async def find_local(self, name: str) -> str:
+        digest = digest_in(name) or self._known.get(name)
+        return digest and with_digest(name, digest)
+
+    async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
+        digest = await self._registries.fetch_digest(parse_reference(name), auth, digest_in(local))
+        self._known.put(name, digest)
+        return with_digest(name, digest)
+
+
+class PodImages:
+    """The images of one pod. `pin_of` returns the pin of a name, or ""."""
+
+    def __init__(
+        self,
+        registries: RegistryClient,
+        logins: AttemptLogins,
+        architecture: str,
+        pin_of: Callable[[str], str] = lambda _: "",
+    ) -> None:
+        self._pin_of = pin_of
         self._registries = registries
         self._logins = logins
         self._platform = ImagePlatform(architecture=architecture)
@@ -30,7 +59,7 @@ class PodImages:
         if container.name not in self._known:
             auth = await self._logins.login_for(container.image, container.auth)
             try:
-                name = as_pulled(container.image, image_id)
+                name = as_pulled(self._pin_of(container.image) or container.image, image_id)
                 self._known[container.name] = await self._registries.configuration(name, self._platform, auth)
             except ExecutionError as failure:
                 reason = f"{failure.reason}; on Kubernetes the agent asks there for its entrypoint and its user"

@@ -15,8 +15,9 @@ from pistage.agent.runtimes.kubernetes.api.client import Manifest
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.api.pod_states import ContainerState, PodState
 from pistage.agent.runtimes.kubernetes.site import PodSite
-from pistage.core.plans.plan import FailureClass, RegistryAuth
+from pistage.core.plans.plan import FailureClass, RegistryAuth, Task
 from pistage.core.plans.registries import registry_of
+from pistage.value import replace
 from pistage.wire import Assign
 
 #: Notes: that a pod may exist, and how many Secrets with logins may.
@@ -61,11 +62,15 @@ class PodPlacement:
         self._is_stuck = False  # by the last reason
         self._told = ("", 0, 0.0)  # the last reason, how many there were, and when
 
-    async def place(self, tell: TellWaiting | None, tell_progress: TellWaiting | None = None) -> PodState:
+    async def place(
+        self, tell: TellWaiting | None, tell_progress: TellWaiting | None = None, task: Task | None = None
+    ) -> PodState:
         """The pod, once all its containers run. ExecutionError if they never will.
 
         `tell` gets what holds the pod up, so that another agent may get the task. `tell_progress` gets the rest.
+        `task` replaces that of the assignment.
         """
+        self._assign = replace(self._assign, task=task or self._assign.task)
         self._tell, self._tell_progress = tell, tell and (tell_progress or tell)
         specs.refuse_unless_possible(self._assign, self._site.settings)
         watched = self._site.watch.follow(self._name)

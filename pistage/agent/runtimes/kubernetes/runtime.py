@@ -14,12 +14,15 @@ from pistage.agent.gpus import Gpu, GpuPool
 from pistage.agent.runtimes.common.containers import WORKSPACE
 from pistage.agent.runtimes.common.contract import Executor, FetchLogin, Notebook, RuntimeOffer, no_login
 from pistage.agent.runtimes.common.registry.client import RegistryClient
+from pistage.agent.runtimes.common.registry.known_digests import KnownDigests
+from pistage.agent.runtimes.common.registry.tags import TagResolver
 from pistage.agent.runtimes.kubernetes import specs
 from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.api.kubeconfig import find_access
 from pistage.agent.runtimes.kubernetes.api.pod_states import LABEL
 from pistage.agent.runtimes.kubernetes.executor import KubernetesExecutor
+from pistage.agent.runtimes.kubernetes.images import NodeSource
 from pistage.agent.runtimes.kubernetes.quotas import capacity_in
 from pistage.agent.runtimes.kubernetes.site import PodSite, translated_errors
 from pistage.agent.runtimes.kubernetes.template import load_template
@@ -46,6 +49,8 @@ class KubernetesRuntime:
         self._template = load_template(settings.kubernetes_template)
         self._api = KubernetesApi(find_access(settings, os.environ))
         self._registries = RegistryClient(settings.registry_mirrors)
+        source = NodeSource(self._registries, KnownDigests(settings.data_dir / "image_digests.json"))
+        self._tags = TagResolver(source, settings.pull)
         self._capacity = capacity_in(settings, ())
         self._background: asyncio.TaskGroup | None = None
         self._site: PodSite | None = None
@@ -157,6 +162,9 @@ class KubernetesRuntime:
         """See `Runtime`: images provide the installers."""
         return ()
 
+    def tag_resolver(self) -> TagResolver:
+        return self._tags
+
     async def image_id(self, name: str) -> str | None:
         """See `Runtime`: each node has images of its own."""
         return None
@@ -171,7 +179,13 @@ class KubernetesRuntime:
     ) -> Executor:
         template, site = self._template.of(assign.task), self._current_site()
         return KubernetesExecutor(
-            site, assign, notebook, template=template, registries=self._registries, fetch_login=fetch_login
+            site,
+            assign,
+            notebook,
+            template=template,
+            registries=self._registries,
+            fetch_login=fetch_login,
+            tags=self._tags,
         )
 
     async def sweep(self, cluster_id: str, attempts: Collection[str], runs: Collection[str]) -> None:

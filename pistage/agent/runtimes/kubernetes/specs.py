@@ -29,12 +29,14 @@ from pistage.core.model import Trait
 from pistage.core.plans.plan import Context, RegistryAuth, Resources, Service, Task
 from pistage.core.plans.registries import DOCKER_HUB
 from pistage.core.plans.users import numbers_of
+from pistage.core.runtimes import PullPolicy
 from pistage.value import Frozen
 from pistage.wire import Assign
 
 PROGRAM: Final = "/.pistage-program/supervisor"
 SPOOLS: Final = "/.pistage"
 HOME: Final = f"{SPOOLS}/home"
+_PULL_POLICIES: Final[Mapping[PullPolicy | None, str]] = {PullPolicy.ALWAYS: "Always", PullPolicy.NEVER: "Never"}
 CLAIMS: Final = "persistentvolumeclaims"
 RESTRICTED: Final[Manifest] = {
     "runAsNonRoot": True,
@@ -117,6 +119,13 @@ def architecture_of(settings: AgentConfig, template: Manifest) -> str:
     """That of a pod's node, which is chosen beforehand because the supervisor has to fit."""
     chosen = template.get("spec", {}).get("nodeSelector", {}).get(_ARCH)
     return str(chosen or settings.labels.get("arch") or supervisor.of_this_machine().name)
+
+
+def pull_policy_in(template: Manifest) -> str | None:
+    """Return the `imagePullPolicy` that a template gives to the containers of tasks."""
+    (model,) = template.get("spec", {}).get("containers") or [{}]
+    policy: str | None = model.get("imagePullPolicy")
+    return policy
 
 
 def refused_by(settings: AgentConfig) -> tuple[Trait, ...]:
@@ -294,12 +303,13 @@ def _model(container: PodContainer, settings: AgentConfig, model: Manifest) -> M
     if container.context is None or not container.context.resources.gpus:
         env["NVIDIA_VISIBLE_DEVICES"] = "void"  # images with CUDA say `all`, and some nodes obey
     defaults = {
-        "imagePullPolicy": "IfNotPresent",
         "terminationMessagePolicy": "FallbackToLogsOnError",  # the log has only why the supervisor could not start
         "env": [{"name": name, "value": value} for name, value in env.items()],
         "securityContext": {"seccompProfile": RESTRICTED["seccompProfile"]},
     }
     found: Manifest = merged(defaults, model)
+    if found.get("imagePullPolicy") not in {"Always", "Never"}:  # with these the operator restricts all pipelines
+        found["imagePullPolicy"] = _PULL_POLICIES.get(container.asked.pull, "IfNotPresent")
     return found
 
 

@@ -22,6 +22,7 @@ from pistage.agent.runtimes.common.contract import (
 )
 from pistage.agent.runtimes.common.file_trees import FileTree, Piece
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
+from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.registry.documents import RegistryError
 from pistage.agent.runtimes.common.step_users import marked_if_private
 from pistage.agent.runtimes.common.volumes import OURS, declared, own_volumes
@@ -61,7 +62,8 @@ class OciExecutor:
         self._packages = packages
         self._assign = assign
         self._notebook = notebook
-        self._images = AttemptImages(machine.images.of(assign.attempt_id), assign, fetch_login)
+        tags = AttemptTags(machine.images.tags, assign, notebook, fetch_login)
+        self._images = AttemptImages(machine.images.of(assign.attempt_id), assign, fetch_login, tags)
         self.pulls = self._images.pulls
         self._known_images: dict[str, StoredImage] = {}  # by context
         self._containers = AttemptContainers(machine, assign.attempt_id, notebook)
@@ -74,6 +76,9 @@ class OciExecutor:
     async def wait_for_place(self, tell: TellWaiting) -> bool:
         """See `Executor`: the masters have reserved it."""
         return False
+
+    async def resolve_tags(self) -> None:
+        await self._images.resolve_tags()
 
     async def prepare(self) -> None:
         for context in self._assign.task.contexts:

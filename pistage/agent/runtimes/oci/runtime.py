@@ -21,6 +21,7 @@ from pistage.agent.runtimes.common.contract import (
 )
 from pistage.agent.runtimes.common.disk_caches import DiskCache, NeededImages
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
+from pistage.agent.runtimes.common.registry.tags import TagResolver
 from pistage.agent.runtimes.common.volumes import OURS
 from pistage.agent.runtimes.oci import owners
 from pistage.agent.runtimes.oci.best_effort import notes_of_effort, with_possible_drivers
@@ -174,6 +175,9 @@ class OciRuntime:
     def installs(self) -> tuple[str, ...]:
         """See `Runtime`: images provide the installers."""
         return ()
+
+    def tag_resolver(self) -> TagResolver:
+        return self._machine.images.tags
 
     async def image_id(self, name: str) -> str | None:
         return await self._machine.images.id_of(name)

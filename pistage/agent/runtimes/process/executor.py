@@ -153,6 +153,9 @@ class ProcessExecutor(ABC):
     def refusals(self) -> Iterator[tuple[bool, str]]:
         """Pairs of whether the task asks for something unsupported, and the sentence that says so."""
 
+    async def resolve_tags(self) -> None:  # noqa: B027 - no subclass has images
+        """See `Executor`: there are no images."""
+
     async def wait_for_place(self, tell: TellWaiting) -> bool:
         """See `Executor`: the masters have reserved it."""
         return False

@@ -359,6 +359,9 @@ def _notice_line(notice: NoticeOfRun) -> str:
 def _step_lines(attempt: Attempt, indent: str) -> Iterator[str]:
     held = {hold["step"]: hold for hold in attempt.get("holds") or [] if hold["outcome"] is None}
     services: list[Step] = [{**one, "name": f"service {one['name']}"} for one in attempt.get("services") or []]
+    for used in attempt.get("images") or []:
+        if used["digest"]:
+            yield f"{indent}image {terminal.one_line(used['name'])}  {terminal.one_line(used['digest'])}"
     for step in (*(attempt.get("steps") or []), *services):
         image = f" [{step['image']}]" if step.get("image") else ""
         if step["id"] in held:

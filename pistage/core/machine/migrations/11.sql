@@ -15,3 +15,4 @@ CREATE TABLE last_pass (
   patterns TEXT NOT NULL,
   PRIMARY KEY (repository_id, ref, project, pipeline, task, key)
 );
+ALTER TABLE attempt ADD COLUMN images TEXT;

@@ -10,13 +10,14 @@ from typing import assert_never
 from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core import demand as demands
+from pistage.core.attempt_events import ImageResolved
 from pistage.core.changes import AttemptEnded
 from pistage.core.commands import versions
 from pistage.core.machine import task_results
 from pistage.core.machine.health import timings
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import SeekPlace, TaskKey, Transaction
-from pistage.core.machine.placement import returns
+from pistage.core.machine.placement import images, returns
 from pistage.core.machine.runs import cancellation, debug_marks, holds, kept_files, legs, queued_tasks, states
 from pistage.core.machine.runs.cancellation import CANCEL_REASON
 from pistage.core.model import Result, State, StreamEnd, check_transition
@@ -32,18 +33,22 @@ def record(tx: Transaction, command: c.RecordEvents) -> dict[str, object]:
     """Apply each event whose attempt and fence are current. Repeated events change nothing.
 
     The answer lists attempts as `refused` that no longer belong to the agent: it must stop and remove them.
+    `digests` has the attempt, name and digest of each shared image.
     """
     refused: dict[str, None] = {}
+    digests: list[tuple[str, str, str]] = []
     for event in command.events:
         is_start = isinstance(event, c.StepStarted)
         row = tx.db.execute(_STARTING if is_start else _REPORTED, (event.attempt_id,)).fetchone()
         if row is None or row[0] != event.fence or row[1] == State.LOST:
             refused[event.attempt_id] = None
+        elif isinstance(event, ImageResolved) and event.is_shared and not State(row[1]).is_terminal:
+            digests.append((event.attempt_id, event.name, images.record_image(tx, event)))
         elif not State(row[1]).is_terminal:
             _take(tx, event, run_id=row[2], task=row[3])
             if is_start:
                 timings.note_step(tx, row[4:])
-    return {"refused": list(refused)}
+    return {"refused": list(refused), **({"digests": digests} if digests else {})}
 
 
 def _take(tx: Transaction, event: c.AttemptEvent, *, run_id: str, task: str) -> None:
@@ -52,6 +57,8 @@ def _take(tx: Transaction, event: c.AttemptEvent, *, run_id: str, task: str) -> 
             _accept(tx, event, run_id, task)
         case c.AttemptWaits():
             _wait(tx, event, run_id, task)
+        case ImageResolved():
+            images.record_image(tx, event)
         case c.StepStarted():
             _start_step(tx, event, run_id, task)
         case c.StepHeld():

@@ -264,6 +264,9 @@ def _attempt(row: Row, spec: Task, steps: dict[str, Row]) -> Attempt:
         "id": row["id"],
         **attempt_head(row),
         "runtime": row["runtime"],
+        "images": [
+            {"name": name, "digest": digest or None} for name, (digest, _) in json.loads(row["images"] or "{}").items()
+        ],
         "fence": row["fence"],
         "assigned_at": rfc3339(row["assigned_at"]),
         "steps": [

@@ -13,7 +13,7 @@ from pistage.core import codec
 from pistage.core import demand as demands
 from pistage.core.approvals import variables_of
 from pistage.core.commands import Finished
-from pistage.core.commands.versions import SERVICE_LOGS_SINCE
+from pistage.core.commands.versions import DIGESTS_SINCE, SERVICE_LOGS_SINCE
 from pistage.core.machine.access.walls import HAS_WALLS
 from pistage.core.machine.runs.legs import SPEC
 from pistage.core.model import AgentInfo, Feature, Result, State
@@ -90,6 +90,7 @@ SELECT attempt.id, attempt.fence, attempt.number, run.id AS run_id, run.number A
                            AND hold.outcome IN ('failed', 'expired')) AS is_never_held,
   (SELECT value FROM meta WHERE key = 'cluster_id') AS cluster_id,
   (SELECT CAST(value AS INTEGER) >= {SERVICE_LOGS_SINCE} FROM meta WHERE key = 'command_version') AS has_service_logs,
+  (SELECT CAST(value AS INTEGER) >= {DIGESTS_SINCE} FROM meta WHERE key = 'command_version') AS has_digests,
   (SELECT json_group_array(secret.name) FROM secret
    WHERE secret.project = run.project AND secret.name >= 'registry:' AND secret.name < 'registry;') AS logins
 FROM json_each(?) AS asked JOIN attempt ON attempt.id = asked.value AND attempt.state = 'queued'
@@ -136,6 +137,7 @@ def _assignment(row: Row) -> wire.Assign:
         scheduled=head.scheduled,
         keeps_service_logs=bool(task.services and row["has_service_logs"] and _has(row["info"], Feature.SERVICES)),
         shows_pulls=bool(row["has_service_logs"] and _has(row["info"], Feature.PULLS)),  # of the same version
+        records_images=bool(row["has_digests"] and _has(row["info"], Feature.TAGS)),
     )
 
 

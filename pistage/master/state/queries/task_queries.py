@@ -80,7 +80,7 @@ ATTEMPTS: Final = f"""
 SELECT attempt.id, task.position, attempt.number, attempt.agent_id, attempt.fence,
   {AGENT_NAME} AS agent_name, attempt.is_returned,
   attempt.state, attempt.failure, attempt.exit_code, attempt.reason, attempt.runtime, attempt.assigned_at,
-  attempt.started_at, attempt.finished_at
+  attempt.started_at, attempt.finished_at, attempt.images
 FROM {_THEIR_ATTEMPTS} LEFT JOIN agent ON agent.id = attempt.agent_id
 WHERE task.run_id = ? ORDER BY task.position, attempt.number
 """

@@ -56,7 +56,7 @@ class Machine:
     async def close(self) -> None:
         pass
 
-    kill = close
+    kill = resolve_tags = close
 
     async def start(self, _: Context, command: StepCommand) -> "Process":
         if not command.is_resumed:

@@ -14,6 +14,7 @@ from tests.support.core.definition.commits import a_commit, plan_at
 
 #: The fields of an assignment that are in the key, or that no step sees. A later one must be classified here.
 COVERED = "task matrix files attempt_id cluster_id networks volumes masks registries keeps_service_logs shows_pulls"
+COVERED += " records_images"
 
 
 def a_task(keys: str) -> Task:

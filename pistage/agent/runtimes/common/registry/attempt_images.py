@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
 from typing import Generic, Protocol, TypeVar
 
 from pistage.agent.runtimes.common.contract import ExecutionError, FetchLogin
 from pistage.agent.runtimes.common.pulls import AttemptPulls, PullProgress
+from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.registry.logins import AttemptLogins, mask_password
+from pistage.background import together
 from pistage.core.plans.plan import FailureClass, RegistryAuth
+from pistage.core.plans.registries import digest_in
 from pistage.wire import Assign
 
 Image_co = TypeVar("Image_co", covariant=True)
@@ -34,26 +39,61 @@ class PulledImages(Protocol[Image_co]):
 
 
 class AttemptImages(Generic[Image_co]):
-    """Images for the containers of one attempt. A login is asked for when an image is pulled, and not kept."""
+    """Images for the containers of one attempt. A login is fetched when a registry is asked, and not stored.
 
-    def __init__(self, images: PulledImages[Image_co], assign: Assign, fetch_login: FetchLogin) -> None:
+    `tags` pins their names. With `takes_ids`, `images` finds a local image by its id; otherwise it holds it by name.
+    """
+
+    def __init__(
+        self,
+        images: PulledImages[Image_co],
+        assign: Assign,
+        fetch_login: FetchLogin,
+        tags: AttemptTags | None = None,
+        *,
+        takes_ids: bool = False,
+    ) -> None:
         self._images, self._assign, self._fetch_login = images, assign, fetch_login
-        self.pulls = AttemptPulls()
+        self._tags, self._takes_ids = tags, takes_ids
+        self.pulls = AttemptPulls() if tags is None else tags.pulls
+
+    async def resolve_tags(self) -> None:
+        """See `Executor`. A missing image is left to its first use, because an earlier step may push it."""
+
+        async def resolve(tags: AttemptTags, name: str, auth: RegistryAuth | None) -> None:
+            with suppress(ExecutionError):
+                async with self.pulls.waiting_for(name, self._images.progress_of(name)):
+                    await tags.pin(name, auth)
+
+        if self._tags is not None:
+            await together(*(resolve(self._tags, name, auth) for name, auth in self._tags.used_images().items()))
 
     async def ensure(self, name: str, auth: RegistryAuth | None) -> Image_co:
         """See `PulledImages`. Without credentials in `auth` those of the masters are used, if they have any."""
+        require_image(name)
+        if self._tags is not None and not self._tags.pin_of(name):
+            self._images.forget(name)
+            await self._tags.pin(name, auth, partial(self._ensure, name, name, auth))
+        return await self._ensure(name, self.reference_of(name), auth)
+
+    def reference_of(self, name: str) -> str:
+        """Return the reference by which the runtime finds the attempt's image. Call `ensure` first."""
+        pin = "" if self._tags is None else self._tags.pin_of(name)
+        return pin if digest_in(pin) or (pin and self._takes_ids) else name
+
+    async def _ensure(self, name: str, reference: str, auth: RegistryAuth | None) -> Image_co:
         logins = AttemptLogins(self._assign, self._fetch_login)
-        async with self.pulls.waiting_for(name, self._images.progress_of(name)):
+        async with self.pulls.waiting_for(name, self._images.progress_of(reference)):
             if auth is not None and auth.username:
-                return await self._images.ensure(name, await logins.login_for(name, auth))
+                return await self._images.ensure(reference, await logins.login_for(name, auth))
             try:
-                return await self._images.ensure(name, None, lambda: logins.login_for(name, None))
+                return await self._images.ensure(reference, None, lambda: logins.login_for(name, None))
             except ExecutionError as failure:
                 raise logins.explained(failure) from None
 
     def forget(self, name: str) -> None:
         """Forget an image that has been removed."""
-        self._images.forget(name)
+        self._images.forget(self.reference_of(name))
 
 
 def require_image(name: str) -> None:

@@ -97,6 +97,15 @@ class RegistryClient:
 
         return await self._with_retries(reference, auth, fetch)
 
+    async def fetch_digest(self, reference: ImageReference, auth: RegistryAuth | None, known: str) -> str:
+        """Resolve a name, with one try and no cache. `known` is its last digest, or "". Raise RegistryError."""
+        return await self._repository(reference, auth).fetch_digest(reference.digest or reference.tag, known)
+
+    def _repository(self, reference: ImageReference, auth: RegistryAuth | None) -> ImageRepository:
+        return ImageRepository(
+            self._client(), registry_url(reference.registry, self._mirrors), reference.repository, auth
+        )
+
     async def _find(
         self, reference: ImageReference, platform: ImagePlatform, auth: RegistryAuth | None
     ) -> ImageConfiguration | str:
@@ -114,9 +123,7 @@ class RegistryClient:
     async def _with_retries(
         self, reference: ImageReference, auth: RegistryAuth | None, fetch: Callable[[ImageRepository], Awaitable[T]]
     ) -> T:
-        repository = ImageRepository(
-            self._client(), registry_url(reference.registry, self._mirrors), reference.repository, auth
-        )
+        repository = self._repository(reference, auth)
         try:
             async with asyncio.timeout(self._timeout_s):
                 for tried in range(1, _TRIES):

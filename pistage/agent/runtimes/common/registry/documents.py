@@ -43,11 +43,14 @@ _Digest = Annotated[str, Meta(pattern=f"^(?:{DIGEST})$")]
 
 
 class RegistryError(Exception):
-    """Why a registry did not give what was asked for, as the end of a sentence. `pause_s`: try again after that."""
+    """Why a registry did not give what was asked for, as the end of a sentence. `pause_s`: try again after that.
 
-    def __init__(self, reason: str, *, pause_s: float | None = None) -> None:
+    `status` is the HTTP status of a refusal, and 0 for any other failure.
+    """
+
+    def __init__(self, reason: str, *, pause_s: float | None = None, status: int = 0) -> None:
         super().__init__(reason)
-        self.pause_s = pause_s
+        self.pause_s, self.status = pause_s, status
 
 
 class ImagePlatform(Frozen):

@@ -12,6 +12,7 @@ from pistage.core.plans.secrets import KEPT_PASSWORD
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 from pistage.wire import Assign
+from pistage.wire.secrets import RegistryLogin
 
 #: What engines know Docker Hub by, where credentials are concerned.
 _ADDRESS_OF_DOCKER_HUB: Final = "https://index.docker.io/v1/"
@@ -54,10 +55,13 @@ class AttemptLogins:
         if registry not in self._assign.registries:
             return None
         login = await self._fetch_login(self._assign, registry)
-        if login is None:
-            return None
-        address = _ADDRESS_OF_DOCKER_HUB if registry == DOCKER_HUB else registry
-        return RegistryAuth(username=login.username, password=login.password, server_address=address)
+        return None if login is None else auth_of(registry, login)
+
+
+def auth_of(registry: str, login: RegistryLogin) -> RegistryAuth:
+    """Convert a stored login into the credentials that engines expect."""
+    address = _ADDRESS_OF_DOCKER_HUB if registry == DOCKER_HUB else registry
+    return RegistryAuth(username=login.username, password=login.password, server_address=address)
 
 
 def mask_password(message: str, auth: RegistryAuth | None) -> str:

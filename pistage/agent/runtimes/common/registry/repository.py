@@ -19,7 +19,9 @@ from yarl import URL
 from pistage.agent.runtimes.common.registry.documents import (
     MANIFEST_TYPES,
     ImageLayer,
+    ImageManifest,
     RegistryError,
+    digest_of,
     read_document,
     verified,
 )
@@ -32,6 +34,7 @@ from pistage.validation import InvalidValueError, Model
 from pistage.value import Frozen
 
 _ANSWER_BYTES_MAX: Final = 4 * limits.MIB  # the largest manifest that registries are expected to take
+_MANIFESTS: Final = ", ".join(MANIFEST_TYPES)
 _REDIRECTS_MAX: Final = 10
 _CHALLENGES_MAX: Final = 4  # that are answered for one request, each of another origin
 _RESUMES_MAX: Final = 4  # in a row that bring no byte
@@ -63,8 +66,21 @@ class ImageRepository:
 
     async def fetch_manifest(self, tag_or_digest: str) -> bytes:
         """A manifest or a list of them. If a digest is given, the content has it."""
-        answer = await self._fetch(f"manifests/{tag_or_digest}", _Request(accepted=", ".join(MANIFEST_TYPES)))
+        answer = await self._fetch(f"manifests/{tag_or_digest}", _Request(accepted=_MANIFESTS))
         return verified(answer.body, tag_or_digest) if ":" in tag_or_digest else answer.body
+
+    async def fetch_digest(self, tag_or_digest: str, known: str) -> str:
+        """Resolve a name. If its digest is still `known`, that takes a HEAD request, which rate limits do not count."""
+        try:
+            head = await self._fetch(f"manifests/{tag_or_digest}", _Request(method="HEAD", accepted=_MANIFESTS))
+            if head.headers.get("Docker-Content-Digest") == known:
+                return known
+        except RegistryError as error:
+            if error.status not in {400, 401, 403, 404, 405, 501}:  # GET may be supported, or explain the refusal
+                raise
+        manifest = await self.fetch_manifest(tag_or_digest)
+        read_document(ImageManifest, "its manifest", manifest)
+        return tag_or_digest if ":" in tag_or_digest else digest_of(manifest)
 
     async def fetch_small_blob(self, digest: str) -> bytes:
         """A blob that is no larger than a manifest can be."""
@@ -194,14 +210,14 @@ class ImageRepository:
             advice = "the login may be wrong" if self._basic else "it may need a login: `pistage registry login`"
             if _REPOSITORY_IN_PATH.search(answer.url.path) and _origin_of(answer.url) != _origin_of(self._base):
                 advice = "it needs a login, which follows no redirect: name the image by the registry that has it"
-            return RegistryError(f"{reason}; it does not exist, or {advice}")
+            return RegistryError(f"{reason}; it does not exist, or {advice}", status=answer.status)
         if answer.status == 404:
-            return RegistryError(f"{reason}; check its name and its tag")
+            return RegistryError(f"{reason}; check its name and its tag", status=answer.status)
         if answer.status != 429 and answer.status < 500:
-            return RegistryError(reason)
+            return RegistryError(reason, status=answer.status)
         asked = re.fullmatch(r"[0-9]{1,9}", answer.headers.get("Retry-After", ""))
         pause_s = float(asked[0]) if asked else _PAUSE_S
-        return RegistryError(reason, pause_s=pause_s if pause_s <= _PAUSE_MAX_S else None)
+        return RegistryError(reason, pause_s=pause_s if pause_s <= _PAUSE_MAX_S else None, status=answer.status)
 
 
 def _origin_of(url: URL) -> str:

@@ -370,6 +370,12 @@ class Engine:
         async with self._request("GET", f"distribution/{name}/json", timeout_s=_CALL_TIMEOUT_S):
             pass
 
+    async def fetch_digest(self, name: str, auth: RegistryAuth | None) -> str:
+        """Resolve a name in its registry, without a pull. Rate limits count this request. Raise EngineError."""
+        headers = {"X-Registry-Auth": _registry_header(auth)} if auth and auth.username else {}
+        async with self._request("GET", f"distribution/{name}/json", headers=headers, timeout_s=_CALL_TIMEOUT_S) as got:
+            return str((await got.json())["Descriptor"]["digest"])
+
     async def pull(
         self, name: str, auth: RegistryAuth | None, *, timeout_s: float, on_line: Callable[[Any], None] = lambda _: None
     ) -> None:

@@ -13,7 +13,7 @@ import hashlib
 import logging
 import os
 import time
-from collections.abc import Collection, Hashable
+from collections.abc import Callable, Collection, Hashable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -33,7 +33,9 @@ from pistage.agent.runtimes.common.registry.documents import (
     ImagePlatform,
     RegistryError,
 )
+from pistage.agent.runtimes.common.registry.known_digests import KnownDigests
 from pistage.agent.runtimes.common.registry.references import ImageReference, parse_reference
+from pistage.agent.runtimes.common.registry.tags import TagResolver
 from pistage.agent.runtimes.oci.images.archives import ImageArchives
 from pistage.agent.runtimes.oci.images.directory import ImageDirectory, LayerRecord, NameRecord, key_of, stacked
 from pistage.agent.runtimes.oci.images.unpacker import UnpackOrder
@@ -44,8 +46,9 @@ from pistage.background import run_in_thread, together
 from pistage.config.services import AgentConfig
 from pistage.core import limits
 from pistage.core.plans.plan import RegistryAuth
+from pistage.core.plans.registries import digest_in, with_digest
 from pistage.errors import Code, PistageError
-from pistage.value import Frozen
+from pistage.value import Frozen, replace
 
 log = logging.getLogger(__name__)
 
@@ -77,6 +80,8 @@ class StoredImage(Frozen):
 class ImageStore:
     """The images of one agent. Set `privileges` anew if their namespace was lost."""
 
+    is_remote = False
+
     def __init__(self, settings: AgentConfig, privileges: Privileges) -> None:
         self.privileges, self._settings = privileges, settings
         # The owners of files and the marks of opaque directories depend on who unpacks.
@@ -90,6 +95,8 @@ class ImageStore:
         self._pulls: WeakValueDictionary[ImageReference, PullProgress] = WeakValueDictionary()
         self._grants: dict[bytes, None] = {}
         self._has_changed = asyncio.Event()
+        self._latest = KnownDigests()
+        self.tags = TagResolver(self, settings.pull)
 
     async def open(self, background: asyncio.TaskGroup | None = None) -> None:
         """Make the directory, and keep it tidy in `background`. PistageError `usage` if it cannot be used."""
@@ -132,11 +139,12 @@ class ImageStore:
         reference = parse_reference(name)
         try:
             async with asyncio.timeout(self._settings.pull_timeout) as deadline:
-                if (image := await self._without_registry(holder, reference)) is not None:
-                    return image
-                auth = auth if find_login is None else auth or await find_login()
-                async with self._lock_of(reference):
-                    return await self._pulled(holder, reference, auth if auth and auth.username else None)
+                if (image := await self._without_registry(holder, reference)) is None:
+                    auth = auth if find_login is None else auth or await find_login()
+                    async with self._lock_of(reference):
+                        image = await self._pulled(holder, reference, auth if auth and auth.username else None)
+                await self._move_tag(reference)
+                return image
         except RegistryError as error:
             raise failed_pull(name, str(error), auth) from None
         except OSError as error:
@@ -147,6 +155,45 @@ class ImageStore:
             why = error.strerror or f"another process keeps {self._root} locked"
             is_shortage = error.errno in SHORTAGE_ERRNOS or isinstance(error, ChildProcessError | TimeoutError)
             raise failed_pull(name, why, auth, is_shortage=is_shortage) from None
+
+    async def find_local(self, name: str) -> str:
+        """See `ImageSource`. An image in an archive is local. `ensure` decides who may have a private one."""
+        try:
+            if (archived := await self._archives.find(reference := parse_reference(name))) is not None:
+                return name if reference.digest else archived[0].id
+            record = self._record_of(reference)
+            if record is None or self._assembled(record.contents) is None:
+                return ""
+        except (RegistryError, OSError) as error:
+            raise failed_pull(name, str(error), None) from None
+        return with_digest(name, record.contents.configuration.digest)
+
+    async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
+        """See `ImageSource`. No registry's image replaces that of an archive."""
+        if local and await self._archives.find(parse_reference(name)) is not None:
+            return local
+        digest = await self._registries.fetch_digest(reference := parse_reference(name), auth, digest_in(local))
+        self._latest.put(str(reference), digest)
+        return with_digest(name, digest)
+
+    def _record_of(self, reference: ImageReference) -> NameRecord | None:
+        """Return the record of a reference. One with a digest may have been pulled by its tag."""
+        if (record := self._directory.image(reference)) is not None or not reference.digest:
+            return record
+        record = self._directory.image(_tag_of(reference))
+        return record if record is not None and record.contents.configuration.digest == reference.digest else None
+
+    async def _move_tag(self, reference: ImageReference) -> None:
+        """Make a pulled digest the local copy of its tag, if the registry last resolved the tag to it."""
+        tag = _tag_of(reference)
+        if not reference.digest or self._latest.get(str(tag)) != reference.digest:
+            return
+        old, new = self._directory.image(tag), self._record_of(reference)
+        if new is not None and new != old:
+            async with self._directory.locked():
+                if old is not None:  # running attempts may have pinned it
+                    self._directory.put_image(replace(reference, digest=old.contents.configuration.digest), old)
+                self._directory.put_image(tag, new)
 
     async def reserve(self, holder: str, names: Collection[str]) -> None:
         """Keep the layers of these images from all agents of the directory. That gives the holder no right to them."""
@@ -246,11 +293,11 @@ class ImageStore:
             return image
         if (archived := await self._archives.find(reference)) is not None:
             return await self._give(holder, reference, archived[0]) or await self._fetch(holder, reference, *archived)
-        record = self._directory.image(reference)
+        record = self._record_of(reference)
         return await self._give(holder, reference, record.contents) if record and record.is_public else None
 
     async def _pulled(self, holder: str, reference: ImageReference, auth: RegistryAuth | None) -> StoredImage:
-        record = self._directory.image(reference)
+        record = self._record_of(reference)
         is_allowed = record and (record.is_public or _grant_of(reference, record.contents, auth) in self._grants)
         if record and is_allowed and (image := await self._give(holder, reference, record.contents)) is not None:
             return image
@@ -359,6 +406,11 @@ class HeldImages(Frozen, kw_only=False):
         """See `PulledImages`. There is nothing to forget: the directory is read every time."""
 
 
+def _tag_of(reference: ImageReference) -> ImageReference:
+    return replace(reference, tag=reference.tag or "latest", digest="")
+
+
 def _grant_of(reference: ImageReference, contents: ImageContents, auth: RegistryAuth | None) -> bytes:
     """Stands for a login having pulled this image. It stays in memory: on a disk it would let passwords be guessed."""
-    return hashlib.sha256(repr((reference, contents.id, auth and (auth.username, auth.password))).encode()).digest()
+    repository = (reference.registry, reference.repository)
+    return hashlib.sha256(repr((repository, contents.id, auth and (auth.username, auth.password))).encode()).digest()

@@ -7,6 +7,7 @@ from collections.abc import Collection
 from typing import Final
 
 from pistage.core import demand as demands
+from pistage.core.changes import AgentChanged
 from pistage.core.machine.cluster.agents import AGENTS, agent_in
 from pistage.core.machine.placement.gangs import IS_NEEDED
 from pistage.core.machine.placement.one_task import ONCE
@@ -50,6 +51,14 @@ async def fits_other_agent(snapshot: Snapshot, attempt_id: str) -> bool:
         and not any(demands.mismatches(demand, agent.info))
         for agent in others
     )
+
+
+async def agents_of_project(snapshot: Snapshot, project: str) -> list[AgentChanged]:
+    """Return the agents that are up and may take tasks of a project."""
+    is_shared = await snapshot.value("SELECT uses_shared_agents FROM project WHERE name = ?", (project,)) != 0
+    rows = await snapshot.rows(f"{AGENTS} WHERE state = 'up' AND json_valid(info) ORDER BY id")
+    agents = (agent_in(tuple(row)) for row in rows)
+    return [one for one in agents if takes_tasks_of(one.projects, project, uses_shared_agents=is_shared)]
 
 
 async def unplaced_work(snapshot: Snapshot) -> list[Shortage]:

@@ -15,7 +15,7 @@ async def test_what_may_begin_a_trailer_is_output_once_the_pod_has_ended_and_not
     master: FakeMaster, start_agent: StartAgent, tmp_path: Path, ends_pod: bool
 ) -> None:
     async with a_simulated_cluster(tmp_path / "kubeconfig") as cluster:
-        await start_agent(runtime="kubernetes", kubeconfig=tmp_path / "kubeconfig")
+        await start_agent(runtime="kubernetes", kubeconfig=tmp_path / "kubeconfig", pull="missing")
         assign = await master.assign(task(script("work")))
         await master.until(lambda: master.stdout(assign.attempt_id) == b"at work\n")
         await cluster.interrupt(b"\x01", ends_pod=ends_pod)

@@ -17,7 +17,9 @@ async def test_a_service_is_started_as_its_user_behind_its_forwarder_and_followe
     master: FakeMaster, start_agent: StartAgent, tmp_path: Path
 ) -> None:
     async with a_simulated_cluster(tmp_path / "kubeconfig") as cluster, FakeRegistry.serving() as registry:
-        await start_agent(runtime="kubernetes", kubeconfig=tmp_path / "kubeconfig", kubernetes_security="baseline")
+        await start_agent(
+            runtime="kubernetes", kubeconfig=tmp_path / "kubeconfig", kubernetes_security="baseline", pull="missing"
+        )
         await cluster.finish()
         service = Service(
             name="db",

@@ -1,0 +1,42 @@
+"""Reports the digests of an attempt's images, and waits for the digest that the jobs of a matrix share."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.core.attempt_events import AttemptEvent, ImageResolved
+from pistage.core.plans.plan import FailureClass
+from pistage.wire import Assign, now_ms
+
+_ANSWER_S: Final = 300.0  # the report is repeated to each new leader, and a lost lease ends the wait sooner
+
+
+class ImageReports:
+    """Does nothing while a master of the cluster is too old to record digests."""
+
+    def __init__(self, assign: Assign, report: Callable[[AttemptEvent], Awaitable[None]]) -> None:
+        self._assign, self._report = assign, report
+        self._answers: dict[str, asyncio.Future[str]] = {}
+
+    async def record(self, name: str, digest: str, is_shared: bool) -> str:
+        """Report a digest, and return the one to use. Raise ExecutionError if no master answers."""
+        assign = self._assign
+        if not assign.records_images:
+            return digest
+        event = ImageResolved(
+            at=now_ms(), attempt_id=assign.attempt_id, fence=assign.fence, name=name, digest=digest, is_shared=is_shared
+        )
+        answer = self._answers[name] = asyncio.get_running_loop().create_future()
+        await self._report(event)
+        try:
+            return (await asyncio.wait_for(answer, _ANSWER_S) if is_shared else "") or digest
+        except TimeoutError:
+            raise ExecutionError(FailureClass.LOST, f"no master confirmed the digest of image {name}") from None
+
+    def take_answer(self, name: str, digest: str) -> None:
+        """Pass on the digest that the masters have recorded."""
+        if (answer := self._answers.get(name)) is not None and not answer.done():
+            answer.set_result(digest)

@@ -1,0 +1,115 @@
+"""Pins each image name of an attempt once, so that all its steps, and all jobs of its matrix, get the same image."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from pistage.agent.runtimes.common.contract import ExecutionError, FetchLogin, Notebook
+from pistage.agent.runtimes.common.pulls import AttemptPulls
+from pistage.agent.runtimes.common.registry.logins import AttemptLogins
+from pistage.agent.runtimes.common.registry.tags import TagResolver
+from pistage.core.plans.plan import FailureClass, RegistryAuth, Service
+from pistage.core.plans.registries import digest_in, policies_of, with_digest
+from pistage.core.runtimes import PullPolicy
+from pistage.wire import Assign
+
+log = logging.getLogger(__name__)
+
+#: The journal key before an image name. Its value is the pin, or "" if a node resolves the name.
+PIN: Final = "image:"
+
+
+class AttemptTags:
+    """The pins of one attempt. They are in its journal, so a restarted agent continues with them."""
+
+    def __init__(self, resolver: TagResolver, assign: Assign, notebook: Notebook, fetch_login: FetchLogin) -> None:
+        self._resolver, self._assign, self._notebook, self._fetch_login = resolver, assign, notebook, fetch_login
+        self.policies = policies_of(assign.task, resolver.default)
+        self.pulls = AttemptPulls()
+        self._pins: dict[str, str] = {
+            name: pin for name in self.policies if (pin := notebook.read(PIN + name)) is not None
+        }
+        self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+    def pin_of(self, name: str) -> str:
+        """Return the pin of `name`, or "" if it has none."""
+        return self._pins.get(name, "")
+
+    def used_images(self) -> dict[str, RegistryAuth | None]:
+        """Return the images of services and of steps that are not skipped, with their own credentials."""
+        task = self._assign.task
+        used = {step.context for step in task.steps() if step.skip_reason is None}
+        containers = [one for one in task.containers if isinstance(one, Service) or one.id in used]
+        return {one.image: one.auth for one in reversed(containers) if one.image}
+
+    async def pin(
+        self, name: str, auth: RegistryAuth | None, pull: Callable[[], Awaitable[object]] | None = None
+    ) -> str:
+        """Return the pin of `name`, and choose it on first use. Raise ExecutionError if that fails.
+
+        A missing image is fetched with `pull`. Without `pull`, the result for it is "".
+        """
+        async with self._locks[name]:
+            if name not in self._pins:
+                pin = await self._resolve(name, auth) or (await self._pull(name, pull) if pull else "")
+                if pin or self._resolver.source.is_remote:
+                    self._store(name, await self._record(name, pin))
+        return self.pin_of(name)
+
+    async def note_pulled(self, name: str, digest: str) -> None:
+        """Record the digest that a node chose for a name without a pin."""
+        if self.policies[name] not in {PullPolicy.MISSING, PullPolicy.NEVER}:
+            self._store(name, with_digest(name, digest))
+        await self.pulls.record(name, digest, False)
+        self._announce(name, with_digest(name, digest))
+
+    def _store(self, name: str, pin: str) -> None:
+        self._notebook.write(PIN + name, pin)
+        self._pins[name] = pin
+
+    async def _resolve(self, name: str, auth: RegistryAuth | None) -> str:
+        logins = AttemptLogins(self._assign, self._fetch_login)
+        find_auth, is_remote = partial(logins.login_for, name, auth), self._resolver.source.is_remote
+        try:
+            found = await self._resolver.resolve(name, self.policies[name], find_auth, looks_up_missing=is_remote)
+        except ExecutionError as failure:
+            raise logins.explained(failure) from None
+        if found.problem and self.policies[name] is None:
+            copy = "the local copy" if found.pin else "any copy on its node"
+            self.pulls.remark(f"image {name} may be outdated: the task uses {copy}, because {found.problem}")
+        return found.pin
+
+    async def _pull(self, name: str, pull: Callable[[], Awaitable[object]]) -> str:
+        if self.policies[name] is PullPolicy.NEVER:
+            reason = (
+                f"image {name} is not on this agent, and its policy is `pull: never`: load it there, or allow a pull"
+            )
+            raise ExecutionError(FailureClass.PULL, reason)
+        await pull()
+        with suppress(ExecutionError):
+            if pin := await self._resolver.source.find_local(name):
+                return pin
+        raise ExecutionError(FailureClass.LOST, f"image {name} was pulled, but cannot be found on this agent")
+
+    async def _record(self, name: str, pin: str) -> str:
+        """Report the pin. Return the one to use, which another job of the matrix may have chosen."""
+        is_local = bool(pin) and not digest_in(pin)
+        follows_registry = self.policies[name] in {None, PullPolicy.ALWAYS} and not (is_local or digest_in(name))
+        digest = await self.pulls.record(name, digest_in(pin), follows_registry and bool(self._assign.matrix))
+        if digest != digest_in(pin):
+            pin = with_digest(name, digest)
+            self.pulls.remark(f"image {name} is {digest}, as in the first job of its matrix")
+        self._announce(name, pin)
+        return pin
+
+    def _announce(self, name: str, pin: str) -> None:
+        if pin:
+            log.info("attempt=%s image=%s is %s", self._assign.attempt_id, name, digest_in(pin) or f"local, {pin}")
+        if digest_in(pin) and not digest_in(name):
+            self.pulls.add_note(f"image {name} is {digest_in(pin)}")

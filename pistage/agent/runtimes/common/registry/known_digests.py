@@ -1,0 +1,42 @@
+"""The digest that a registry last gave this agent for each image name."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+log = logging.getLogger(__name__)
+
+_NAMES_MAX: Final = 2_000  # beyond it, the name that changed longest ago is dropped
+
+
+class KnownDigests:
+    """A record that survives restarts in `file`, if one is given."""
+
+    def __init__(self, file: Path | None = None) -> None:
+        self._file = file
+        self._digests: dict[str, str] = {}
+        if file is not None:
+            with suppress(OSError, msgspec.DecodeError):
+                self._digests = msgspec.json.decode(file.read_bytes(), type=dict[str, str])
+
+    def get(self, name: str) -> str:
+        """Return the last digest of `name`, or ""."""
+        return self._digests.get(name, "")
+
+    def put(self, name: str, digest: str) -> None:
+        """Store a digest. A failed write is only logged."""
+        if digest == self.get(name):
+            return
+        self._digests.pop(name, None)
+        self._digests = dict([*self._digests.items(), (name, digest)][-_NAMES_MAX:])
+        if self._file is not None:
+            try:
+                (draft := self._file.with_suffix(".new")).write_bytes(msgspec.json.encode(self._digests))
+                draft.replace(self._file)
+            except OSError as error:
+                log.warning("cannot write %s: %s", self._file, error.strerror)

@@ -1,0 +1,119 @@
+"""Resolves image tags for all runtimes: applies the pull policy, limits the wait, and remembers registry outages.
+
+The result is a pin, a reference that cannot move: `NAME@DIGEST`, or the id of an image that came from no registry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from http import HTTPStatus
+from typing import Final, Protocol, runtime_checkable
+
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.registry.documents import RegistryError
+from pistage.agent.runtimes.common.registry.logins import mask_password
+from pistage.core.plans.plan import FailureClass, RegistryAuth
+from pistage.core.plans.registries import digest_in, registry_of
+from pistage.core.runtimes import PullPolicy
+from pistage.value import Frozen
+
+_ANSWER_S: Final = 1.9  # with the request's cancellation, an outage costs a task at most two seconds
+_OUTAGE_S: Final = 60.0
+
+#: Finds credentials when a registry is asked; None if there are none.
+FindAuth = Callable[[], Awaitable[RegistryAuth | None]]
+
+
+class ImageSource(Protocol):
+    """Where a runtime finds images. Its methods raise ExecutionError unless documented."""
+
+    #: Whether other machines pull and store the images, so that the agent cannot see which are present.
+    is_remote: bool
+
+    async def find_local(self, name: str) -> str:
+        """Return the pin of the local copy, or "" if there is none."""
+
+    async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
+        """Return the pin that the registry has for `name`. Raise RegistryError if it gives none.
+
+        A source that goes on to download the image calls `on_answer` first, which lifts the deadline.
+        """
+
+
+class ResolvedTag(Frozen):
+    """`pin` is "" if the image has yet to be pulled by its name. `problem` is why the registry gave no digest."""
+
+    pin: str
+    problem: str = ""
+
+
+class TagResolver:
+    """The resolver of one agent. `default` is the agent's pull policy."""
+
+    def __init__(self, source: ImageSource, default: str | None = None) -> None:
+        self.source = source
+        self.default = None if default is None else PullPolicy(default)
+        self._outages: dict[str, tuple[float, str]] = {}  # by registry: the monotonic end time and the reason
+
+    async def resolve(
+        self, name: str, policy: PullPolicy | None, find_auth: FindAuth, *, looks_up_missing: bool
+    ) -> ResolvedTag:
+        """Find the image that a task gets for `name`. Raise ExecutionError if `always` gets no answer."""
+        if policy in {PullPolicy.MISSING, PullPolicy.NEVER}:
+            return ResolvedTag(pin="" if self.source.is_remote else await self.source.find_local(name))
+        local = await self.source.find_local(name)
+        cannot_move = digest_in(name) or (local and not digest_in(local))
+        if (cannot_move and policy is None) or not (local or looks_up_missing):
+            return ResolvedTag(pin=local)
+        if policy is None:
+            return await self._look_up(name, find_auth, local, fallback=local)
+        if self.source.is_remote:  # a node may reach the registry even if the agent does not
+            return await self._look_up(name, find_auth, local, fallback="")
+        auth = await find_auth()
+        try:
+            return ResolvedTag(pin=await self.source.look_up(name, auth, local, lambda: None))
+        except RegistryError as error:
+            reason = f"image {name} could not be pulled (pull: always): {mask_password(str(error), auth)}"
+            raise ExecutionError(FailureClass.PULL, reason) from None
+
+    async def _look_up(self, name: str, find_auth: FindAuth, local: str, *, fallback: str) -> ResolvedTag:
+        registry = registry_of(name)
+        self._outages = {host: outage for host, outage in self._outages.items() if outage[0] > time.monotonic()}
+        if registry in self._outages:
+            return ResolvedTag(pin=fallback, problem=self._outages[registry][1])
+        auth = await find_auth()
+        started = time.monotonic()
+        try:
+            async with asyncio.timeout(_ANSWER_S) as deadline:
+                return ResolvedTag(pin=await self.source.look_up(name, auth, local, lambda: _lift(deadline)))
+        except TimeoutError:
+            problem, pause_s = f"{registry} did not answer within 2 s", _OUTAGE_S
+        except RegistryError as error:
+            problem = mask_password(str(error), auth)
+            pause_s = _pause_after(error.status, time.monotonic() - started)
+        if pause_s:  # the full message may name another project's image
+            self._outages[registry] = (time.monotonic() + pause_s, f"{registry} was just unavailable or rate-limited")
+        return ResolvedTag(pin=fallback, problem=problem)
+
+
+@runtime_checkable
+class ResolvingRuntime(Protocol):
+    """A runtime that runs images."""
+
+    def tag_resolver(self) -> TagResolver:
+        """Return its resolver. Raise ExecutionError if the runtime is not open yet."""
+
+
+def _lift(deadline: asyncio.Timeout) -> None:
+    if not deadline.expired():
+        deadline.reschedule(None)
+
+
+def _pause_after(status: int, spent_s: float) -> float:
+    """Return how long not to ask a registry. A failure that cost little, as during a restart, is retried soon."""
+    if status == HTTPStatus.TOO_MANY_REQUESTS:
+        return _OUTAGE_S
+    is_about_image = HTTPStatus.BAD_REQUEST <= status < HTTPStatus.INTERNAL_SERVER_ERROR
+    return 0.0 if is_about_image else _OUTAGE_S * min(1.0, spent_s / _ANSWER_S)

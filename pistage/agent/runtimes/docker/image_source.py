@@ -1,0 +1,129 @@
+"""Resolves tags through the engine, so that its mirrors, certificates, proxies and insecure registries apply."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from http import HTTPStatus
+from typing import Any, Final, Protocol
+
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.pulls import PullProgress
+from pistage.agent.runtimes.common.registry.attempt_images import failed_pull
+from pistage.agent.runtimes.common.registry.documents import RegistryError
+from pistage.agent.runtimes.common.registry.known_digests import KnownDigests
+from pistage.agent.runtimes.common.registry.references import parse_reference
+from pistage.agent.runtimes.docker.engine.client import Engine
+from pistage.agent.runtimes.docker.engine.errors import EngineError
+from pistage.agent.runtimes.docker.engine.shortages import is_shortage
+from pistage.agent.runtimes.docker.failures import translated_errors
+from pistage.agent.runtimes.docker.own_images import OwnImages
+from pistage.config.services import AgentConfig
+from pistage.core.plans.plan import RegistryAuth
+from pistage.core.plans.registries import digest_in, with_digest
+
+#: Engines pass on the status of a registry only as text.
+_RATE_LIMITED: Final = re.compile(r"too ?many ?requests|\b(?:status|HTTP|code):? 429\b", re.IGNORECASE)
+_REFUSED: Final = re.compile(r"not found|unknown|denied|unauthorized|forbidden|auth credentials", re.IGNORECASE)
+_OF_NEW_IMAGE: Final = frozenset({"Pulling fs layer", "Already exists"})
+
+
+class _Images(Protocol):
+    @property
+    def engine(self) -> Engine: ...
+
+    def progress_of(self, name: str) -> PullProgress: ...
+
+
+class EngineSource:
+    """See `ImageSource`."""
+
+    is_remote = False
+
+    def __init__(self, images: _Images, own: OwnImages, settings: AgentConfig) -> None:
+        self._images, self._own = images, own
+        self._timeout_s = settings.pull_timeout
+        self._known = KnownDigests(settings.data_dir / "image_digests.json")
+        #: Podman and the containerd image store also give digests to images that were built or loaded.
+        self.digests_prove_origin = True
+
+    async def find_local(self, name: str, *, is_pulled: bool = False) -> str:
+        """See `ImageSource`. With `is_pulled`, remember that the image came from its registry."""
+        with translated_errors():
+            image = await self._images.engine.image(name)
+        if image is None or digest_in(name):
+            return "" if image is None else name
+        digests = _digests_of(image, name)
+        if digests and self._known.get(name) not in digests:
+            if not (is_pulled or self.digests_prove_origin or self._own.has_pulled(name, image["Id"])):
+                return str(image["Id"])
+            self._known.put(name, digests[0])
+        return with_digest(name, self._known.get(name)) if digests else str(image.get("Id"))
+
+    async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
+        """See `ImageSource`. A copy is updated by a pull, which needs only a HEAD request if the tag has not moved.
+
+        A tag that was built locally is never replaced, because other pipelines rely on it.
+        """
+        if digest_in(local):
+            return await self._update(name, auth, on_answer)
+        with translated_errors(), _as_registry_error():
+            return with_digest(name, await self._images.engine.fetch_digest(name, auth))
+
+    async def _update(self, name: str, auth: RegistryAuth | None, on_answer: Callable[[], None]) -> str:
+        progress, statuses = self._images.progress_of(name), set[str]()
+
+        def take(line: Mapping[str, Any]) -> None:
+            on_answer()  # the engine sends its first line once it has the manifest
+            if (status := str(line.get("status"))) in _OF_NEW_IMAGE and statuses.isdisjoint(_OF_NEW_IMAGE):
+                progress.begin()
+            statuses.add(status)
+            note_pull_line(progress, line)
+
+        with translated_errors(), _as_registry_error():
+            try:
+                await self._images.engine.pull(name, auth, timeout_s=self._timeout_s, on_line=take)
+            except EngineError as error:
+                if statuses:  # the registry has answered, and the local copy is known to be outdated
+                    raise failed_pull(name, error.message, auth, is_shortage=is_shortage(error)) from None
+                raise
+            if not statuses.isdisjoint(_OF_NEW_IMAGE) and (image := await self._images.engine.image(name)) is not None:
+                self._own.note_pull(name, image["Id"])
+        digest = next((one.removeprefix("Digest: ") for one in statuses if one.startswith("Digest: ")), "")
+        if not digest:
+            return await self.find_local(name, is_pulled=True)
+        self._known.put(name, digest)
+        return with_digest(name, digest)
+
+
+@contextmanager
+def _as_registry_error() -> Iterator[None]:
+    try:
+        yield
+    except EngineError as error:
+        status = HTTPStatus.NOT_FOUND if _REFUSED.search(error.message) else 0
+        is_limited = error.status == HTTPStatus.TOO_MANY_REQUESTS or _RATE_LIMITED.search(error.message)
+        raise RegistryError(error.message, status=HTTPStatus.TOO_MANY_REQUESTS if is_limited else status) from None
+
+
+def _digests_of(image: Mapping[str, Any], name: str) -> list[str]:
+    """Return the digests by which the engine has pulled or pushed the image in the repository of `name`."""
+    with suppress(ExecutionError):  # a name that only the engine understands
+        asked, known = parse_reference(name), map(parse_reference, image.get("RepoDigests") or ())
+        return sorted(
+            one.digest for one in known if (one.registry, one.repository) == (asked.registry, asked.repository)
+        )
+    return []
+
+
+def note_pull_line(progress: PullProgress, line: Mapping[str, Any]) -> None:
+    """Take a line of the engine's report. It tells the size of a layer only once that is under way."""
+    layer, detail = str(line.get("id")), line.get("progressDetail") or {}
+    match line.get("status"):
+        case "Pulling fs layer":
+            progress.sizes[layer] = 0
+        case "Downloading":
+            progress.sizes[layer], progress.received[layer] = max(0, detail.get("total", 0)), detail.get("current", 0)
+        case "Download complete" | "Extracting" if layer in progress.sizes:
+            progress.sizes[layer] = progress.received[layer] = progress.sizes[layer] or detail.get("total", 0)

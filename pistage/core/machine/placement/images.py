@@ -1,0 +1,32 @@
+"""Records the image digests of attempts. The first digest that a job of a matrix reports applies to all its jobs."""
+
+from __future__ import annotations
+
+import json
+from typing import Final
+
+from pistage.core import codec, limits
+from pistage.core.attempt_events import ImageResolved
+from pistage.core.machine.outcome import Transaction
+
+# Jobs that a retry has kept count, too. A hit of `reuse` does not: its result may be of any age.
+_OF_MATRIX: Final = """
+SELECT json_extract(image.value, '$[0]')
+FROM attempt AS asking JOIN task AS own USING (run_id, position)
+CROSS JOIN task AS job ON job.run_id = own.run_id AND job.leg_of = own.leg_of AND job.kept_position IS NULL
+CROSS JOIN attempt ON attempt.run_id = COALESCE(job.kept_from, job.run_id) AND attempt.position = job.position
+CROSS JOIN json_each(attempt.images) AS image
+WHERE asking.id = ? AND image.key = ? AND json_extract(image.value, '$[1]')
+ORDER BY job.position, attempt.number LIMIT 1
+"""
+
+
+def record_image(tx: Transaction, event: ImageResolved) -> str:
+    """Store the digest of an image with its attempt, and return it. It is "" if the image has none."""
+    first = tx.db.execute(_OF_MATRIX, (event.attempt_id, event.name)).fetchone() if event.is_shared else None
+    digest: str = event.digest if first is None else first[0]
+    (stored,) = tx.db.execute("SELECT images FROM attempt WHERE id = ?", (event.attempt_id,)).fetchone()
+    images = json.loads(stored or "{}") | {event.name: [digest, event.is_shared and bool(digest)]}
+    if len(images) <= limits.PLAN_STEPS_MAX + limits.SERVICES_MAX:
+        tx.db.execute("UPDATE attempt SET images = ? WHERE id = ?", (codec.canonical_json(images), event.attempt_id))
+    return digest

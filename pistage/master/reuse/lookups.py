@@ -1,0 +1,59 @@
+"""Chooses the agents that may resolve the tags of a task with `reuse`, and hands them its registry logins."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from sqlite3 import Row
+
+from pistage.core import codec
+from pistage.core.commands import AuditEntry
+from pistage.core.demand import is_met
+from pistage.core.model import AgentInfo, Feature
+from pistage.core.plans.plan import Task
+from pistage.core.plans.registries import registry_of
+from pistage.core.plans.secrets import SECRET_OF_REGISTRY
+from pistage.core.runtimes import WITH_IMAGES
+from pistage.master.audit.texts import SECRET_GIVEN_ACTION, printable, target_of_secret
+from pistage.master.audit.trail import AuditTrail
+from pistage.master.group.replica import Replica
+from pistage.master.secrets.store import SecretStore
+from pistage.master.state.queries.fleet import placement_queries
+from pistage.value import replace
+from pistage.wire.secrets import RegistryLogin
+
+
+class TagLookups:
+    """An agent gets a login here only if it could get the same login by running the task."""
+
+    def __init__(self, replica: Replica, secrets: SecretStore, audit: AuditTrail) -> None:
+        self._replica, self._secrets, self._audit = replica, secrets, audit
+
+    async def load_agents(self, run: Row, task: Task) -> list[AgentInfo]:
+        """Return the agents that resolve tags, and that the project and labels of the task allow."""
+        async with self._replica.reader.single() as snapshot:
+            agents = await placement_queries.agents_of_project(snapshot, run["project"])
+        return [
+            agent.info
+            for agent in agents
+            if Feature.TAGS in agent.info.features
+            and not WITH_IMAGES.isdisjoint(agent.info.runtimes)
+            and not (
+                agent.is_draining or agent.once == "spent" or (run["is_untrusted"] and agent.info.refuses_untrusted)
+            )
+            and all(is_met(constraint, agent.info.labels) for constraint in task.constraints)
+        ]
+
+    async def hand_out(self, run: Row, task: Task, names: Iterable[str], agent: AgentInfo) -> dict[str, RegistryLogin]:
+        """Return the run's logins for these images by registry, once the audit log has them. May raise PistageError."""
+        logins: dict[str, RegistryLogin] = {}
+        async with self._replica.reader.single() as snapshot:
+            for registry in sorted(set(map(registry_of, names))):
+                found = await self._secrets.read(snapshot, run["project"], SECRET_OF_REGISTRY + registry)
+                if found is not None and (found.rule.allows_untrusted or not run["is_untrusted"]):
+                    logins[registry] = codec.from_json(RegistryLogin, found.value)
+        details = {"run": run["id"], "pipeline": printable(run["name"]), "task": printable(task.name)}
+        entry = AuditEntry(
+            user=printable(f"agent:{agent.name}"), project=run["project"], action=SECRET_GIVEN_ACTION, details=details
+        )
+        await self._audit.write([replace(entry, target=target_of_secret(SECRET_OF_REGISTRY + one)) for one in logins])
+        return logins

@@ -69,6 +69,7 @@ class Input(Frozen, not_compared="declared"):
     is_secret: bool = False
     default: Value = None
     of_schedule: str = ""  # its default is this name of `.schedule`
+    days_added: int = 0  # to that default
     title: str = ""
     description: str = ""
     declared: str = "{}"

@@ -26,7 +26,7 @@ from pistage.core.definition.inputs.checking import value_in
 from pistage.core.definition.inputs.declaration import Domain, Input, Inputs, InputType
 from pistage.core.definition.inputs.pattern import InputPattern, PatternError
 from pistage.core.definition.templates.parameter_checks import check_names
-from pistage.core.definition.templates.schedule_values import name_alone_in
+from pistage.core.definition.templates.schedule_values import days_added_in, name_alone_in
 from pistage.core.definition.templates.scope import Scope, ScopedParameter
 from pistage.core.definition.templates.secret_values import FROM_SECRET, SecretText, stored_secret
 from pistage.core.definition.templates.template import is_template
@@ -204,6 +204,7 @@ def _input(report: DocumentReport, name: str, mapping: MapNode, what: str, has_t
         is_secret=is_secret,
         is_required=is_required and default is None and not of_schedule,
         of_schedule=of_schedule,
+        days_added=days_added_in(node.get("default")),
         default=default,
         title=word_field(report, node.get("title"), f"{label}.title") or "",
         description=word_field(report, node.get("description"), f"{label}.description") or "",

@@ -12,6 +12,7 @@ from pistage.core import limits
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.inputs import Input, InputFault, Inputs, chars_in, check_inputs
 from pistage.core.definition.inputs.checking import WRONG
+from pistage.core.definition.inputs.declaration import InputType
 from pistage.core.definition.readers.late_evaluation import FUEL_PER_CHAR, as_input
 from pistage.core.definition.templates.foreign_values import texts_in
 from pistage.core.definition.templates.late_templates import LateString
@@ -90,7 +91,14 @@ def _given_texts(inputs: Inputs | None, admitted: Scope) -> dict[str, Value]:
 def _with_times(inputs: Inputs, given: Scope, renderer: Renderer) -> Scope:
     """The scope with the defaults that are a part of the logical date. They are checked like given values."""
     dated = [one for one in inputs.entries.values() if one.of_schedule and one.name not in given.entries]
-    return given.with_entries({one.name: schedule_parameter(renderer.time, one.of_schedule) for one in dated})
+    return given.with_entries(
+        {
+            one.name: schedule_parameter(
+                renderer.time, one.of_schedule, days=one.days_added, is_date=one.domain.type is InputType.DATE
+            )
+            for one in dated
+        }
+    )
 
 
 def _takes_any_text(declared: Input) -> bool:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Literal
 
 from pistage.core import limits
@@ -43,6 +45,7 @@ from pistage.core.definition.templates.foreign_values import as_foreign
 from pistage.core.definition.templates.git_values import git_parameter
 from pistage.core.definition.templates.parameter_checks import given_value
 from pistage.core.definition.templates.rendering import Renderer
+from pistage.core.definition.templates.schedule_values import SAMPLE_TIME
 from pistage.core.definition.templates.scope import GIVEN_TO_RUN, Giver, Scope, ScopedParameter
 from pistage.core.definition.templates.secret_values import with_stored_secrets
 from pistage.core.definition.templates.unused_parameters import check_given, check_schedules
@@ -59,6 +62,8 @@ from pistage.core.trigger_settings import After
 from pistage.core.values.documents import read_tree
 from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, MapNode, SourcePosition, shortened
 from pistage.value import Frozen, Hidden, field, replace
+
+_WRONG_TYPE = re.compile(" must be (?:an?|true or false)[ ,]")
 
 
 class Planned(Frozen):
@@ -179,10 +184,20 @@ def lint(
     the files count: the findings hold for every event.
     """
     lint_report = LintReport(is_stored=is_stored and commit is None, homes=HOMES)
-    planner = _Planner(lint_report, actions, languages, limits.DOCUMENT_BYTES_MAX, is_strict=False)
-    planner.knows_approvals, planner.library.commit = knows_approvals, commit and replace(commit, changed=None)
-    planner.foreign = frozenset(foreign)
-    planner.plan(text, {}, None, given)
+
+    def check(report: LintReport, time: ScheduledTime | None) -> _Planner:
+        planner = _Planner(report, actions, languages, limits.DOCUMENT_BYTES_MAX, is_strict=False)
+        planner.knows_approvals, planner.library.commit = knows_approvals, commit and replace(commit, changed=None)
+        planner.foreign, planner.renderer.time = frozenset(foreign), time
+        planner.plan(text, {}, None, given)
+        return planner
+
+    planner = check(lint_report, None)
+    if planner.renderer.is_dated and not lint_report.errors:  # templates with an unknown date were not evaluated
+        dated = check(LintReport(is_stored=lint_report.is_stored, homes=HOMES), SAMPLE_TIME)
+        with suppress(StopError):
+            for finding in filter(_holds_for_any_date, dated.lint_report.errors):
+                lint_report.add(finding)
     document = planner.document
     return Lint(
         findings=planner.lint_report.findings,
@@ -198,6 +213,11 @@ def lint(
         afters=planner.afters,
         events=planner.events,
     )
+
+
+def _holds_for_any_date(error: Finding) -> bool:
+    """Check that an error is not due to the sample date, as a mismatch with an input's pattern or options may be."""
+    return error.code == "bad-template" or (error.code == "wrong-input" and bool(_WRONG_TYPE.search(error.message)))
 
 
 def document_name(text: str | bytes) -> str:

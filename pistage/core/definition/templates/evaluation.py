@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from jinja2 import nodes
 
+from pistage.core.definition.templates.date_arithmetic import is_date, shifted
 from pistage.core.definition.templates.filters import FILTERS, TESTS
 from pistage.core.definition.templates.values import (
     NODE_FUEL_BYTES,
@@ -232,9 +233,14 @@ def _beside(value: Value, other: Value, fuel: Fuel) -> Value:
 def _sum(tree: nodes.Add | nodes.Sub, names: Mapping[str, Value], fuel: Fuel) -> Value:
     left, right = evaluate(tree.left, names, fuel), evaluate(tree.right, names, fuel)
     if isinstance(tree, nodes.Add):
+        for day, days in ((left, right), (right, left)):
+            if is_date(day) and isinstance(days, Number | int | float):
+                return shifted(str(day), days)
         if isinstance(left, str) or isinstance(right, str):
             return _joined(left, right, fuel)
         return _number(left, "+") + _number(right, "+")
+    if is_date(left):
+        return shifted(str(left), _present(right), -1)
     return _number(left, "-") - _number(right, "-")
 
 

@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from pistage.core.definition.templates.date_arithmetic import shifted
 from pistage.core.definition.templates.git_values import expressions_in
 from pistage.core.definition.templates.scope import Scope, ScopedParameter
 from pistage.core.definition.templates.template import Segment
@@ -19,14 +20,25 @@ SCHEDULE: Final = "schedule"
 SCHEDULE_HINT: Final = f".{SCHEDULE} has {', '.join(SCHEDULE_NAMES)}"
 _ORIGIN: Final = "the logical date"
 _READS: Final = re.compile(rf"\b{SCHEDULE}\.({'|'.join(SCHEDULE_NAMES)})\b")
-_ALONE: Final = re.compile(rf"\{{\{{ *\.?{_READS.pattern} *\}}\}}")
+_ALONE: Final = re.compile(rf"\{{\{{ *\.?{_READS.pattern} *(?:([-+]) *([0-9]{{1,5}}) *)?\}}\}}")
+#: Lint tries templates with this date.
+SAMPLE_TIME: Final = ScheduledTime(at="2026-03-01T02:30:00+01:00", previous="2026-02-28T02:30:00+01:00")
 
 
-def schedule_parameter(time: ScheduledTime | None, name: str = "") -> ScopedParameter:
-    """`.schedule`, or one `name` of it. Without a time, as in lint, its value is not known."""
+def schedule_parameter(
+    time: ScheduledTime | None, name: str = "", *, days: int = 0, is_date: bool = False
+) -> ScopedParameter:
+    """Return `.schedule`, or one `name` of it moved by `days`. Without a time, as in lint, its value is not known.
+
+    With `is_date`, a time is reduced to its date.
+    """
     if time is None:
         return ScopedParameter("", _ORIGIN, is_unknown=True)
-    return ScopedParameter(time.values[name] if name else time.values, _ORIGIN)
+    if not name:
+        return ScopedParameter(time.values, _ORIGIN)
+    text = time.date if is_date and name == "at" else time.values[name]
+    text = shifted(text, days) if text and days else text
+    return ScopedParameter(text[:10] if is_date else text, _ORIGIN)
 
 
 def has_time(scope: Scope) -> bool:
@@ -40,9 +52,15 @@ def reads_schedule(node: Node) -> bool:
 
 
 def name_alone_in(node: Node | None) -> str:
-    """The name in a text that is nothing but `{{ .schedule.NAME }}`; "" for any other node."""
+    """The name in a text that is nothing but `{{ .schedule.NAME }}`, with or without days; "" for any other node."""
     found = _ALONE.fullmatch(node.text) if isinstance(node, ScalarNode) else None
     return "" if found is None else found[1]
+
+
+def days_added_in(node: Node | None) -> int:
+    """Return the days that such a text adds: -1 for `{{ .schedule.date - 1 }}`."""
+    found = _ALONE.fullmatch(node.text) if isinstance(node, ScalarNode) else None
+    return int(found[2] + found[3]) if found and found[2] else 0
 
 
 def problems_of_schedule(segments: Sequence[Segment]) -> Iterator[tuple[str, str]]:

@@ -70,6 +70,52 @@ def test_the_default_of_an_input_can_be_the_date() -> None:
     assert inputs_schema(DAY)["properties"] == {"day": {"type": "string", "format": "date"}}
 
 
+@pytest.mark.parametrize(
+    ("expression", "expected"),
+    [
+        (".schedule.date - 1", "2026-03-29"),
+        (".schedule.date + 2", "2026-04-01"),
+        ("2 + .schedule.date - .back", "2026-03-01"),
+        (".day - 30", "2026-02-28"),
+        (".schedule.at - 1", "2026-03-29T00:10:00+02:00"),
+        (".schedule.date + '.csv'", "2026-03-30.csv"),
+    ],
+)
+def test_days_are_added_to_dates(expression: str, expected: str) -> None:
+    text = DAY.replace("{{ .day }}", f"{{{{ {expression} }}}} {{{{ .day }}}}") + "with: {back: 31}"
+    assert step_of(text).script == f"load {expected} 2026-03-30"
+    assert lint(text, actions=None).errors == ()
+
+
+@pytest.mark.parametrize(("default", "day"), [("previous", "03-29"), ("date - 7", "03-23"), ("at+2", "04-01")])
+def test_a_date_input_defaults_to_any_value_of_the_schedule(default: str, day: str) -> None:
+    text = DAY.replace(".schedule.date", f".schedule.{default}")
+    assert (step_of(text).script, lint(text, actions=None).findings) == (f"load 2026-{day}", ())
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "run: x {{ .schedule.date - .schedule.date }}",
+        "run: x {{ .schedule.date - '1d' }}",
+        "run: x {{ .schedule.date + 0.5 }}",
+        "run: x {{ .schedule.date + 99999999999 }}",
+        "run: x {{ 1 - .schedule.date }}",
+        "with: {d: '{{ .schedule.date }}'}\nrun: x {{ .d - 1.5 }}",
+        "inputs: {d: {type: integer, default: '{{ .schedule.date }}'}}\nrun: x {{ .d }}",
+        "inputs: {d: {type: date, default: '{{ .schedule.date - 1 - 1 }}'}}\nrun: x {{ .d }}",
+    ],
+)
+def test_lint_rejects_what_no_date_can_make_work(body: str) -> None:
+    assert lint(NIGHT + body, actions=None).errors
+    with pytest.raises(PistageError):
+        plan_of(NIGHT + body)
+
+
+def test_lint_accepts_a_pattern_that_only_some_dates_match() -> None:
+    assert lint(DAY.replace("type: date", "pattern: '.*-30'"), actions=None).errors == ()
+
+
 @pytest.mark.parametrize("day", ["2026-02-29", "2026-1-2", "20260102", 20260102, "2026-01-02; id", "2026-W01-1", ""])
 def test_anything_but_a_calendar_date_is_refused(day: object) -> None:
     with pytest.raises(PistageError, match="must be a date"):

@@ -41,12 +41,13 @@ class Backfill(_Range, total=False):
     owner: str
     only: str | None
     parallel: int
+    stop_on_failure: bool
     state: str  # running, finished, stopped or cancelled
     reason: str
     total: int
     succeeded: int
     failed: int  # also lost or cancelled
-    running: list[str]  # the ids of its unfinished runs
+    running: list[str]  # the ids of its runs that are unfinished, or have unfinished followers
     last: str | None  # the time of its latest run, in the zone of the schedule
     times: NotRequired[list[str]]  # of a dry run
 
@@ -57,6 +58,17 @@ class ScheduleDay(TypedDict, total=False):
     date: str
     counts: dict[str, int]  # by missing, running, succeeded, failed, lost, cancelled, removed or unknown
     run: str | None  # the id of the newest run for that day, which may have been removed
+    previous: str  # the start of the first interval of that day
+    at: str  # the end of its last interval
+
+
+class ScheduleGap(TypedDict, total=False):
+    """An interval of a schedule that no successful run covers."""
+
+    previous: str
+    at: str
+    date: str  # the date of its first time
+    state: str  # missing, failed, lost or cancelled
 
 
 class TriggerChange(TypedDict, total=False):
@@ -92,6 +104,7 @@ class Schedule(_With, total=False):
     next: list[str]
     last: Fire | None
     backfill: Backfill | None
+    gaps: NotRequired[list[ScheduleGap]]  # oldest first; lists of schedules omit them
     created_at: str
     changed_at: str
     warnings: NotRequired[list[Finding]]

@@ -36,6 +36,7 @@ _FEATURES: Final = {
     Feature.FACTS: "runs of commits",
     Feature.MANUAL: "manual runs of a repository",
     Feature.DATES: "logical dates, and the types date and version",
+    Feature.DAYS: "logical dates after a change of time zone",
     Feature.HOLD: "holds of failed steps",
     Feature.CHECKOUT: "checkouts",
     Feature.LFS: "Git LFS",
@@ -86,6 +87,7 @@ def demands_of(plan: Plan) -> list[str]:
     of_run = _features_of_run(is_of_commit=plan.git is not None, event=plan.git.event if plan.git else None)
     if plan.is_backfill or (plan.scheduled is not None and names_schedule(plan)):
         of_run.add(Feature.DATES)
+        of_run.update([Feature.DAYS] if plan.scheduled and plan.scheduled.day else [])
     return [to_json(_demand(task, [task] if task.gang is None else gangs[task.gang], of_run)) for task in plan.tasks]
 
 

@@ -146,6 +146,7 @@ SCHEDULE_WITH_BYTES_MAX: Final = 64 * KIB  # a leader keeps the parameters of al
 SCHEDULE_QUEUED_MAX: Final = 100  # runs of one schedule that wait for each other; further times are skipped or wait
 FIRES_KEPT: Final = 200  # in a schedule's history; its runs are kept like any others
 TIME_RESULTS_KEPT: Final = 10_000  # of the latest times of a schedule, whatever becomes of their runs
+FORMER_SCHEDULES_KEPT: Final = 100  # removed schedules of a project that keep their history
 BACKFILL_TIMES_MAX: Final = 10_000  # in the range of one backfill
 BACKFILL_PARALLEL_MAX: Final = 32
 FIRES_AT_ONCE: Final = 100  # in one command, which blocks every master for about 20 ms

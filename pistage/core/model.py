@@ -76,6 +76,7 @@ class Feature(StrEnum):
     INNER_SECRETS = "inner_secrets"  # inside a list or a mapping
     FACTS = "facts"  # the variables of a run's commit, and its address
     DATES = "dates"  # the variables of a logical date
+    DAYS = "days"  # a logical date that differs from the date of its time
     HOLD = "hold"  # a failed step waits in its container
     CHECKOUT = "checkout"  # only with the program git
     SHELLS = "shells"  # only with `allow_shells`

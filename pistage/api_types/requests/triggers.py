@@ -46,6 +46,8 @@ class BackfillBody(Body):
     only: Literal["missing", "failed"] | None = None
     parallel: Annotated[int, Meta(ge=1, le=limits.BACKFILL_PARALLEL_MAX)] = 1
     dry_run: bool = False
+    stop_on_failure: bool = False
+    resume: bool = False
 
 
 class WebhookBody(RunSource):

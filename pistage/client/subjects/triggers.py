@@ -47,7 +47,10 @@ class TriggerCalls(Calls):
         await self._delete(f"/schedules/{quoted(name)}")
 
     async def start_backfill(self, name: str, body: Mapping[str, Any]) -> Backfill:
-        """Run a schedule for past dates: `body` is {"from", "to", "only", "parallel", "dry_run"}."""
+        """Run a schedule for past dates.
+
+        `body` is {"from", "to", "only", "parallel", "dry_run", "stop_on_failure", "resume"}.
+        """
         headers = {"Idempotency-Key": fresh_key()}
         return cast("Backfill", await self._post(f"/schedules/{quoted(name)}/backfill", body, headers=headers))
 

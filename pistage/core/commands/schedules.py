@@ -77,6 +77,7 @@ class Fire(Frozen):
     until: int | None = None
     count: int | None = 1  # None: more than were counted
     outcome: Literal["missed", "failed"] = "missed"  # if there is no plan
+    is_covered: Annotated[bool, Since(6)] = False  # it has no plan because another run has its date
     reason: str = ""
     pipeline: Annotated[str, Since(5)] = ""  # this and its `notify` are for the notices of times that were missed
     notify: Annotated[tuple[Notify, ...], Since(5)] = ()

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from enum import StrEnum, auto
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
-from pistage.value import Frozen
+from pistage.core.since import Since
+from pistage.value import Frozen, replace
 
 
 class BackfillState(StrEnum):
@@ -55,10 +56,12 @@ class Backfill(Frozen):
     total: int = 0
     started: int = 0
     failed: int = 0  # of its runs, those that have ended in any other way than by success
-    running: tuple[str, ...] = ()  # the ids of those that have not ended
+    running: tuple[str, ...] = ()  # the ids of those that have not ended, or whose followers have not
     last_at: str = ""  # the time of the latest one
     state: BackfillState = BackfillState.RUNNING
     reason: str = ""
+    stops_on_failure: Annotated[bool, Since(6)] = False
+    resumed_at: Annotated[int | None, Since(6)] = None  # the cursor of the backfill that it continues
 
     @property
     def has_room(self) -> bool:
@@ -69,6 +72,13 @@ class Backfill(Frozen):
     def is_over(self) -> bool:
         return self.state is not BackfillState.RUNNING and not self.running
 
-    def chooses(self, state: TimeState) -> bool:
-        """Whether it runs a time with this result."""
-        return state in _CHOSEN[self.only]
+    def resumed(self) -> Backfill:
+        """Return a backfill of the same range that skips what this one has completed."""
+        fresh = replace(self, started=0, failed=0, running=(), last_at="", state=BackfillState.RUNNING, reason="")
+        return replace(fresh, resumed_at=max(self.cursor, self.resumed_at or self.cursor))
+
+    def chooses(self, state: TimeState, nominal: int | None = None) -> bool:
+        """Decide whether to run a time with this result. Before `resumed_at`, a success is not repeated."""
+        if nominal is None or self.resumed_at is None or nominal > self.resumed_at:
+            return state in _CHOSEN[self.only]
+        return state in _CHOSEN["failed"] or (state is TimeState.MISSING and self.only != "failed")

@@ -82,7 +82,7 @@ def time_named(schedule: Schedule, text: str) -> int:
     """The scheduled time that a date or a time in ISO 8601 names; without an offset it is local. PistageError."""
     day, at = day_named(text[:10], "at"), None
     if text[10:]:
-        at = _instant_in(text, schedule)
+        at = instant_in(text, schedule)
         day = day_of(schedule, at)
     before, end = bounds_of(schedule, day, day)
     if at is not None and any(slots_between(schedule, at - 1, at)):
@@ -121,7 +121,8 @@ def _logical_time(cron: str, timezone: str, at: int) -> ScheduledTime:
     return ScheduledTime(at=local_time(at, timezone), previous=said, timezone=timezone)
 
 
-def _instant_in(text: str, schedule: Schedule) -> int:
+def instant_in(text: str, schedule: Schedule) -> int:
+    """Parse a time in ISO 8601, which is local without an offset. PistageError `invalid`."""
     try:
         moment = datetime.fromisoformat(text)
     except ValueError:

@@ -85,5 +85,7 @@ def raise_version(tx: Transaction, command: c.RaiseVersion) -> dict[str, object]
         results.adopt_earlier(tx)
     if before < versions.FAILED_ATTEMPTS_SINCE <= version:
         last_passes.replace_earlier_results(tx.db)
+    if before < versions.INTERVALS_SINCE <= version:
+        results.adopt_intervals(tx)
     meta.put(tx.db, {"command_version": str(version)})
     return {"command_version": version}

@@ -20,6 +20,7 @@ from pistage.core.machine.cluster import agents
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories import setup as repositories
 from pistage.core.machine.runs import removals, stored_bytes
+from pistage.core.machine.times import former_schedules
 from pistage.core.machine.triggers import afters, schedules, webhooks
 from pistage.core.plans.secrets import (
     SECRET_GIVEN,
@@ -169,6 +170,7 @@ def _remove_definitions(tx: Transaction, project: str) -> None:
     """Remove triggers, receivers, actions and secrets, each as its own command does."""
     for schedule_id in _names(tx, "SELECT id FROM schedule", project):
         schedules.drop(tx, schedule_id)
+    former_schedules.prune(tx, project, 0)
     for name in _names(tx, "SELECT name FROM webhook", project):
         webhooks.delete(tx, c.DeleteWebhook(project=project, name=name))
     for name in _names(tx, "SELECT definition FROM after_rule", project):

@@ -662,6 +662,7 @@ CREATE TABLE schedule (
   causes TEXT, -- JSON of the Causes of the commit in which that file last changed it
   results INTEGER NOT NULL DEFAULT 0, -- its rows in time_result
   forgotten_until INTEGER NOT NULL DEFAULT 0, -- its times up to here may have lost their rows
+  retimed_at INTEGER NOT NULL DEFAULT 0, -- when its cron expression or time zone last changed
   sha256 TEXT NOT NULL, -- of the source, unless that is a `file`
   source TEXT NOT NULL
 );
@@ -694,9 +695,39 @@ CREATE TABLE time_result (
   nominal INTEGER NOT NULL,
   run_id TEXT NOT NULL,
   state TEXT NOT NULL,
+  since INTEGER, -- the run covers (since, nominal]; this and `day` are NULL if its plan was gone at the upgrade
+  day TEXT,
+  cron TEXT, -- this and `timezone` are of the schedule at the time; NULL before command version 6
+  timezone TEXT,
   PRIMARY KEY (schedule_id, nominal)
 ) WITHOUT ROWID;
 CREATE INDEX time_result_by_run ON time_result (run_id);
+
+-- The runs that follow the run of a time_result by `after`, with their TimeState: see times/followers.py.
+CREATE TABLE time_follower (
+  schedule_id TEXT NOT NULL,
+  nominal INTEGER NOT NULL,
+  path TEXT NOT NULL,
+  run_id TEXT NOT NULL,
+  state TEXT NOT NULL,
+  PRIMARY KEY (schedule_id, nominal, path)
+) WITHOUT ROWID;
+CREATE INDEX time_follower_by_run ON time_follower (run_id);
+
+-- Removed schedules whose history is kept. `at` is the removal, `identity` the JSON of a ScheduleIdentity.
+CREATE TABLE former_schedule (
+  id TEXT PRIMARY KEY,
+  project TEXT NOT NULL,
+  at INTEGER NOT NULL,
+  identity TEXT NOT NULL,
+  created_at INTEGER NOT NULL,
+  decided_until INTEGER NOT NULL,
+  retimed_at INTEGER NOT NULL,
+  results INTEGER NOT NULL,
+  forgotten_until INTEGER NOT NULL,
+  paused_reason TEXT NOT NULL
+) WITHOUT ROWID;
+CREATE INDEX former_schedule_by_project ON former_schedule (project, at, id);
 
 -- The latest backfill of each schedule, as JSON; `has_room` is 1 while the leader owes it a run.
 CREATE TABLE backfill (

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Final
+from datetime import datetime
+from typing import Annotated, Final
 
+from pistage.core.since import Since
 from pistage.value import Frozen
 
 #: The names below `.schedule` in templates.
@@ -12,7 +14,7 @@ SCHEDULE_PREFIX: Final = "PISTAGE_SCHEDULE_"
 
 
 class ScheduledTime(Frozen):
-    """`at` and the schedule's time before it are RFC 3339 in `timezone`; `previous` is "" if there is none.
+    """The run covers the interval from `previous` to `at`. Both are RFC 3339 in `timezone`; `previous` may be "".
 
     The leader writes them, since masters and agents may have different rules for a time zone.
     """
@@ -23,10 +25,17 @@ class ScheduledTime(Frozen):
     schedule_id: str = ""  # the run decides the result of this schedule's time `nominal`, milliseconds UTC
     nominal: int | None = None
     is_backfill: bool = False
+    cron: Annotated[str, Since(6)] = ""  # the expression that the interval was computed with
+    day: Annotated[str, Since(6)] = ""  # the date, if it is not that of `at`
 
     @property
     def date(self) -> str:
-        return self.at.partition("T")[0]
+        return self.day or self.at.partition("T")[0]
+
+    @property
+    def since(self) -> int:
+        """`previous` in milliseconds UTC, or -1."""
+        return round(datetime.fromisoformat(self.previous).timestamp() * 1000) if self.previous else -1
 
     @property
     def values(self) -> dict[str, str]:

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+from datetime import date, timedelta
+from itertools import islice
 from sqlite3 import Row
-from typing import Any
+from typing import Any, Final
 
 from pistage import wire
-from pistage.core import codec
+from pistage.core import codec, limits
 from pistage.core.commands import versions
 from pistage.core.cron import Schedule, days
+from pistage.core.cron.backfills import Backfill, TimeState
+from pistage.core.cron.timeline import Period, Timeline
 from pistage.core.plans.changes import without_caches, without_date
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.scheduled_time import ScheduledTime
@@ -22,6 +27,8 @@ from pistage.master.planning.runners import needs_editor
 from pistage.master.state.queries import schedule_queries
 from pistage.master.state.queries.access import dependent_queries
 from pistage.value import replace
+
+_DRIFT: Final = timedelta(days=2)  # between the date of a period and the date of its time
 
 
 async def load_schedule(replica: Replica, project: str, name: str) -> tuple[Row, Schedule]:
@@ -64,6 +71,66 @@ def time_asked_for(row: Row, schedule: Schedule, at: str | None) -> ScheduledTim
     if nominal > last_past_time(row):
         raise PistageError(Code.INVALID, f"{time.at} is still to come", hint="name a past time, or none to run it now")
     return time
+
+
+async def load_time_asked_for(replica: Replica, project: str, name: str, at: str | None) -> ScheduledTime:
+    """Load the logical date of a run by hand: now, or the period that `at` names. PistageError `invalid`."""
+    row, schedule = await load_schedule(replica, project, name)
+    if at is None:
+        return time_asked_for(row, schedule, None)
+    day = days.day_named(at[:10], "at")
+    async with replica.reader.single() as snapshot:
+        timeline = await schedule_queries.load_dates(snapshot, row["id"], schedule, day - _DRIFT, day + _DRIFT)
+    period = _period_named(timeline, schedule, at, day)
+    time = past_time(replica, row["id"], period)
+    if period.nominal > last_past_time(row):
+        raise PistageError(Code.INVALID, f"{time.at} is still to come", hint="name a past time, or none to run it now")
+    return time
+
+
+def _period_named(timeline: Timeline, schedule: Schedule, text: str, day: date) -> Period:
+    if text[10:]:
+        at = days.instant_in(text, schedule)
+        if exact := next(timeline.periods(day - _DRIFT, day + _DRIFT, after=at - 1, until=at), None):
+            return exact
+        day = timeline.recurrence.date_of(days.time_named(schedule, text))
+    found = list(islice(timeline.periods(day, day), 2))
+    if len(found) == 1:
+        return found[0]
+    if not found:
+        days.time_named(schedule, text)  # explains a date that the expression does not have
+        message = f"the run of another date covers {text[:40]}"
+        raise PistageError(Code.INVALID, message, hint="list the times with pistage schedule backfill --dry-run")
+    message = f"the schedule has {'no time at' if text[10:] else 'several times on'} {text[:40]}"
+    example = days.local_time(found[0].nominal, found[0].recurrence.timezone)
+    raise PistageError(Code.INVALID, message, hint=f"name one, such as {example}, or use a backfill")
+
+
+def past_time(replica: Replica, schedule_id: str, period: Period) -> ScheduledTime:
+    """Return the logical date of a run for a past period, as all masters can read it."""
+    is_stored = replica.command_version >= versions.INTERVALS_SINCE
+    return period.scheduled_time(schedule_id, is_backfill=True, is_stored=is_stored)
+
+
+async def load_backfill(replica: Replica, record: Backfill, schedule: Schedule) -> tuple[Backfill, list[Period]]:
+    """Complete a new backfill, whose `until` is the last past time, and list the periods that it will run.
+
+    Raises PistageError if its range is too long, or if it selects by results that were deleted.
+    """
+    first, last = date.fromisoformat(record.first_day), date.fromisoformat(record.last_day)
+    async with replica.reader.single() as snapshot:
+        timeline = await schedule_queries.load_dates(snapshot, record.schedule_id, schedule, first, last)
+    found = islice(timeline.periods(first, last, until=record.until), limits.BACKFILL_TIMES_MAX + 1)
+    periods = await asyncio.to_thread(list, found)
+    if len(periods) > limits.BACKFILL_TIMES_MAX:
+        message = f"a backfill covers at most {limits.BACKFILL_TIMES_MAX} times, and {periods[-1].day} is beyond that"
+        raise PistageError(Code.INVALID, message, hint="choose a shorter range")
+    if record.only and (unknown := [one.day for one in periods if one.state is TimeState.UNKNOWN]):
+        message = f"the results of times up to {unknown[-1]} are no longer known"
+        raise PistageError(Code.CONFLICT, message, hint="begin after that day, or run all times: leave out --only")
+    chosen = [one for one in periods if record.chooses(one.state, one.nominal)]
+    cursor, until = (periods[0].nominal - 1, periods[-1].nominal) if periods else (0, 0)
+    return replace(record, cursor=cursor, until=until, total=len(chosen)), chosen
 
 
 async def with_given(

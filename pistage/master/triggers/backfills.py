@@ -7,22 +7,26 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from datetime import date
+from typing import Final
 
 from pistage import wire
 from pistage.core.commands import Fire, FirePlan, FireSchedules
 from pistage.core.cron import CronError, Schedule
 from pistage.core.cron.backfills import Backfill, TimeState
-from pistage.core.cron.days import slots_between, time_of
+from pistage.core.cron.timeline import Period
 from pistage.errors import TRANSIENT_CODES, PistageError
 from pistage.master.group.due_work import DueWork
 from pistage.master.group.replica import Replica
 from pistage.master.planning.planner import Planner
-from pistage.master.planning.scheduled import load_scheduled_submission, plan_by_hand
+from pistage.master.planning.scheduled import load_scheduled_submission, past_time, plan_by_hand
 from pistage.master.state.queries import schedule_queries
 from pistage.master.state.queries.schedule_queries import DueBackfill
 from pistage.value import replace
 
 log = logging.getLogger(__name__)
+
+_READ_AT_ONCE: Final = 8  # stored periods
 
 
 class BackfillTrigger:
@@ -49,11 +53,11 @@ class BackfillTrigger:
         record = due.record
         fire = Fire(schedule_id=record.schedule_id, fence=due.fence, after=record.cursor, nominal=0, backfill=record.id)
         try:
-            nominal, state = await self._next_time(record, due.schedule)
-            if state is TimeState.RUNNING:  # two runs of one time would write the same data
+            period = await self._next_period(record, due.schedule)
+            if period is not None and period.state is TimeState.RUNNING:  # two runs would write the same data
                 return False
-            plans = () if nominal is None else (await self._plan(due, nominal),)
-            made = fire if nominal is None else replace(fire, nominal=nominal, plan=0, run_id=wire.new_id())
+            plans = () if period is None else (await self._plan(due, period),)
+            made = fire if period is None else replace(fire, nominal=period.nominal, plan=0, run_id=wire.new_id())
             await self._replica.propose(FireSchedules(plans=plans, fires=(made,)))
         except (PistageError, CronError) as refusal:
             if isinstance(refusal, PistageError) and refusal.code in TRANSIENT_CODES:
@@ -62,17 +66,24 @@ class BackfillTrigger:
             await self._replica.propose(FireSchedules(plans=(), fires=(replace(fire, reason=str(refusal)),)))
         return True
 
-    async def _next_time(self, record: Backfill, schedule: Schedule) -> tuple[int | None, TimeState]:
-        """The first time after the cursor that the backfill chooses, with its result so far."""
-        for slot in slots_between(schedule, record.cursor, record.until):
+    async def _next_period(self, record: Backfill, schedule: Schedule) -> Period | None:
+        """Find the first period after the cursor that the backfill chooses."""
+        first, last, after = date.fromisoformat(record.first_day), date.fromisoformat(record.last_day), record.cursor
+        while after < record.until:
             async with self._replica.reader.single() as snapshot:
-                ((state, _),) = await schedule_queries.results_of(snapshot, record.schedule_id, [slot])
-            if record.chooses(state):
-                return slot.nominal, state
-        return None, TimeState.MISSING
+                timeline = await schedule_queries.load_timeline(
+                    snapshot, record.schedule_id, schedule, after, record.until, count=_READ_AT_ONCE
+                )
+            is_complete = len(timeline.stored) < _READ_AT_ONCE
+            until = record.until if is_complete else min(record.until, timeline.stored[-1].nominal)
+            for period in timeline.periods(first, last, after=after, until=until):
+                if record.chooses(period.state, period.nominal):
+                    return period
+            after = until
+        return None
 
-    async def _plan(self, due: DueBackfill, nominal: int) -> FirePlan:
-        time = time_of(due.schedule, due.record.schedule_id, nominal, is_backfill=True)
+    async def _plan(self, due: DueBackfill, period: Period) -> FirePlan:
+        time = past_time(self._replica, due.record.schedule_id, period)
         submission = replace(await load_scheduled_submission(self._replica, due.project, due.name), scheduled=time)
         found = await self._planner.plan_unattended(submission, due.project)
         if isinstance(found, PistageError):

@@ -17,9 +17,9 @@ from typing import Final
 from pistage import wire
 from pistage.core import codec, limits
 from pistage.core.commands import Fire, FirePlan, FireSchedules, versions
-from pistage.core.cron import CatchUp, CronError, Due, Missed, Timer
-from pistage.core.cron.days import time_of
+from pistage.core.cron import CatchUp, CronError, Due, Missed, Timer, days
 from pistage.core.cron.schedules import LATE_MS, default_bounds
+from pistage.core.cron.timeline import Period, Timeline
 from pistage.core.machine import Outcome
 from pistage.core.plans.changes import without_date
 from pistage.core.plans.plan import Plan
@@ -44,6 +44,7 @@ _ROOM_CHECK_EVERY_MS: Final = 5_000  # for times that wait for room in the queue
 _PLANS_BYTES_MAX: Final = 64 * limits.MIB  # of the cache of plans
 _COMMAND_BYTES_MAX: Final = 2 * limits.MIB
 _COMMAND_TASKS_MAX: Final = 5_000
+_COVERED: Final = "this date has already run under an earlier cron expression or time zone"
 
 
 class _Entry(Mutable, kw_only=False):
@@ -211,14 +212,23 @@ class CronTrigger:
             due = await asyncio.to_thread(
                 lambda: [self._timer(entry).due(entry.about.decided_until, now) for entry in entries]
             )
-            made = await self._planned(
-                [(entry, one) for entry, one in zip(entries, due, strict=True) if _needs_plan(one)], now
-            )
-            await self._decide(list(zip(entries, due, strict=True)), made, now)
+            pairs = list(zip(entries, due, strict=True))
+            timelines = {entry.about.id: await self._load_timeline(entry.about, now) for entry in entries}
+            made = await self._planned([(entry, one) for entry, one in pairs if _needs_plan(one)], timelines, now)
+            await self._decide(pairs, made, timelines, now)
         except BaseException:
             self._changed.update(entry.about.id for entry in entries)  # they have left the queue: load them again
             raise
         return True
+
+    async def _load_timeline(self, about: EnabledSchedule, now: int) -> Timeline:
+        async with self._replica.reader.single() as snapshot:
+            return await schedule_queries.load_timeline(snapshot, about.id, about.schedule, about.decided_until, now)
+
+    def _time_of(self, about: EnabledSchedule, period: Period | None, nominal: int) -> ScheduledTime:
+        if period is None:  # the plan is needed only for its name and its receivers
+            return days.time_of(about.schedule, about.id, nominal)
+        return period.scheduled_time(about.id, is_stored=self._replica.command_version >= versions.INTERVALS_SINCE)
 
     def _note_clock(self, now: int) -> None:
         base = now - self._boottime_ms()
@@ -245,17 +255,21 @@ class CronTrigger:
                 entries.append(entry)
         return entries
 
-    async def _planned(self, due: Sequence[tuple[_Entry, Due]], now: int) -> dict[str, _SizedPlan | PistageError]:
+    async def _planned(
+        self, due: Sequence[tuple[_Entry, Due]], timelines: dict[str, Timeline], now: int
+    ) -> dict[str, _SizedPlan | PistageError]:
         """The plan of each schedule for its first time, or why there is none."""
         by_key = {_key_of(entry.about): (entry.about, one.fires[0] if one.fires else now) for entry, one in due}
-        results = await asyncio.gather(*(self._plan(about, at, self._refresh) for about, at in by_key.values()))
+        times = [
+            (about, self._time_of(about, timelines[about.id].regular_period(at), at)) for about, at in by_key.values()
+        ]
+        results = await asyncio.gather(*(self._plan(about, time, self._refresh) for about, time in times))
         made = dict(zip(by_key, results, strict=True))
         return {entry.about.id: made[_key_of(entry.about)] for entry, _ in due}
 
     async def _plan(
-        self, about: EnabledSchedule, nominal: int, refresh: commits.Refresh | None = None
+        self, about: EnabledSchedule, time: ScheduledTime, refresh: commits.Refresh | None = None
     ) -> _SizedPlan | PistageError:
-        time = time_of(about.schedule, about.id, nominal)
         if about.file is not None:
             return await self._plan_file(about, time, refresh)
         plans, key = self._plan_cache, _key_of(about)
@@ -302,7 +316,11 @@ class CronTrigger:
         return _SizedPlan(FirePlan(plan=plan, source=submission.text), size)
 
     async def _decide(
-        self, due: Sequence[tuple[_Entry, Due]], made: dict[str, _SizedPlan | PistageError], now: int
+        self,
+        due: Sequence[tuple[_Entry, Due]],
+        made: dict[str, _SizedPlan | PistageError],
+        timelines: dict[str, Timeline],
+        now: int,
     ) -> None:
         """Propose the fires, the oldest time first: schedules of one definition may share a concurrency group."""
         backlog, fires = Backlog(self._replica), []
@@ -313,8 +331,8 @@ class CronTrigger:
         for undated, first in heapq.merge(*fires, key=lambda one: one[0].nominal):
             if not backlog.has_room(undated.schedule_id):
                 continue
-            fire, plan = await self._dated(abouts[undated.schedule_id], undated, first)
-            if fire.until is None:
+            fire, plan = await self._dated(abouts[undated.schedule_id], timelines[undated.schedule_id], undated, first)
+            if fire.until is None and not fire.is_covered:
                 backlog.take(fire.schedule_id)
             if not batch.has_room(plan):
                 await self._propose(batch)
@@ -328,14 +346,20 @@ class CronTrigger:
                 heapq.heappush(self._queue, (entry.due_at, entry.about.id))
 
     async def _dated(
-        self, about: EnabledSchedule, fire: Fire, made: _SizedPlan | None
+        self, about: EnabledSchedule, timeline: Timeline, fire: Fire, made: _SizedPlan | None
     ) -> tuple[Fire, _SizedPlan | None]:
         """The fire with its logical date. A plan that was made for another date is made again, in the same group."""
         if made is None:
             return fire, None
-        time, first = time_of(about.schedule, about.id, fire.nominal), made.plan.plan
+        if (period := timeline.regular_period(fire.nominal)) is None:
+            if fire.until is not None:  # a failed run reports several times
+                return fire, made
+            is_covered = self._replica.command_version >= versions.INTERVALS_SINCE
+            return replace(fire, is_covered=is_covered, reason=_COVERED), None
+        timeline.add(period)
+        time, first = self._time_of(about, period, fire.nominal), made.plan.plan
         if first.scheduled not in {None, time}:
-            again = await self._plan(about, fire.nominal)
+            again = await self._plan(about, time)
             if isinstance(again, PistageError):
                 return replace(fire, outcome="failed", reason=str(again)[: limits.REASON_CHARS_MAX]), None
             made = again.with_plan(

@@ -28,14 +28,17 @@ _POLL_S: Final = 1.0
     help="""Run a schedule for a range of past dates, oldest first, and follow the progress.
 
     Dates are in the schedule's time zone, and both are included. Without dates, follow the latest backfill. The
-    backfill continues if you interrupt this command. The exit code is 1 unless all its runs succeeded.
+    backfill continues if you interrupt this command. The exit code is 1 unless all its runs succeeded, including
+    those that follow by `after`.
     """,
 )
 @click.argument("name", shell_complete=completion.complete_schedule)
 @click.option("--from", "first", metavar="DATE", help="The first date, such as 2026-03-01.")
 @click.option("--to", "last", metavar="DATE", help="The last date.")
-@click.option("--only", type=click.Choice(["missing", "failed"]), help="Only times without a run, or that failed.")
+@click.option("--only", type=click.Choice(["missing", "failed"]), help="Only times that no run covers, or that failed.")
 @click.option("--parallel", type=click.IntRange(1, BACKFILL_PARALLEL_MAX), help="Runs at the same time. Default: 1.")
+@click.option("--stop-on-failure", is_flag=True, help="Start no further time after one has failed.")
+@click.option("--resume", is_flag=True, help="Continue the latest backfill, starting with its failed times.")
 @click.option("--dry-run", is_flag=True, help="Print the times, and start nothing.")
 @click.option("--detach", "-d", is_flag=True, help="Do not follow the progress.")
 @click.option("--cancel", is_flag=True, help="Cancel the backfill and its unfinished runs.")
@@ -53,13 +56,16 @@ def backfill_verb(
     **more: Any,
 ) -> None:
     body = {key: value for key, value in {"from": first, "to": last, **more}.items() if value}
-    if body and (cancel or not (first and last)):
-        raise PistageError(Code.USAGE, "a backfill needs --from and --to, and --cancel stands alone")
+    if body and (cancel or not (more["resume"] or (first and last))):
+        raise PistageError(Code.USAGE, "a backfill needs --from and --to, or --resume; --cancel takes no other option")
     is_followed = not (detach or cancel or more["dry_run"])
 
     async def begin(client: Client) -> Backfill:
         if cancel:
             return await client.cancel_backfill(name)
+        if more["resume"]:
+            latest = await _latest(client, name)
+            body.update({"from": first or latest["from"], "to": last or latest["to"]})
         found = await client.start_backfill(name, body) if body else await _latest(client, name)
         return await _follow(client, name, found) if is_followed else found
 
@@ -72,8 +78,8 @@ def backfill_verb(
         return
     stdio.say(f"{name}: backfill {progress_of(found)}")
     if is_followed and (found["failed"] or found["state"] != "finished"):
-        again = f"pistage schedule backfill {shlex.quote(name)} --from {found['from']} --to {found['to']} --only"
-        stdio.say(f"to run the failed times: {again} failed; to run those without a run: --only missing")
+        goal = "run the failed times again" if found["state"] == "finished" else "continue"
+        stdio.say(f"to {goal}: pistage schedule backfill {shlex.quote(name)} --resume")
         raise click.exceptions.Exit(1)
 
 

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from pistage.client import Schedule
 
 _FIELDS = range(5, 8)  # numbers of fields in a cron expression
+_GAPS_SHOWN = 10
 _NO_TIME = ": no future date matches"
 
 
@@ -80,6 +81,7 @@ async def show_schedule(client: Client, *, name: str, fmt: str = "table") -> Non
         "next": second_of(one["next"][0]) if one["next"] else f"never{_why_not(one)}",
         "last": "-" if one["last"] is None else _last_cell(one["last"]),
         "backfill": f"by {one['backfill']['owner']}, {progress_of(one['backfill'])}" if one.get("backfill") else "-",
+        "gaps": _gaps_cell(one.get("gaps", [])),
     }
     stdio.print_result(one, fmt=fmt, text="\n".join(f"{label:<10}{text}" for label, text in facts.items()))
 
@@ -262,6 +264,13 @@ async def show_history(client: Client, *, name: str, count: int, fmt: str) -> No
         "REASON": lambda one: str(one["reason"]) or "-",
     }
     stdio.print_items((await client.fetch_fires(name, limit=count))["items"], columns, fmt=fmt, name="nominal")
+
+
+def _gaps_cell(gaps: list[dict[str, str]]) -> str:
+    lines = [f"{gap['previous']} to {gap['at']} {gap['state']} (from date {gap['date']})" for gap in gaps]
+    if len(lines) > _GAPS_SHOWN:
+        lines[:-_GAPS_SHOWN] = [f"{len(lines) - _GAPS_SHOWN} earlier gaps; --json lists all"]
+    return f"\n{'':<10}".join(lines) or "-"
 
 
 def _runs_cell(schedule: dict[str, Any]) -> str:

@@ -15,6 +15,7 @@ from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories import heads
 from pistage.core.machine.repositories.rows import StoredRepository, repository_with_id
+from pistage.core.machine.times import former_schedules
 from pistage.core.machine.triggers import schedules
 from pistage.core.repositories.commits import ENDINGS, StoredCommit
 from pistage.core.repositories.pushes import Causes
@@ -46,7 +47,7 @@ def follow(tx: Transaction, command: c.FollowSchedules) -> dict[str, object]:
     problems, former = [], set(known.values())
     for one in wanted.values():
         try:
-            _put(tx, repository, one, known, command.since)
+            _put(tx, repository, one, known, command)
         except PistageError as refusal:
             problems.append(f"{one.file}: a schedule is not set: {refusal.message}")
     if problems:
@@ -80,7 +81,11 @@ def _follow_endings(tx: Transaction, repository: StoredRepository, wanted: dict[
 
 
 def _put(
-    tx: Transaction, repository: StoredRepository, one: c.FileSchedule, known: dict[str, tuple[str, str]], since: int
+    tx: Transaction,
+    repository: StoredRepository,
+    one: c.FileSchedule,
+    known: dict[str, tuple[str, str]],
+    command: c.FollowSchedules,
 ) -> None:
     definition = _definition_of(repository, one)
     if definition in known:
@@ -93,11 +98,12 @@ def _put(
         name = _free_name(tx, repository, one.name)
     new = c.NewSchedule(id=one.id, name=name, schedule=one.schedule)
     project, owner = repository.project, repository.owner
-    schedules.put(
-        tx, c.PutSchedules(since=since, project=project, owner=owner, definition=definition, schedules=(new,))
-    )
+    spec = codec.to_json(Schedule, one.schedule)
+    source = "" if command.commit is None else command.commit.content_of(one.file).decode(errors="replace")
+    put = c.PutSchedules(since=command.since, project=project, owner=owner, definition=definition, schedules=(new,))
+    schedules.put(tx, put, former_schedules.identity_of(name, definition, spec, repository.id, source))
     tx.db.execute(_MARK, (repository.id, one.file, repository.project, name))
-    known[definition] = (name, codec.to_json(Schedule, one.schedule))
+    known[definition] = (name, spec)
 
 
 def _note_causes(tx: Transaction, repository: StoredRepository, commit: StoredCommit, changed: set[str]) -> None:

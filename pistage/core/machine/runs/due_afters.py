@@ -22,13 +22,14 @@ UNREADABLE: Final = "what the state says of it cannot be read"
 _NOTE = "INSERT INTO after_due (after_id, run_id, at, depth, outcome, made_run_id, reason) VALUES (?, ?, ?, ?, ?, ?, ?)"
 
 
-def mark_due_afters(tx: Transaction, run_id: str) -> None:
+def mark_due_afters(tx: Transaction, run_id: str) -> list[tuple[str, bool]]:
     """Mark the definitions that run after this run as due. Call this once, when the run ends.
 
     Chains of such runs have a maximum length. A definition that would exceed it is recorded as skipped. One that cannot
-    be read is recorded as failed, and does not keep the run from ending.
+    be read is recorded as failed, and does not keep the run from ending. Returns the id of each rule, and whether
+    it is due.
     """
-    noted = set()  # a rule may have both names of the run
+    noted: dict[str, bool] = {}  # a rule may have both names of the run
     for after_id, spec, name, state, started_by in tx.db.execute(_FOLLOWING, (run_id,)).fetchall():
         rule: AfterRule | None = codec.from_json_or_none(AfterRule, spec)
         trigger: Trigger | None = codec.from_json_or_none(Trigger, started_by)
@@ -50,5 +51,6 @@ def mark_due_afters(tx: Transaction, run_id: str) -> None:
                 f"it would be number {depth} of runs that came after each other; at most {limits.AFTER_DEPTH_MAX} do"
             )
         tx.db.execute(_NOTE, (after_id, run_id, tx.at, depth, outcome, None, reason))
-        noted.add(after_id)
+        noted[after_id] = not outcome
         tx.has_due_afters = True
+    return list(noted.items())

@@ -217,10 +217,10 @@ def move_run(tx: Transaction, run_id: str, old: State, new: State, reason: str =
     """Change the state of a run. At its end, also release its agents, due definitions and notices."""
     check_transition(f"run {run_id}", old, new)
     output_bytes = outputs.kept_bytes(tx.db, run_id) if new.is_terminal else None
-    nominals = tx.db.execute(
+    has_time = tx.db.execute(
         "UPDATE run SET state = ?, reason = ?, started_at = CASE WHEN ? THEN ? ELSE started_at END,"
         " finished_at = CASE WHEN ? THEN ? ELSE finished_at END, output_bytes = ? WHERE id = ? AND state = ?"
-        " RETURNING nominal",
+        " RETURNING nominal IS NOT NULL OR id IN (SELECT run_id FROM time_follower)",
         (new, reason, new is State.RUNNING, tx.at, new.is_terminal, tx.at, output_bytes, run_id, old),
     ).fetchall()
     if new is State.RUNNING:
@@ -232,9 +232,9 @@ def move_run(tx: Transaction, run_id: str, old: State, new: State, reason: str =
         stored_bytes.count_for_run(tx, run_id, output_bytes or 0)
         tx.changes.append(RunEnded(run_id))
         tx.record(run_id, "run_finished", state=new, reason=reason)
-        if nominals != [(None,)]:
-            results.run_ended(tx, run_id, new)
-        mark_due_afters(tx, run_id)
+        afters = mark_due_afters(tx, run_id)
+        if has_time != [(0,)]:
+            results.run_ended(tx, run_id, new, afters)
         agents = tx.db.execute(
             "SELECT DISTINCT agent_id FROM attempt WHERE run_id = ? ORDER BY agent_id", (run_id,)
         ).fetchall()

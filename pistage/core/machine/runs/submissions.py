@@ -192,8 +192,7 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
         tx.has_due_tasks = tx.has_due_tasks or draft.has_due_tasks
         if draft.state.is_terminal:
             tx.effects.append(ReleaseRun(run_id=run_id, agent_ids=()))
-            results.run_ended(tx, run_id, draft.state)
-            mark_due_afters(tx, run_id)
+            results.run_ended(tx, run_id, draft.state, mark_due_afters(tx, run_id))
             notices.run_ended(tx, run_id)
     if made:
         newest, ref = f"{made[-1][2].name}#{made[-1][1]}", ref_of(made[-1][2].plan, origin.repository_id)

@@ -6,12 +6,19 @@ import sqlite3
 from typing import Final
 
 from pistage.core import codec
+from pistage.core.commands import versions
 from pistage.core.cron.backfills import Backfill, BackfillState
+from pistage.core.machine import meta
 from pistage.core.machine.outcome import Transaction
 from pistage.value import replace
 
 BACKFILL: Final = "SELECT spec, owner FROM backfill WHERE schedule_id = ?"
 _PUT: Final = "INSERT OR REPLACE INTO backfill (schedule_id, owner, has_room, spec) VALUES (?, ?, ?, ?)"
+
+
+def has_intervals(db: sqlite3.Connection) -> bool:
+    """Check whether all masters store intervals, track followers and keep the history of removed schedules."""
+    return int(meta.get(db, "command_version") or 1) >= versions.INTERVALS_SINCE
 
 
 def backfill_in(spec: str, owner: str) -> Backfill | None:

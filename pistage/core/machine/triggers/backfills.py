@@ -12,7 +12,8 @@ from pistage.core.machine.access import owners
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import cancellation, starters
 from pistage.core.machine.runs.submissions import Draft, Origin, make_runs
-from pistage.core.machine.times import backfill_rows, results
+from pistage.core.machine.times import backfill_rows, followers, results
+from pistage.core.machine.triggers import afters
 from pistage.core.model import Trigger
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.errors import Code, PistageError
@@ -44,8 +45,12 @@ def cancel(tx: Transaction, command: c.CancelBackfill) -> dict[str, object]:
     if not record.is_over:
         reason = f"{command.owner} cancelled the backfill"
         backfill_rows.save(tx, replace(record, state=BackfillState.CANCELLED, reason=reason))
-        for run_id in record.running:
-            cancellation.cancel(tx, c.CancelRun(at=tx.at, run_id=run_id, owner=command.owner, reason=reason))
+        for scheduled_run in record.running:
+            for run_id in followers.unfinished_after(tx, scheduled_run) or [scheduled_run]:
+                if followers.is_due_key(run_id):
+                    afters.cancel_due(tx, run_id, reason)
+                else:
+                    cancellation.cancel(tx, c.CancelRun(at=tx.at, run_id=run_id, owner=command.owner, reason=reason))
     return {}
 
 

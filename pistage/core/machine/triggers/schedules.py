@@ -16,7 +16,7 @@ from pistage.core.machine.repository_runs import repository_id_of
 from pistage.core.machine.runs import concurrency, starters, strangers
 from pistage.core.machine.runs.submissions import Draft, Origin, draft_of, make_runs
 from pistage.core.machine.shared_limits import SharedLimit
-from pistage.core.machine.times import backfill_rows
+from pistage.core.machine.times import backfill_rows, former_schedules, results
 from pistage.core.machine.triggers import backfills, makers
 from pistage.core.model import Starter, Trigger
 from pistage.core.notices import MissedTimes
@@ -58,7 +58,6 @@ _FILE = """
 SELECT schedule.file, repository.name FROM schedule JOIN repository ON repository.id = schedule.repository_id
 WHERE schedule.project = ? AND schedule.name = ?
 """
-_PARTS: Final = ("fire", "time_result", "backfill")
 _DELETE = "DELETE FROM schedule WHERE id = ?"
 _KNOWN = """
 SELECT id, project, name, owner, fence, is_enabled, decided_until, spec, source FROM schedule WHERE id = ?
@@ -98,21 +97,32 @@ def carry_out(tx: Transaction, command: c.ScheduleCommand) -> dict[str, object]:
             assert_never(command)
 
 
-def put(tx: Transaction, command: c.PutSchedules) -> dict[str, object]:
+def put(
+    tx: Transaction, command: c.PutSchedules, identity: former_schedules.ScheduleIdentity | None = None
+) -> dict[str, object]:
     """Set the schedules of a definition, and delete its other ones.
 
-    Unchanged schedules continue as they are, and a schedule that a user paused stays paused.
+    Unchanged schedules continue as they are, and a schedule that a user paused stays paused. `identity` is that of
+    the only schedule of a definition in a repository.
     """
     known = {row[0]: row[1:] for row in tx.db.execute(_OF_DEFINITION, (command.project, command.definition))}
     _refuse_too_many(tx, command, known.keys())
     what = (command.action, command.start_node, hashlib.sha256(command.source.encode()).hexdigest())
+    names = [new.name for new in command.schedules]
+    for name, (schedule_id, *_) in known.items():
+        if name not in names:
+            drop(tx, schedule_id)
     for new in command.schedules:
         spec, is_enabled = codec.to_json(Schedule, new.schedule), int(new.schedule.is_enabled)
-        row = known.pop(new.name, None)
-        if row is None:
-            head = (new.id, command.project, new.name, command.definition, command.owner, tx.index, is_enabled)
+        if (row := known.get(new.name)) is None:
+            own = identity or former_schedules.identity_of(new.name, command.definition, spec, None, "")
+            former_id = former_schedules.find(tx, command.project, own)
+            schedule_id = former_id or new.id
+            head = (schedule_id, command.project, new.name, command.definition, command.owner, tx.index, is_enabled)
             tx.db.execute(_INSERT, (*head, command.since, tx.at, tx.at, spec, *what, command.source))
-            tx.schedules.append(new.id)
+            if former_id and former_schedules.revive(tx, former_id) == PAUSED_BY_HAND:
+                tx.db.execute(_ENABLE, (tx.index, 0, PAUSED_BY_HAND, 0, tx.at, former_id))
+            tx.schedules.append(schedule_id)
             continue
         schedule_id, was_enabled, reason, maker, said, *was = row
         is_enabled = 0 if reason == PAUSED_BY_HAND else is_enabled
@@ -121,6 +131,8 @@ def put(tx: Transaction, command: c.PutSchedules) -> dict[str, object]:
         is_taken_over = makers.is_takeover(tx, maker, command.owner)
         if _times_of(said) != _times_of(spec):
             backfill_rows.stop(tx, schedule_id, "the cron expression or the time zone of its schedule was changed")
+            if backfill_rows.has_intervals(tx.db):
+                tx.db.execute("UPDATE schedule SET retimed_at = ? WHERE id = ?", (command.since, schedule_id))
         if not is_same or is_taken_over or was_enabled != is_enabled:
             # Times that are already due still count, unless the schedule was paused or its times have changed.
             goes_on = was_enabled and _times_of(said) == _times_of(spec)
@@ -128,9 +140,7 @@ def put(tx: Transaction, command: c.PutSchedules) -> dict[str, object]:
             state = (tx.index, is_enabled, reason if reason == PAUSED_BY_HAND else "", since, tx.at)
             tx.db.execute(_CHANGE, (command.owner, *state, spec, *what, command.source, schedule_id))
             tx.schedules.append(schedule_id)
-    for row in known.values():
-        drop(tx, row[0])
-    return {"names": [new.name for new in command.schedules]}
+    return {"names": names}
 
 
 def _times_of(spec: str) -> tuple[str, str] | None:
@@ -155,7 +165,7 @@ def _refuse_too_many(tx: Transaction, command: c.PutSchedules, known: Collection
 
 
 def delete(tx: Transaction, command: c.DeleteSchedule) -> dict[str, object]:
-    """Delete a schedule and its history."""
+    """Delete a schedule."""
     hint = "take it out of that file on the default branch, or use pistage cron pause"
     _refuse_if_of_repository(tx, command.project, command.name, hint)
     drop(tx, _required(tx, command.project, command.name))
@@ -165,8 +175,11 @@ def delete(tx: Transaction, command: c.DeleteSchedule) -> dict[str, object]:
 def drop(tx: Transaction, schedule_id: str) -> None:
     """The same for any schedule, also for that of a repository."""
     notices.forget_schedule(tx, schedule_id)
-    for table in _PARTS:
-        tx.db.execute(f"DELETE FROM {table} WHERE schedule_id = ?", (schedule_id,))
+    if backfill_rows.has_intervals(tx.db):
+        backfill_rows.stop(tx, schedule_id, "its schedule was renamed or removed")
+        former_schedules.keep(tx, schedule_id)
+    else:
+        former_schedules.delete_history(tx, schedule_id)
     tx.db.execute(_DELETE, (schedule_id,))
     tx.schedules.append(schedule_id)
 
@@ -213,6 +226,8 @@ def fire(tx: Transaction, command: c.FireSchedules) -> dict[str, object]:
             verdicts.append(backfills.fire(tx, one, draft, source))
         elif one.after != known.decided_until or one.nominal <= one.after:
             verdicts.append("another leader decided meanwhile")
+        elif reason := results.reason_to_replan(tx, one.scheduled):
+            verdicts.append(reason)
         else:
             verdicts.append("")
             _decide(tx, known, one, drafts, sources)
@@ -238,7 +253,11 @@ class _Known(Frozen, kw_only=False):
 
 
 def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft], sources: Sequence[str]) -> None:
-    outcome, run_id, reason = str(one.outcome), None, one.reason[: limits.REASON_CHARS_MAX]
+    outcome, run_id, reason = (
+        _SKIPPED if one.is_covered else str(one.outcome),
+        None,
+        one.reason[: limits.REASON_CHARS_MAX],
+    )
     schedule: Schedule = codec.from_json(Schedule, known.spec)
     until = one.nominal if one.until is None else one.until
     repository = tx.db.execute(_FILE, (known.project, known.name)).fetchone()
@@ -271,7 +290,8 @@ def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft]
     tx.db.execute(_DECIDE, (until, known.id))
     tx.db.execute(_NOTE, (known.id, one.nominal, until, one.count, outcome, run_id, tx.at, reason))
     tx.db.execute(_FORGET, {"id": known.id, "kept": limits.FIRES_KEPT - 1})
-    if run_id is None or (one.pipeline and outcome == _FAILED):  # the latter: a failed run stands for lost times
+    is_loss = one.pipeline and outcome == _FAILED  # a failed run stands for lost times
+    if (run_id is None and not one.is_covered) or is_loss:
         plan = None if one.plan is None else drafts[one.plan].plan
         notices.times_missed(tx, known.id, _missed_times(known.name, schedule, one, plan, reason))
     if stopped or (schedule.is_once and outcome == _RAN):

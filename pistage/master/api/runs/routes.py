@@ -154,7 +154,7 @@ class RunHandlers(Mutable, kw_only=False):
         asked = bodies.parse(sent.body if is_read else b"", ScheduleRunBody, expected=_EXPECTED_SCHEDULE_RUN)
         refresh = None if self.watcher is None else self.watcher.refresh
         submission = await scheduled.load_scheduled_submission(self.replica, project, name, refresh)
-        time = scheduled.time_asked_for(*await scheduled.load_schedule(self.replica, project, name), asked.at)
+        time = await scheduled.load_time_asked_for(self.replica, project, name, asked.at)
         is_editor = self.callers.may(request, Permission.EDITOR)
         submission = await scheduled.with_given(
             self.planner,

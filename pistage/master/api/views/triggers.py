@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from sqlite3 import Row
 from typing import Final
 
 from pistage import wire
 from pistage.api_types.runs import RunReference
-from pistage.api_types.triggers import AfterRun, Fire, FollowedRun, FollowingDefinition
+from pistage.api_types.triggers import AfterRun, Fire, FollowedRun, FollowingDefinition, ScheduleGap
 from pistage.api_types.triggers import Backfill as BackfillAnswer
 from pistage.api_types.triggers import Schedule as ScheduleAnswer
 from pistage.core import codec
 from pistage.core.cron import CronError, Schedule, Timer, next_after
 from pistage.core.cron.backfills import Backfill
+from pistage.core.cron.timeline import Timeline
 from pistage.core.machine.access.owners import DependentKind
 from pistage.core.trigger_settings import After, AfterRule
 from pistage.errors import Code, PistageError
 from pistage.master.group.replica import Replica
+from pistage.master.planning.scheduled import last_past_time
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import after_queries, schedule_queries
 from pistage.master.state.queries.access import dependent_queries
@@ -31,7 +35,17 @@ _FOLLOWED_SHOWN: Final = 20
 async def show_schedule(replica: Replica, project: str, name: str, count: int = 10) -> ScheduleAnswer:
     """A schedule in JSON, with its next `count` times. PistageError `not_found`."""
     async with replica.reader.snapshot() as snapshot:
-        return await schedule_view(snapshot, await schedule_queries.schedule(snapshot, project, name), count=count)
+        row = await schedule_queries.schedule(snapshot, project, name)
+        view = await schedule_view(snapshot, row, count=count)
+        with suppress(CronError):  # this machine does not know the time zone
+            timeline = await schedule_queries.load_timeline(snapshot, row["id"], codec.from_json(Schedule, row["spec"]))
+            view["gaps"] = await asyncio.to_thread(_gaps, timeline, row)
+        return view
+
+
+def _gaps(timeline: Timeline, row: Row) -> list[ScheduleGap]:
+    gaps = [(one.scheduled_time(""), one.state) for one in timeline.gaps(row["created_at"], last_past_time(row))]
+    return [{"previous": time.previous, "at": time.at, "date": time.date, "state": state} for time, state in gaps]
 
 
 async def schedule_view(snapshot: Snapshot, row: Row, *, count: int = 1) -> ScheduleAnswer:
@@ -77,6 +91,7 @@ def backfill_view(record: Backfill) -> BackfillAnswer:
         "to": record.last_day,
         "only": record.only,
         "parallel": record.parallel,
+        "stop_on_failure": record.stops_on_failure,
         "state": record.state,
         "reason": record.reason,
         "total": record.total,

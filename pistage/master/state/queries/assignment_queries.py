@@ -114,7 +114,7 @@ def _assignment(row: Row) -> wire.Assign:
         task = replace(task, hold_s=0)
     if row["is_untrusted"]:
         task = with_shared_mounts_read_only(task, head.volumes)
-    if head.scheduled is not None and not _has(row["info"], Feature.DATES):
+    if head.scheduled is not None and not _has(row["info"], Feature.DAYS if head.scheduled.day else Feature.DATES):
         task, head = with_date_exported(task, head.scheduled), replace(head, scheduled=None)
     elif task.reuse is not None and not _has(row["info"], Feature.DATED_REUSE):
         task = with_exports(task, date_variables(task, head.scheduled, head.git))

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import json
 import logging
-from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from datetime import date
 from sqlite3 import Row
 from typing import Any, Final
 
 from pistage.core import codec
 from pistage.core.cron import Schedule
 from pistage.core.cron.backfills import Backfill, TimeState
-from pistage.core.cron.days import Slot
+from pistage.core.cron.timeline import BEGINNING, DRIFT_MS, END, Period, Recurrence, Timeline, inferred_period
 from pistage.core.machine.times.backfill_rows import BACKFILL, backfill_in
 from pistage.core.repositories.commits import Commit, StoredCommit
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
-from pistage.value import Frozen
+from pistage.value import Frozen, replace
 
 log = logging.getLogger(__name__)
 
@@ -171,27 +171,50 @@ async def due_backfills(snapshot: Snapshot) -> list[DueBackfill]:
     ]
 
 
-async def results_of(snapshot: Snapshot, schedule_id: str, slots: Sequence[Slot]) -> list[tuple[TimeState, str]]:
-    """The result of each of these consecutive times, with the id of the run that decides it, or ""."""
-    if not slots:
-        return []
-    forgotten = await snapshot.value("SELECT forgotten_until FROM schedule WHERE id = ?", (schedule_id,))
-    found = [(TimeState.UNKNOWN if forgotten and one.since <= forgotten else TimeState.MISSING, "") for one in slots]
-    for nominal, run_id, state in await snapshot.rows(_RESULTS, (schedule_id, slots[0].since, slots[-1].until)):
-        at = bisect_right(slots, nominal, key=lambda slot: slot.since) - 1
-        # An unfinished run decides, since a backfill must wait for it; else the newest does.
-        decides = (state == TimeState.RUNNING, run_id) > (found[at][0] is TimeState.RUNNING, found[at][1])
-        if nominal < slots[at].until and decides:
-            found[at] = (TimeState(state), run_id)
-    return found
+async def load_timeline(
+    snapshot: Snapshot,
+    schedule_id: str,
+    schedule: Schedule,
+    after: int = BEGINNING,
+    until: int = END,
+    *,
+    count: int = -1,
+) -> Timeline:
+    """Load the timeline for (after, until], with one stored period on each side, and at most `count` in all."""
+    rows = await snapshot.rows(_AROUND, (schedule_id, after, until, count))
+    stored: list[Period] = []
+    for row in sorted((row for row in rows if row["nominal"] is not None), key=lambda row: row["nominal"]):
+        stored.append(_period_in(row, schedule, stored))
+    retimed_at, forgotten_until = rows[0][:2] if rows else (0, 0)
+    return Timeline(schedule, stored, retimed_at=retimed_at, forgotten_until=forgotten_until)
 
 
+async def load_dates(snapshot: Snapshot, schedule_id: str, schedule: Schedule, first: date, last: date) -> Timeline:
+    """Load the timeline for the dates from `first` to `last`."""
+    after, until = Recurrence(schedule.cron, schedule.timezone).bounds(first, last)
+    return await load_timeline(snapshot, schedule_id, schedule, after - DRIFT_MS, until + DRIFT_MS)
+
+
+def _period_in(row: Row, schedule: Schedule, earlier: Sequence[Period]) -> Period:
+    recurrence = Recurrence(row["cron"] or schedule.cron, row["timezone"] or schedule.timezone)
+    state, run_id = TimeState(row["state"]), row["run_id"]
+    if row["since"] is None:
+        return replace(inferred_period(row["nominal"], recurrence, earlier), state=state, run_id=run_id)
+    return Period(row["since"], row["nominal"], date.fromisoformat(row["day"]), recurrence, state, run_id)
+
+
+# One statement, so that it is consistent without a transaction. A schedule without results gives one row of NULLs.
+_AROUND: Final = """
+SELECT retimed_at, forgotten_until, nominal, since, day, cron, timezone, run_id, state FROM schedule LEFT JOIN (
+  SELECT nominal, since, day, cron, timezone, run_id, state FROM time_result WHERE schedule_id = ?1
+  AND nominal >= COALESCE((SELECT MAX(nominal) FROM time_result WHERE schedule_id = ?1 AND nominal <= ?2), ?2)
+  AND nominal <= COALESCE((SELECT MIN(nominal) FROM time_result WHERE schedule_id = ?1 AND nominal > ?3), ?3)
+  ORDER BY nominal LIMIT ?4)
+WHERE id = ?1
+"""
 _DUE_BACKFILLS: Final = """
 SELECT backfill.spec, backfill.owner, project, name, fence, schedule.spec
 FROM backfill CROSS JOIN schedule ON schedule.id = schedule_id WHERE has_room = 1 ORDER BY schedule_id
-"""
-_RESULTS: Final = """
-SELECT nominal, run_id, state FROM time_result WHERE schedule_id = ? AND nominal >= ? AND nominal < ?
 """
 _COLUMNS: Final = """
 id, project, name, definition, owner, fence, is_enabled, paused_reason, decided_until, created_at, at, spec, action,

@@ -288,7 +288,7 @@ async def test_a_pipeline_after_a_backfill_has_its_dates_and_cancels_none(tmp_pa
         for assign in [await take(agent), await take(agent)]:
             await agent.finish(assign)
         assert [script_of(await work(agent, 1)) for _ in "12"] == ["sum 2025-03-01", "sum 2025-03-02"]
-        assert await chosen(api, "failed") == []
+        assert await chosen(api, "failed") == [1, 2]
         listed = (await api.call("GET", "/api/v1/runs?name=Sum"))[1]["items"]
         assert sorted(one["scheduled_at"] for one in listed) == [f"2025-03-0{day}T00:30:00+01:00" for day in (1, 2)]
 
@@ -391,3 +391,60 @@ async def test_a_time_that_is_started_while_the_backfill_plans_it_runs_once(
         await backfill(api, 1, 2, only="missing")
         await progress(api, lambda one: one["running"])
         assert [script_of(await take(agent)) for _ in range(2)] == ["load 2025-03-01 none", "load 2025-03-02 none"]
+
+
+LOAD = "name: Load\nretry: 0\nafter: Orders\nimage: busybox\nrun: sum {{ .schedule.date }}"
+
+
+async def test_a_day_includes_its_followers_and_a_retry_of_one_fixes_it(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
+        for text in (ORDERS, LOAD):
+            await api.call("POST", "/api/v1/runs", data=text)
+        await backfill(api, 1, 3, stop_on_failure=True)
+        await work(agent)
+        follower = await take(agent)
+        assert (await api.call("POST", f"{PATH}/run", json={"at": "2025-03-01"}))[0] == 409
+        await agent.finish(follower, exit_code=1)
+        found = await progress(api)
+        assert (found["state"], found["failed"], await chosen(api, "failed")) == ("stopped", 1, [1])
+        assert [one["state"] for one in (await api.call("GET", PATH))[1]["gaps"]] == ["failed", "missing"]
+        await retry(api, follower.run_id)
+        await work(agent)
+        assert await chosen(api, "failed") == []
+
+        await backfill(api, 1, 3, resume=True)
+        assert script_of(await work(agent)) == "load 2025-03-02 none"
+        await progress(api, lambda one: one["running"])
+        await api.call("DELETE", f"{PATH}/backfill")
+        assert (await progress(api, lambda one: not one["running"]))["failed"] == 1
+
+
+async def test_a_resumed_reload_repeats_its_failures_and_runs_the_rest_with_their_intervals(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
+        await api.call("POST", "/api/v1/runs", data=ORDERS)
+        assert (await backfill(api, 1, 3, resume=True))[0] == 404
+        await backfill(api, 1, 3)
+        first = [(await work(agent)).scheduled for _ in "123"]
+        await backfill(api, 1, 3, stop_on_failure=True)
+        await work(agent)
+        await work(agent, 1)
+        await api.call("POST", "/api/v1/runs", data=ORDERS.replace("Europe/Berlin", "UTC"))
+        assert (await backfill(api, 1, 4, resume=True))[0] == 409
+        assert (await backfill(api, 1, 3, resume=True))[1]["total"] == 2
+        assert [(await work(agent)).scheduled for _ in "23"] == first[1:]
+        assert (await progress(api))["state"] == "finished"
+
+
+async def test_an_older_agent_gets_no_day_whose_date_it_would_compute_wrongly(tmp_path: Path) -> None:
+    older = {"features": tuple(one for one in Feature if one is not Feature.DAYS)}
+    async with a_master(tmp_path) as api, an_agent(api, **older) as (agent, _):
+        await api.call("POST", "/api/v1/runs", data=ORDERS)
+        await api.call("POST", f"{PATH}/run", json={"at": "2025-03-02"})
+        await work(agent)
+        await api.call("POST", "/api/v1/runs", data=ORDERS.replace("Europe/Berlin", "UTC"))
+        for day in ("2025-03-01", "2025-03-03"):
+            await api.call("POST", f"{PATH}/run", json={"at": day})
+        assert (await work(agent)).scheduled.previous == "2025-03-01T23:30:00Z"
+        async with an_agent(api, **ALL) as (newer, _):
+            time = (await work(newer)).scheduled
+        assert (time.date, time.at) == ("2025-03-01", "2025-02-28T23:30:00Z")

@@ -67,7 +67,8 @@ class Group(simulated_masters.Group):
         )
         wanted = [first + timedelta(days=number) for number in range(count)]
         cursor, until = days.bounds_of(SCHEDULE, wanted[0], wanted[-1])
-        about = {"id": "b", "schedule_id": "s", "owner": "o", "first_day": "", "last_day": "", "parallel": parallel}
+        about = {"id": "b", "schedule_id": "s", "owner": "o", "parallel": parallel}
+        about |= {"first_day": str(wanted[0]), "last_day": str(wanted[-1])}
         start = c.StartBackfill(backfill=Backfill(cursor=cursor, until=until, **about), fence=self.apply(put).index)
         assert self.apply(start).error is None
         return wanted

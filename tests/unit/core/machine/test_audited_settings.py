@@ -33,7 +33,7 @@ OTHER_TABLES = """
     untrusted_stored deployment
     run task run_count task_count task_values task_key approval attempt step hold artifact cache test_report event
     last_pass
-    time_result backfill run_total
+    time_result time_follower former_schedule backfill run_total
     scheduled_commit fire webhook_delivery head repository_event commit_status task_result after_pipeline after_due
     push delivery removed_run archived last_result
 """
@@ -60,7 +60,7 @@ OTHER = {
     "project": "owner",
     "secret": "owner",
     "schedule": """id definition paused_reason decided_until repository_id file spec.overlap spec.catch_up spec.limit
-        spec.window_ms spec.jitter_ms spec.is_once spec.is_enabled causes results forgotten_until""",
+        spec.window_ms spec.jitter_ms spec.is_once spec.is_enabled causes results forgotten_until retimed_at""",
     "webhook": "id",
     "after_rule": "id definition",
     "receiver": "spec.kept_as spec.format",

@@ -263,7 +263,7 @@ def test_the_removal_knows_every_table_that_has_projects(cluster: Cluster) -> No
     of_runs = {"run", "pipeline", "approval", "delivery", "cache", "retention", "project_stored", "run_count"}
     of_runs |= {"untrusted_stored", "last_pass"}
     of_definitions = {"action", "secret", "schedule", "webhook", "after_rule", "after_pipeline", "receiver"}
-    of_definitions |= {"forge", "repository", "suspension"}
+    of_definitions |= {"forge", "repository", "suspension", "former_schedule"}
     of_access = {"member", "token", "agent_projects", "agent_invitation"}
     known = of_runs | of_definitions | of_access | {"environment", "deployment"}
     assert {name for (name,) in found} - known == {"audit"}  # which stays

@@ -26,7 +26,10 @@ def test_a_backfill_is_previewed_followed_shown_and_cancelled(served: Served, ve
     assert "backfill  by cluster, 2025-03-29 to 2025-03-31 running (0 of 1" in verb("cron show Orders").out
     assert "its backfill continues" in verb("cron pause Orders").err
     assert "cluster cancelled the backfill" in verb("cron backfill Orders --cancel").err
-    assert verb("cron backfill Orders")[0] == 1
+    code, _, err = verb("cron backfill Orders")
+    assert (code, "to continue: pistage schedule backfill Orders --resume" in err) == (1, True)
+    assert verb("cron backfill Orders --resume --dry-run").out == "2025-03-31T02:30:00+02:00\n"
+    assert "gaps      2025-03-30T03:00:00+02:00 to 2025-03-31T02:30:00+02:00 cancelled" in verb("cron show Orders").out
     run = json.loads(verb("cron run Orders --at 2025-03-01 --with skip=false --json").out)
     assert (run["state"], run["started_by"]["nominal"]) == ("queued", "2025-03-01T01:30:00.000Z")
     assert "by hand, as a backfill of schedule Orders" in verb("show Orders#1").out

@@ -1,0 +1,281 @@
+"""Divides the past of a schedule into periods: the intervals that runs have stored, and the gaps between them.
+
+Stored periods never change. The present cron expression divides only the gaps, so that all periods are disjoint and
+contiguous, and a daily schedule has one period for each date. Instants are milliseconds UTC.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import date, timedelta
+from functools import lru_cache
+from itertools import chain
+from typing import Final
+
+from pistage.core.cron import days
+from pistage.core.cron.backfills import TimeState
+from pistage.core.cron.fire_times import last_between, next_after
+from pistage.core.cron.nominal import at_or_after
+from pistage.core.cron.parsing import parse_cron
+from pistage.core.cron.schedules import Schedule
+from pistage.core.cron.zones import furthest_shown, zone_named
+from pistage.core.plans.scheduled_time import ScheduledTime
+from pistage.value import Frozen, replace
+
+#: The start of an interval that has no previous time, and an instant after every scheduled time.
+BEGINNING, END = -1, 1 << 62
+#: After a change of zone, a period can end this far outside of its date in the present zone.
+DRIFT_MS: Final = 3 * 86_400_000
+_SECOND_MS, _HOUR_MS = 1_000, 3_600_000
+_DAY: Final = timedelta(days=1)
+_SETTLED: Final = frozenset({TimeState.SUCCEEDED, TimeState.RUNNING, TimeState.REMOVED, TimeState.UNKNOWN})
+
+
+class Recurrence(Frozen, kw_only=False):
+    """A cron expression in a time zone. Its methods raise CronError if either is invalid."""
+
+    cron: str
+    timezone: str
+
+    def next_time(self, after: int) -> int:
+        """Return the first time after an instant, or END."""
+        found = next_after(parse_cron(self.cron), zone_named(self.timezone), after)
+        return END if found is None else found
+
+    def last_time(self, after: int, until: int) -> int:
+        """Return the last time in (after, until], or `after` if there is none."""
+        found = last_between(parse_cron(self.cron), zone_named(self.timezone), after, until)
+        return after if found is None else found
+
+    def times(self, after: int, until: int) -> Iterator[int]:
+        """Yield the times in (after, until]."""
+        while (after := self.next_time(after)) <= until and after != END:
+            yield after
+
+    def local_date(self, at: int) -> date:
+        """Return the local date at an instant."""
+        return days.day_of(self._schedule, at)
+
+    def date_of(self, time: int) -> date:
+        """Return the date of a time. A time that a clock change pushes past midnight keeps its date."""
+        cron, shown = parse_cron(self.cron), self.local_date(time)
+        if cron.is_wildcard or self.local_date(time - _SECOND_MS) == shown:
+            return shown
+        zone, time_s = zone_named(self.timezone), time // 1000
+        if at_or_after(cron, local_s := furthest_shown(zone, time_s)) == local_s:
+            return shown
+        skipped_s = at_or_after(cron, furthest_shown(zone, time_s - 1) + 1)
+        return shown if skipped_s is None else days.FIRST_DAY + timedelta(seconds=skipped_s)
+
+    def bounds(self, first: date, last: date) -> tuple[int, int]:
+        """Return (after, until] around all times of these dates, including the midnight at their end."""
+        before, end = days.bounds_of(self._schedule, first, last)
+        return before, end + 1
+
+    @property
+    def _schedule(self) -> Schedule:
+        return Schedule(cron=self.cron, timezone=self.timezone)
+
+
+class Period(Frozen, kw_only=False):
+    """The interval (since, nominal] and the date of one run, stored or still missing, with its result."""
+
+    since: int
+    nominal: int
+    day: date
+    recurrence: Recurrence
+    state: TimeState = TimeState.MISSING
+    run_id: str = ""
+
+    def scheduled_time(self, schedule_id: str, *, is_backfill: bool = False, is_stored: bool = True) -> ScheduledTime:
+        """Return the logical date of a run for this period. Without `is_stored`, masters of version 5 can read it."""
+        zone = self.recurrence.timezone
+        time = ScheduledTime(
+            at=days.local_time(self.nominal, zone),
+            previous="" if self.since == BEGINNING else days.local_time(self.since, zone),
+            timezone=zone,
+            schedule_id=schedule_id,
+            nominal=self.nominal,
+            is_backfill=is_backfill,
+        )
+        day = "" if time.date == self.day.isoformat() else self.day.isoformat()
+        return replace(time, cron=self.recurrence.cron, day=day) if is_stored else time
+
+
+class Timeline:
+    """The periods of a schedule. `stored` is a consecutive part of its history, in order.
+
+    Answers hold between the first and the last stored period, and beyond them where the history ends too.
+    `retimed_at` is when the expression or the zone last changed. Results up to `forgotten_until` were deleted.
+    """
+
+    def __init__(
+        self, schedule: Schedule, stored: Iterable[Period], *, retimed_at: int = 0, forgotten_until: int = 0
+    ) -> None:
+        self.recurrence, self.stored = Recurrence(schedule.cron, schedule.timezone), list(stored)
+        self._retimed_at, self._forgotten_until = retimed_at, forgotten_until
+        self._is_once = schedule.is_once  # it may be armed again for a date that has run
+
+    def periods(self, first: date, last: date, *, after: int = BEGINNING, until: int = END) -> Iterator[Period]:
+        """Yield the periods of the dates from `first` to `last` that end in (after, until], in order."""
+        before, end = self.recurrence.bounds(first, last)
+        start = bisect_left(self.stored, max(after, before - DRIFT_MS), key=lambda one: one.nominal)
+        for index in range(start, len(self.stored) + 1):
+            left, right = self._neighbors(index)
+            if left is not None and left.nominal > min(until, end + DRIFT_MS):
+                return
+            found = chain(self._divide(left, right, max(after, before), min(until, end)), filter(None, [right]))
+            yield from (one for one in found if first <= one.day <= last and after < one.nominal <= until)
+
+    def regular_period(self, time: int) -> Period | None:
+        """Return the period of the regular run at a time; None if other runs cover its date or its interval."""
+        day = self.recurrence.date_of(time)
+        period = next(self.periods(day, day, after=time - 1, until=time), None)
+        left, _ = self._neighbors(bisect_left(self.stored, time, key=lambda one: one.nominal))
+        if period is None or period.run_id or left is None or not left.nominal < period.since <= self._retimed_at:
+            return period
+        if left.recurrence == self.recurrence:
+            return period
+        # The times in between were never due. The run takes them over, unless the old expression missed a date.
+        following = left.recurrence.next_time(left.recurrence.bounds(left.day, left.day)[1] - 1)
+        is_seamless = following == END or left.recurrence.date_of(following) >= day
+        return replace(period, since=left.nominal) if is_seamless else period
+
+    def add(self, period: Period) -> None:
+        """Count a period as stored, because its run is about to be proposed."""
+        index = bisect_left(self.stored, period.nominal, key=lambda one: one.nominal)
+        if self.stored[index : index + 1] != [period]:
+            self.stored.insert(index, period)
+
+    def gaps(self, after: int, until: int) -> list[Period]:
+        """Return what did not succeed since the first run, or since `after`. Adjacent equal results are merged."""
+        found: list[Period] = []
+        for index in range(len(self.stored) + 1):
+            left, right = self._neighbors(index)
+            for one in filter(None, (self._uncovered(left, right, after, until), right)):
+                if found and (found[-1].nominal, found[-1].state) == (one.since, one.state):
+                    found[-1] = replace(found[-1], nominal=one.nominal)
+                elif one.state not in _SETTLED and one.nominal <= until:
+                    found.append(one)
+        return found
+
+    def _uncovered(self, left: Period | None, right: Period | None, after: int, until: int) -> Period | None:
+        after = max(after, self._forgotten_until) if left is None else left.nominal
+        missing = self._divide(left, right, after, until)
+        if (first := next((one for one in missing if after < one.nominal <= until), None)) is None:
+            return None
+        return replace(first, nominal=right.since if right else self.recurrence.last_time(first.nominal, until))
+
+    def _neighbors(self, index: int) -> tuple[Period | None, Period | None]:
+        return self.stored[index - 1] if index else None, self.stored[index] if index < len(self.stored) else None
+
+    def _divide(self, left: Period | None, right: Period | None, after: int, until: int) -> Iterator[Period]:
+        """Yield the periods of a gap that end in (after, until], and those at its two ends."""
+        low, high = left.nominal if left else BEGINNING, right.since if right else END
+        if low >= high:
+            return
+        head, start = self._start_of_gap(left, right) if left else ([], BEGINNING)
+        tail, stop = self._end_of_gap(left, right, start, head) if right else ([], END)
+        yield from self._chained(low, head)
+        low = head[-1][0] if head else low
+
+        def boundary(at: int) -> int:
+            time = self.recurrence.last_time(start, min(at, stop))
+            return time if time > start else low
+
+        times = self.recurrence.times(max(start, after), min(stop, until))
+        yield from self._chained(boundary(after), ((time, self.recurrence.date_of(time)) for time in times))
+        if tail:
+            yield from self._chained(boundary(stop), tail)
+
+    def _chained(self, since: int, ends: Iterable[tuple[int, date]]) -> Iterator[Period]:
+        for nominal, day in ends:
+            if nominal > since:
+                is_unknown = self._forgotten_until > max(since, 0)
+                yield Period(
+                    since, nominal, day, self.recurrence, TimeState.UNKNOWN if is_unknown else TimeState.MISSING
+                )
+                since = nominal
+
+    def _start_of_gap(self, left: Period, right: Period | None) -> tuple[list[tuple[int, date]], int]:
+        """Return the ends and dates of the first periods of a gap, and the instant after which its times count.
+
+        A daily time is dropped if `left` has its date. A later date whose time `left` covers gets one second.
+        """
+        head: list[tuple[int, date]] = []
+        start, shown = left.nominal, self.recurrence.local_date(left.nominal)
+        for day in _dates(min(shown, left.day + _DAY), max(shown, left.day)):
+            if (time := self._daily_time(day)) is None:
+                continue
+            if day <= left.day and _is_daily(left):
+                start = max(start, time)
+            elif day > left.day and time <= left.nominal and (right is None or day < right.day):
+                head.append((min(left.nominal + (len(head) + 1) * _SECOND_MS, right.since if right else END), day))
+        return head, start
+
+    def _end_of_gap(
+        self, left: Period | None, right: Period, start: int, head: list[tuple[int, date]]
+    ) -> tuple[list[tuple[int, date]], int]:
+        """Return the ends and dates of the last periods of a gap, and the instant up to which its other times count.
+
+        A daily time is dropped if `right` has its date. An earlier date whose time `right` covers ends with the gap.
+        """
+        stop, shown = right.since, self.recurrence.local_date(right.since)
+        tail: list[tuple[int, date]] = []
+        for day in _dates(min(shown, right.day), max(shown, min(right.day - _DAY, shown + 2 * _DAY))):
+            if (time := self._daily_time(day)) is None:
+                continue
+            if day >= right.day and _is_daily(right):
+                stop = min(stop, time - 1)
+            elif time > right.since and day < _first_date(right) and (left is None or day > left.day):
+                tail.append((time, day))
+        if (last := self.recurrence.last_time(start, stop)) > start:
+            tail.insert(0, (last, self.recurrence.date_of(last)))
+            stop = last - 1
+        elif head:
+            tail.insert(0, head.pop())
+        rest_day = min(shown, right.day - _DAY) if _is_daily(right) else shown
+        if not tail or (tail[-1][0] < right.since and tail[-1][1] < rest_day):
+            tail.append((right.since, max(rest_day, left.day) if left else rest_day))
+        ends = [min(time, right.since - (len(tail) - 1 - n) * _SECOND_MS) for n, (time, _) in enumerate(tail[:-1])]
+        return [(end, day) for end, (_, day) in zip([*ends, right.since], tail, strict=True)], stop
+
+    def _daily_time(self, day: date) -> int | None:
+        return None if self._is_once else _only_time(self.recurrence, day)
+
+
+def inferred_period(nominal: int, recurrence: Recurrence, earlier: Sequence[Period]) -> Period:
+    """Infer the period of a result that has only an instant, from the expression and the periods before it."""
+    low = earlier[-1].nominal if earlier else BEGINNING
+    if earlier and recurrence.next_time(low) == nominal:
+        return Period(low, nominal, recurrence.date_of(nominal), recurrence)
+    time = recurrence.last_time(BEGINNING, nominal)
+    since = recurrence.last_time(BEGINNING, time - 1)
+    if time != nominal and since != BEGINNING:  # another expression made it: assume the same length
+        since += nominal - time
+        since = low if earlier and since - low <= min(_HOUR_MS, (nominal - since) // 2) else since
+    return Period(max(since, low), nominal, recurrence.date_of(nominal), recurrence)
+
+
+def _dates(first: date, last: date) -> Iterator[date]:
+    return (first + offset * _DAY for offset in range((last - first).days + 1))
+
+
+def _is_daily(period: Period) -> bool:
+    return _only_time(period.recurrence, period.day) is not None
+
+
+def _first_date(period: Period) -> date:
+    """Return the first date that a period stands for: a weekly one includes the six dates before its own."""
+    if (time := _only_time(period.recurrence, period.day)) is None:
+        return period.day
+    return period.recurrence.date_of(period.recurrence.last_time(BEGINNING, time - 1)) + _DAY
+
+
+@lru_cache(maxsize=4096)  # thousands of schedules may share an expression, and fire together
+def _only_time(recurrence: Recurrence, day: date) -> int | None:
+    """Return the time of a date that has exactly one."""
+    times = (time for time in recurrence.times(*recurrence.bounds(day, day)) if recurrence.date_of(time) == day)
+    first = next(times, None)
+    return first if next(times, None) is None else None

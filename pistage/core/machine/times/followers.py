@@ -1,0 +1,80 @@
+"""Tracks the runs that follow a scheduled run by `after`, since the result of its time includes theirs.
+
+A row's `path` lists the rules that lead to it; the scheduled run itself has the empty path. Until a follower has a run,
+`run_id` holds the placeholder of `due_key`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from pistage.core.cron.backfills import TimeState
+from pistage.core.machine.outcome import Transaction
+
+#: A schedule's id and one of its times.
+TimeKey = tuple[str, int]
+
+_PUT: Final = "INSERT OR REPLACE INTO time_follower (schedule_id, nominal, path, run_id, state) VALUES (?, ?, ?, ?, ?)"
+_OF_TIME: Final = "SELECT path, run_id, state FROM time_follower WHERE schedule_id = ? AND nominal = ? ORDER BY path"
+_PLACE: Final = """
+SELECT schedule_id, nominal, path FROM time_follower WHERE run_id = ?1
+UNION ALL SELECT schedule_id, nominal, '' FROM time_result WHERE run_id = ?1
+"""
+_HAND_OVER: Final = f"""
+UPDATE time_follower SET run_id = ?, state = '{TimeState.RUNNING}' WHERE run_id = ? AND path != ''
+RETURNING schedule_id, nominal, path
+"""
+_DELETE_BELOW: Final = "DELETE FROM time_follower WHERE schedule_id = ? AND nominal = ? AND instr(path, ?) = 1"
+_REOPEN: Final = f"UPDATE time_result SET state = '{TimeState.RUNNING}' WHERE schedule_id = ? AND nominal = ?"
+
+
+def due_key(after_id: str, run_id: str) -> str:
+    """Return the placeholder for the run that a rule owes after another run."""
+    return f"{after_id}/{run_id}"
+
+
+def is_due_key(run_id: str) -> bool:
+    """Check whether this is a placeholder instead of the id of a run."""
+    return "/" in run_id
+
+
+def hand_over(tx: Transaction, former: str, run_id: str) -> None:
+    """Let a new run replace a placeholder, or the follower that it retries together with that one's followers."""
+    for schedule_id, nominal, path in tx.db.execute(_HAND_OVER, (run_id, former)).fetchall():
+        tx.db.execute(_DELETE_BELOW, (schedule_id, nominal, f"{path}/"))
+        tx.db.execute(_REOPEN, (schedule_id, nominal))
+
+
+def note_end(
+    tx: Transaction, run_id: str, state: str, afters: Sequence[tuple[str, bool]]
+) -> tuple[TimeKey, str] | None:
+    """Record the end of a run, and the rules that follow it, each with whether it is due or has failed.
+
+    Returns the run's scheduled time and the result of that time so far; None if the run belongs to none.
+    """
+    if (place := tx.db.execute(_PLACE, (run_id,)).fetchone()) is None:
+        return None
+    key, path = (place[0], place[1]), place[2]
+    if not path and not afters:
+        return key, state
+    tx.db.execute(_PUT, (*key, path, run_id, state))
+    for after_id, is_due in afters:
+        pending = TimeState.RUNNING if is_due else TimeState.FAILED
+        tx.db.execute(_PUT, (*key, f"{path}/{after_id}", due_key(after_id, run_id), pending))
+    states = [row[2] for row in tx.db.execute(_OF_TIME, key)]
+    if TimeState.RUNNING in states:
+        return key, TimeState.RUNNING
+    return key, next((one for one in states if one != TimeState.SUCCEEDED), TimeState.SUCCEEDED)
+
+
+def unfinished_after(tx: Transaction, run_id: str) -> list[str]:
+    """Return the ids or placeholders of the unfinished followers of a scheduled run."""
+    place = tx.db.execute(_PLACE, (run_id,)).fetchone()
+    rows = tx.db.execute(_OF_TIME, place[:2]).fetchall() if place else ()
+    return [follower for _, follower, state in rows if state == TimeState.RUNNING]
+
+
+def clear(tx: Transaction, key: TimeKey) -> None:
+    """Delete the followers of a time that runs again, or whose result is deleted."""
+    tx.db.execute("DELETE FROM time_follower WHERE schedule_id = ? AND nominal = ?", key)

@@ -1,0 +1,115 @@
+"""Keeps the history of removed schedules, and gives it to the schedule that continues one under any name.
+
+History is stored by schedule id, so the new schedule simply takes the id of the removed one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from typing import Final
+
+from pistage.core import codec, limits
+from pistage.core.cron.schedules import Schedule
+from pistage.core.machine.outcome import Transaction
+from pistage.value import Frozen
+
+_NAME_LINE: Final = re.compile(r"^name:[ \t]*[\"']?(.*?)[\"']?(?:[ \t]+#.*)?[ \t\r]*$\n?", re.MULTILINE)
+_PARTS: Final = ("fire", "time_result", "time_follower", "backfill")
+_KEEP: Final = """
+INSERT INTO former_schedule (id, project, at, identity, created_at, decided_until, retimed_at, results, forgotten_until,
+                             paused_reason)
+SELECT id, project, ?, ?, created_at, decided_until, retimed_at, results, forgotten_until, paused_reason
+FROM schedule WHERE id = ? RETURNING project
+"""
+_OF_PROJECT: Final = "SELECT id, identity FROM former_schedule WHERE project = ? ORDER BY at DESC, id DESC"
+_REVIVE: Final = """
+UPDATE schedule SET (created_at, decided_until, retimed_at, results, forgotten_until) = (
+  SELECT created_at, MAX(decided_until, schedule.decided_until), IIF(at = ?2, ?2, retimed_at), results, forgotten_until
+  FROM former_schedule WHERE id = ?1)
+WHERE id = ?1
+"""
+_DELETE: Final = "DELETE FROM former_schedule WHERE id = ? RETURNING at, paused_reason"
+
+
+class ScheduleIdentity(Frozen):
+    """What identifies a schedule across a rename. `key` distinguishes the schedules of one pipeline."""
+
+    name: str
+    key: str
+    parameters: str  # a digest of its `with`: equal parameters make a pipeline do the same work
+    pipeline: str
+    repository_id: str = ""
+    content: str = ""  # a digest of a repository's file without its `name`
+
+    def likeness(self, former: ScheduleIdentity) -> tuple[bool, ...] | None:
+        """Rank how well this schedule continues a removed one; None if it is unrelated."""
+        is_near = self.repository_id == former.repository_id
+        has_content = is_near and self.content != "" and self.content == former.content
+        has_pipeline = is_near and self.pipeline != "" and self.pipeline == former.pipeline
+        has_name, has_key, has_values = (
+            self.name == former.name,
+            self.key == former.key,
+            self.parameters == former.parameters,
+        )
+        is_related = has_name or ((has_content or has_pipeline) and (has_key or has_values))
+        return (has_content, has_name, has_pipeline, has_key, has_values) if is_related else None
+
+
+def identity_of(name: str, definition: str, spec: str, repository_id: str | None, source: str) -> ScheduleIdentity:
+    """Return the identity of a schedule from its columns."""
+    schedule: Schedule | None = codec.from_json_or_none(Schedule, spec)
+    parameters = _digest(spec if schedule is None else codec.canonical_json(schedule.parameters))
+    if repository_id is None:
+        return ScheduleIdentity(name=name, key=name, parameters=parameters, pipeline=definition)
+    named = _NAME_LINE.search(source)
+    return ScheduleIdentity(
+        name=name,
+        key=codec.from_json(tuple[str, str, str], definition)[2],
+        parameters=parameters,
+        pipeline=named[1] if named else "",
+        repository_id=repository_id,
+        content=source and _digest(_NAME_LINE.sub("", source)),
+    )
+
+
+def keep(tx: Transaction, schedule_id: str) -> None:
+    """Keep the history of a schedule whose row is about to be deleted."""
+    sql = "SELECT name, definition, spec, repository_id, source FROM schedule WHERE id = ?"
+    identity = codec.to_json(ScheduleIdentity, identity_of(*tx.db.execute(sql, (schedule_id,)).fetchone()))
+    ((project,),) = tx.db.execute(_KEEP, (tx.at, identity, schedule_id)).fetchall()
+    prune(tx, project, limits.FORMER_SCHEDULES_KEPT)
+
+
+def find(tx: Transaction, project: str, identity: ScheduleIdentity) -> str | None:
+    """Return the id of the removed schedule that a new one continues. Among equals, the latest wins."""
+    related = [
+        (likeness, schedule_id)
+        for schedule_id, text in tx.db.execute(_OF_PROJECT, (project,)).fetchall()
+        if (former := codec.from_json_or_none(ScheduleIdentity, text)) and (likeness := identity.likeness(former))
+    ]
+    return str(max(related, key=lambda one: one[0])[1]) if related else None
+
+
+def revive(tx: Transaction, schedule_id: str) -> str:
+    """Give a new row the counters of the removed schedule with its id. Returns why a renamed one was paused."""
+    tx.db.execute(_REVIVE, (schedule_id, tx.at))
+    ((removed_at, paused_reason),) = tx.db.execute(_DELETE, (schedule_id,)).fetchall()
+    return str(paused_reason) if removed_at == tx.at else ""
+
+
+def prune(tx: Transaction, project: str, count: int) -> None:
+    """Delete the history of a project's removed schedules, except for the latest `count`."""
+    for schedule_id, _ in tx.db.execute(_OF_PROJECT, (project,)).fetchall()[count:]:
+        tx.db.execute(_DELETE, (schedule_id,)).fetchall()
+        delete_history(tx, schedule_id)
+
+
+def delete_history(tx: Transaction, schedule_id: str) -> None:
+    """Delete the fires, results and backfill of a schedule."""
+    for table in _PARTS:
+        tx.db.execute(f"DELETE FROM {table} WHERE schedule_id = ?", (schedule_id,))
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()

@@ -226,7 +226,7 @@ class Run(RunHead, total=False):
 
     tasks: list[Task]
     notices: list[NoticeOfRun]
-    warnings: NotRequired[list[Finding]]  # where it was made just now
+    warnings: NotRequired[list[Finding]]  # about its pipeline file; the response to a submission has more
     applied_index: int
 
 

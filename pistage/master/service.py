@@ -394,7 +394,8 @@ class Master:
         sessions.on_change(dispatcher.wake)
         secrets = self._secret_store(replica, peers)
         credentials, given_values = Credentials(replica, secrets), GivenValues(replica, secrets)
-        planner = _planner(settings, replica, given_values, takes_working_trees=self._takes_working_trees)
+        access = self._access_parts(replica, peers, clock)
+        planner = _planner(settings, replica, given_values, access["directory"], is_personal=self._takes_working_trees)
         return ApiContext(
             settings=settings,
             has_token=self._token is not None,
@@ -415,7 +416,7 @@ class Master:
             resolver=Resolver(replica),
             approval_timeouts=ApprovalTimeouts(replica, clock.earliest_ms),
             **self._trigger_parts(stack, replica, planner, secrets),
-            **self._access_parts(replica, peers, clock),
+            **access,
             secrets=secrets,
             id_tokens=self._id_token_signer(replica, secrets),
             credentials=credentials,
@@ -485,7 +486,7 @@ def _archiver(settings: MasterConfig, replica: Replica, store: OutputStore, repl
 
 
 def _planner(
-    settings: MasterConfig, replica: Replica, given_values: GivenValues, *, takes_working_trees: bool
+    settings: MasterConfig, replica: Replica, given_values: GivenValues, directory: Directory, *, is_personal: bool
 ) -> Planner:
     return Planner(
         lambda: replica.reader.path,
@@ -493,10 +494,12 @@ def _planner(
         settings.default_image,
         may_share=lambda: replica.command_version > versions.FIRST,
         given=given_values,
-        takes_working_trees=takes_working_trees,
+        takes_working_trees=is_personal,
         knows_approvals=lambda: replica.command_version >= versions.APPROVALS_SINCE,
         knows_fingerprints=lambda: replica.command_version >= versions.RESULTS_SINCE,
         knows_captions=lambda: replica.command_version >= versions.CAPTIONS_SINCE,
+        knows_warnings=lambda: replica.command_version >= versions.WARNINGS_SINCE,
+        is_strict=lambda project: project in directory.projects and directory.projects[project].is_strict,
     )
 
 

@@ -39,6 +39,12 @@ def line(finding: Finding, file: str = "") -> str:
     return terminal.one_line(f"{where}: {severity}:{path} {finding.get('message', '')}{hint}")
 
 
+def warning_lines(run: Mapping[str, Any]) -> list[str]:
+    """Format the warnings that are stored with a run. A submitted file has no path, so the run's name is used."""
+    file = (run.get("git") or {}).get("file") or run["name"]
+    return [terminal.styled(f"  {line(finding, file)}", fg="yellow") for finding in run.get("warnings") or []]
+
+
 def has_error(found: Sequence[Finding]) -> bool:
     return any(str(finding.get("severity")) == "error" for finding in found)
 

@@ -48,7 +48,15 @@ export function headOf(run, isGone, buttons) {
       hitsLine(run.tasks),
       input && h('p', { class: 'run-input' }, h('bdi', {}, input))),
     isGone && h('p', { class: 'callout' }, 'This run has been removed.'),
-    run.reason && !isSaidByTask && h('p', { class: ['callout', run.state === 'failed' && 'is-failure'], tabindex: 0 }, h('bdi', {}, sentence(run.reason))))
+    run.reason && !isSaidByTask && h('p', { class: ['callout', run.state === 'failed' && 'is-failure'], tabindex: 0 }, h('bdi', {}, sentence(run.reason))),
+    warningsOf(run))
+}
+
+/** List the warnings about the pipeline file, each with its file and line. @param {Run} run */
+function warningsOf({ warnings = [], git, name }) {
+  const lines = warnings.map(({ action, line, message, hint }) =>
+    h('p', {}, h('bdi', {}, `Warning: ${action ?? (git?.file || name)}${line ? `:${line}` : ''}: ${message}${hint ? ` (${hint})` : ''}`)))
+  return lines.length > 0 && h('section', { class: 'callout is-hold', tabindex: 0, 'aria-label': 'Warnings' }, lines)
 }
 
 /** @param {View[]} views @param {string} current @param {(name: string) => string} hrefOf */

@@ -18,7 +18,8 @@
  * @typedef {Timed & {name: string, leg_of?: string?, attempts: Attempt[], hold_s?: number, holds?: Hold[], kept_from?: string?,
  *   reuse?: Reuse?}} Task
  * @typedef {{by: string[], run: string, task: string}} Debugged
- * @typedef {Timed & {id: string, name: string, number: number, project: string, tasks: Task[]}} Run
+ * @typedef {{message: string, hint: string?, line: number?, action: string?}} Warning
+ * @typedef {Timed & {id: string, name: string, number: number, project: string, tasks: Task[], warnings?: Warning[]}} Run
  * @typedef {{task?: string, step?: string, attempt?: string, stream?: string, kept?: string}} Selection A part of the output.
  * @typedef {{path: string[], query: URLSearchParams, hash: string}} Place
  * @typedef {object} Frame What every page gets.

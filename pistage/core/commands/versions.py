@@ -64,6 +64,8 @@ FAILED_ATTEMPTS_SINCE: Final = 6
 DIGESTS_SINCE: Final = 6
 #: From this version on, results of scheduled times have intervals, include followers, and outlive their schedule.
 INTERVALS_SINCE: Final = 6
+#: From this version on, plans have warnings, and a local run without any executed step fails.
+WARNINGS_SINCE: Final = 6
 #: The version in which a kind of command was added, if it is not the first.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 

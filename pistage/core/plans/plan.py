@@ -472,6 +472,18 @@ class Concurrency(Frozen):
     overflow: Overflow = Overflow.QUEUE
 
 
+class PlanWarning(Frozen):
+    """A warning about the document of a plan. The fields are those of `Finding`."""
+
+    code: str
+    message: str
+    hint: str | None = None
+    path: str = ""
+    line: int = 0
+    column: int = 0
+    action: str | None = None
+
+
 class Plan(Frozen):
     """What a run executes. Plans with the same content have the same JSON and the same hash.
 
@@ -496,6 +508,8 @@ class Plan(Frozen):
     caption: Annotated[Caption | None, Since(5)] = None
     scheduled: Annotated[ScheduledTime | None, Since(5)] = None
     only: Annotated[tuple[str, ...], Since(5)] = ()  # the tasks and legs that a partial run was started for
+    warnings: Annotated[tuple[PlanWarning, ...], Since(6)] = ()
+    must_run_steps: Annotated[bool, Since(6)] = False  # a local run fails if no step runs and nothing is reused
 
     @property
     def is_backfill(self) -> bool:

@@ -11,7 +11,7 @@ from pistage.value import default_of, replace
 _DEFAULT_QUEUE: Final = "default"
 #: The fields that reach nothing outside their run. A field in neither table is closed: a run that sets it is refused.
 OWN: Final = {
-    Plan: "name dialect tasks start_node refusal git caption scheduled only",
+    Plan: "name dialect tasks start_node refusal git caption scheduled only warnings must_run_steps",
     Task: """name body contexts needs when skip_reason services parameters resources retry timeout_s queue_timeout_s
         cleanup_s on_partition gang shares_workspace outputs late matrix may_fail artifacts files reports approval
         names_env refusal hold_s""",

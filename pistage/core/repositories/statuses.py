@@ -8,6 +8,7 @@ from enum import StrEnum
 from pathlib import PurePosixPath
 from typing import Final
 
+from pistage.core import limits
 from pistage.core.approvals import ApprovalState
 from pistage.core.model import State
 from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts
@@ -67,6 +68,7 @@ class RunStanding(Frozen):
     may_fail: bool = False  # of a deployment
     failed_tests: int = 0
     failed_test_names: tuple[str, ...] = ()  # of the first of them
+    warnings: int = 0  # about its pipeline file
 
     def without_gates(self, tasks: Sequence[CheckedTask], failed_before: Collection[str]) -> RunStanding:
         """That of the check of a run with deployments."""
@@ -88,6 +90,7 @@ class RunStanding(Frozen):
                 success="was deployed",
                 may_fail=task.may_fail,
                 failed_tests=0,
+                warnings=0,
             )
             for task in tasks
             if task.environment and task.state != State.SKIPPED
@@ -166,6 +169,10 @@ def rank_of(git: GitFacts) -> int:
 def state_and_description(run: RunStanding) -> tuple[StatusState, str]:
     """What a status says of a run. With a shell in it, it proves nothing; that comes first, since forges cut texts."""
     state, description = _standing(run)
+    if run.warnings:  # before the reason, because Git providers truncate descriptions
+        count = f"over {limits.RUN_WARNINGS_MAX}" if run.warnings > limits.RUN_WARNINGS_MAX else run.warnings
+        outcome, colon, reason = description.partition(": ")
+        description = f"{outcome} ({count} warning{'s' * (run.warnings != 1)}){colon}{reason}"
     if run.is_debugged and state is StatusState.SUCCESS:
         state, description = StatusState.FAILURE, f"#{run.number} does not count as passed; retry the whole run"
     elif run.repeats_blind_skip and state is StatusState.SUCCESS:

@@ -73,7 +73,7 @@ RUN: Final = _only(
     f"""id number name project owner is_untrusted debugged state is_cancelling awaits_approval held priority queue
     retry_of retry_of_number is_pinned output_bytes output_dropped_at {_TIMES} task_counts applied_index
     scheduled_at awaits_person idle_s idle_since is_undeployed""",
-    _REASON | _CAPTION | {"concurrency": None, "notes": [], "output_dropped_reason": "", "notices": []},
+    _REASON | _CAPTION | {"concurrency": None, "notes": [], "warnings": [], "output_dropped_reason": "", "notices": []},
     started_by=_only("kind name nominal run"),
     git=_only(
         "repository event ref branch tag commit subject message author sender file url commit_url",

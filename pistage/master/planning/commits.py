@@ -13,9 +13,10 @@ from pistage import wire
 from pistage.core import limits
 from pistage.core.commands import FileRun, FileSchedule, FollowSchedules
 from pistage.core.definition import Finding, Lint, name_and_notify
+from pistage.core.definition.document.misplaced_work import MISPLACED_EVENT
 from pistage.core.definition.repository.events import skip_asked_in
 from pistage.core.definition.repository.files import name_by_file, run_name
-from pistage.core.definition.source.starts import has_schedule, reason_for_no_run
+from pistage.core.definition.source.starts import has_schedule, may_have_lost_events, reason_for_no_run
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.plan import Plan
@@ -50,7 +51,7 @@ async def plan_file(planner: Planner, commit: Commit, project: str) -> FileRun |
         plan = await _refused(commit.git, submission.text, refusal)
     elif reason is None:
         plan = await plan_of(planner, submission, project)
-    elif errors := await _errors_of_schedules(planner, commit, project):
+    elif errors := await _errors_of_triggers(planner, commit, project):
         plan = await _refused(commit.git, submission.text, _refusal_of(errors, commit.git.file))
     else:
         return reason
@@ -140,6 +141,15 @@ def _twin_of(commit: Commit) -> str | None:
     others = (file for file in commit.pipelines if file != commit.git.file)
     own = context_of(commit.git).casefold()
     return next((file for file in others if context_of(replace(commit.git, file=file)).casefold() == own), None)
+
+
+async def _errors_of_triggers(planner: Planner, commit: Commit, project: str) -> Sequence[Finding]:
+    """Find errors that prevent a file from ever starting, and that no run would otherwise show."""
+    if not skip_asked_in(commit.git) and await asyncio.to_thread(may_have_lost_events, commit.files[commit.git.file]):
+        found = await _checked(planner, commit, project)
+        if found is not None and any(one.code == MISPLACED_EVENT for one in found.errors):
+            return found.errors
+    return await _errors_of_schedules(planner, commit, project)
 
 
 async def _errors_of_schedules(planner: Planner, commit: Commit, project: str) -> Sequence[Finding]:

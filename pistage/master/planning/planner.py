@@ -57,6 +57,7 @@ from pistage.core.values.yaml.reader import YamlText
 from pistage.errors import Code, PistageError
 from pistage.master.planning.batches import Batch, parse_batch, plan_batch
 from pistage.master.planning.runners import hold_needs_editor, needs_editor, refuse_unless_for_runner
+from pistage.master.planning.stored_warnings import with_warnings
 from pistage.master.state.database import connect_reader
 from pistage.master.state.queries import action_queries
 from pistage.master.web.bodies import problem_of, unreadable
@@ -142,6 +143,11 @@ class Submission(Frozen, kw_only=False):
         return self.commit is not None and self.commit.git.event is GitEvent.LOCAL
 
     @property
+    def is_direct(self) -> bool:
+        """Whether a user submitted the file or action. Otherwise it comes from a trigger or a repository."""
+        return not self.is_stored and (self.commit is None or self.is_of_working_tree)
+
+    @property
     def has_stored_text(self) -> bool:
         """Whether the text was stored earlier, so that its mistakes are not the sender's."""
         return self.is_stored or self.action is not None
@@ -220,7 +226,10 @@ class Planner:
         knows_fingerprints: Callable[[], bool] = lambda: True,  # the same
         knows_captions: Callable[[], bool] = lambda: True,  # the same
         takes_working_trees: bool = False,  # its cluster is that of one person's machine
+        knows_warnings: Callable[[], bool] = lambda: True,  # False while a master would ignore them
+        is_strict: Callable[[str], bool] = lambda _: False,  # of a project
     ) -> None:
+        self._is_strict, self._knows_warnings = is_strict, knows_warnings
         self._takes_working_trees, self._knows_captions = takes_working_trees, knows_captions
         self._given, self._knows_approvals, self._knows_fingerprints = given, knows_approvals, knows_fingerprints
         self._languages, self._default_image, self._may_share = languages, default_image, may_share
@@ -235,10 +244,13 @@ class Planner:
             message = "this cluster takes no working_tree: it runs only commits that it has fetched itself"
             raise PistageError(Code.FORBIDDEN, message, hint="`pistage run` in the tree runs it on that machine")
 
-        make, is_stranger = partial(self._make_plan, submission), submission.has_text_of_stranger
+        make, is_stranger = (
+            partial(self._make_plan, submission, self._is_strict(project)),
+            submission.has_text_of_stranger,
+        )
         return await self._with_actions(project, make, size=submission.size, is_for_stranger=is_stranger)
 
-    def _make_plan(self, submission: Submission, actions: Actions) -> tuple[Planned, str]:
+    def _make_plan(self, submission: Submission, is_strict: bool, actions: Actions) -> tuple[Planned, str]:
         text = _text_of(submission, actions)
         if submission.is_of_runner:
             text = _text_for_runner(submission.action, actions, [submission.parameters], [submission.start_node])
@@ -263,6 +275,7 @@ class Planner:
             keeps_parameters=submission.keeps_parameters,
             scheduled=submission.scheduled,
             now_ms=now_ms(),
+            rejects_unknown_keys=is_strict,
             secret_suffix=None if self._given is None else self._given.name,
         )
         if not self._knows_fingerprints() and any(task.deploys for task in planned.plan.tasks):  # of one version
@@ -289,7 +302,12 @@ class Planner:
         """The same for a run that the leader is about to make: the masters keep its secret values."""
         planned, text = await self.plan(submission, project)
         await self._keep(planned.secrets, project, owner)
-        return planned, text
+        if self._takes_working_trees and submission.is_direct and self._knows_warnings():
+            planned = replace(planned, plan=replace(planned.plan, must_run_steps=True))
+        return self._with_warnings(planned), text
+
+    def _with_warnings(self, planned: Planned) -> Planned:
+        return with_warnings(planned) if planned.findings and self._knows_warnings() else planned
 
     async def plan_unattended(
         self, submission: Submission, project: str, owner: str = _UNATTENDED
@@ -325,6 +343,7 @@ class Planner:
             raise needs_editor("a definition")
         if self._given is not None:
             batch = replace(batch, text=await self._given.take_passwords(batch.text, project, owner))
+        is_strict = self._is_strict(project)
 
         def work(actions: Actions) -> Batch:
             text = _text_of(Submission(batch.text, batch.action), actions)
@@ -338,6 +357,7 @@ class Planner:
                 languages=self._languages,
                 default_image=self._default_image,
                 is_stored=batch.action is not None,
+                rejects_unknown_keys=is_strict,
                 parse=self._tree_of,
                 may_share=self._may_share(),
                 has_caption=self._knows_captions(),
@@ -347,7 +367,7 @@ class Planner:
                 knows_approvals=self._knows_approvals(),
                 secret_suffix=None if self._given is None else self._given.name,
             )
-            return plan_batch(text, batch.runs, plan)
+            return plan_batch(text, batch.runs, lambda **given: self._with_warnings(plan(**given)))
 
         made = await self._with_actions(project, work, size=limits.REQUEST_BODY_BYTES_MAX)
         await self._keep(made.secrets, project, owner)
@@ -355,6 +375,7 @@ class Planner:
 
     async def lint(self, submission: Submission, project: str) -> Lint:
         """The findings about a definition, as far as they do not depend on the values of its parameters."""
+        is_strict = self._is_strict(project)
 
         def work(actions: Actions) -> Lint:
             return lint(
@@ -363,6 +384,7 @@ class Planner:
                 actions=actions,
                 languages=self._languages,
                 is_stored=submission.has_stored_text,
+                rejects_unknown_keys=is_strict,
                 given=submission.parameters,
                 foreign=submission.from_payload,
                 knows_approvals=self._knows_approvals(),

@@ -272,7 +272,7 @@ class CronTrigger:
     ) -> _SizedPlan | PistageError:
         if about.file is not None:
             return await self._plan_file(about, time, refresh)
-        plans, key = self._plan_cache, _key_of(about)
+        plans, key = self._plan_cache, f"{self._replica.command_version} {_key_of(about)}"  # upgrades change plans
         if (made := plans.get(key)) is not None:
             return made
         async with self._replica.reader.single() as snapshot:

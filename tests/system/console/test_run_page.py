@@ -401,3 +401,9 @@ async def test_a_service_is_listed_below_the_steps_and_has_its_own_log(cluster: 
     async with page.expect_request(re.compile(r"/runs/made/logs\?.*step=10001")):
         await side(page).get_by_role("link", name="service db").click()
     await expect(side(page).locator("[aria-current]")).to_contain_text("service db")
+
+
+async def test_the_run_page_lists_warnings_with_their_lines(cluster: Served, page: Page) -> None:
+    run = await cluster.ended("name: Noted\n<b>gate</b>: release\nrun: echo\n")
+    await page.goto(f"/runs/{run['id']}")
+    await expect(page.get_by_role("region", name="Warnings")).to_contain_text("Noted:2: the key '<b>gate</b>'")

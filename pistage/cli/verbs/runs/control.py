@@ -13,7 +13,7 @@ import click
 from pistage.cli import completion, references
 from pistage.cli.arguments import moments, options
 from pistage.cli.connection import ask, connected
-from pistage.cli.screen import captions, commits, holds, stdio, terminal
+from pistage.cli.screen import captions, commits, findings, holds, stdio, terminal
 from pistage.cli.screen.approvals import approval_lines, awaited_approvals
 from pistage.cli.screen.kept_files import lines_of_report
 from pistage.cli.screen.progress import OVER, RETRIES, awaited, cleaning, ended, is_retried_unasked, waits
@@ -249,6 +249,7 @@ def _described(run: Run, reports: Sequence[Any] = ()) -> Iterator[str]:
     yield from _hit_lines(run)
     for note in run.get("notes") or []:
         yield terminal.styled(f"  note     {terminal.one_line(note)}", fg="yellow", bold=True)
+    yield from findings.warning_lines(run)
     if any(
         is_retried_unasked(task.get("retry_limits"), attempt.get("failure"))
         for task in run.get("tasks") or []

@@ -10,7 +10,7 @@ import click
 from pistage.cli import completion, references
 from pistage.cli.arguments import options
 from pistage.cli.connection import ask
-from pistage.cli.screen import stdio, terminal
+from pistage.cli.screen import findings, stdio, terminal
 from pistage.cli.screen.approvals import approval_lines
 from pistage.cli.screen.holds import UNLESS_BACK, absent_agent, command_lines, held_text
 from pistage.cli.screen.progress import RETRIES, awaited, ended, is_retried_unasked, shortened
@@ -52,6 +52,7 @@ def _lines(told: Why, *, is_of_task: bool) -> Iterator[str]:
     title = terminal.one_line(references.title_of(told))
     again = f", a retry of {told['name']}#{told['retry_of_number']}" if told.get("retry_of_number") else ""
     yield _coloured(f"{title}  {terminal.one_line(ended(told['state'], '', told.get('reason') or ''))}{again}", told)
+    yield from findings.warning_lines(told)
     for task in told["tasks"]:
         yield from _task_lines(task, title)
     if any(

@@ -14,6 +14,7 @@ from typing import TypeVar
 from pistage.core import limits
 from pistage.core.definition.document.declaration import NOTE, Level
 from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.document.misplaced_work import MISPLACED_EVENT, check_values, describe_work, has_events
 from pistage.core.definition.document.names import HINT, problem_of_name, with_plain_spaces
 from pistage.core.definition.document.units import words_of
 from pistage.core.definition.document.unknown_keys import explain_unknown_key
@@ -242,7 +243,7 @@ def name_field(report: DocumentReport, node: Node | None, owner: SourcePosition,
 
 
 def check_keys(report: DocumentReport, node: MapNode, level: Level) -> None:
-    """Report keys that have no meaning here. With a null value a slip is only a warning."""
+    """Report keys that have no meaning here. A key that holds work is a slip; one with a null value is a warning."""
     notes = {"error": report.error, "slip": report.slip, "warning": report.warn}
     found = [key for key in node.keys if key not in level.keys and not re.match(NOTE, key)]
     for key in found[: limits.FINDINGS_MAX]:
@@ -251,7 +252,20 @@ def check_keys(report: DocumentReport, node: MapNode, level: Level) -> None:
             key, level, value.text if isinstance(value, ScalarNode) else "", report.lint_report.homes
         )
         is_absent = said.severity == "slip" and node.get(key) is None and not said.holds_value
-        notes["warning" if is_absent else said.severity](node.keys[key], said.code, said.message, said.hint)
+        severity = "warning" if is_absent else said.severity
+        unrecognized = f"the key '{shortened(key)}' is not recognized in {level.what}"
+        if severity == "warning" and (work := describe_work(report, node.keys[key], value)):
+            hint = "correct its indentation or its name; to keep it as a note, start its name with 'x-'"
+            report.slip(node.keys[key], said.code, f"{unrecognized}, but contains {work}", hint)
+        elif has_events(key, value) and level.what == "a pipeline file":
+            hint = "events belong in the top-level 'on', as in on: {push: main}"
+            report.slip(node.keys[key], MISPLACED_EVENT, unrecognized, hint)
+        else:
+            notes[severity](node.keys[key], said.code, said.message, said.hint)
+    if len(found) > limits.FINDINGS_MAX:  # the remaining keys are not checked, and might hold work
+        message = f"{level.what} has more than {limits.FINDINGS_MAX} unknown keys"
+        report.slip(node, "unknown-key", message, "start the names of custom keys with 'x-'", effect="")
+    check_values(report, node, level)
 
 
 def with_first_spellings(report: DocumentReport, node: MapNode, spellings: Iterable[tuple[str, ...]]) -> MapNode:

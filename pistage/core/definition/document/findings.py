@@ -7,12 +7,15 @@ from contextlib import contextmanager
 from typing import Literal
 
 from pistage.core import limits
+from pistage.core.definition.document.source_text import SourceText
 from pistage.core.repositories.commits import DIRECTORY
 from pistage.core.values.nodes import ScalarNode, SourcePosition
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, asdict, replace
 
 PORTING_FINDINGS_MAX = 20 * limits.FINDINGS_MAX  # in a file of another tool nearly every line has one
+#: The codes of findings about keys that are ignored.
+IGNORED_KEY_CODES = frozenset({"unknown-key", "misplaced-key", "misplaced-event"})
 
 
 class Finding(Frozen):
@@ -75,10 +78,14 @@ class LintReport:
 
     `is_stored`: the document was accepted before, perhaps by an earlier version, so its slips are warnings only.
     `homes` say where the keys of the language belong; without them a misplaced key is reported as an unknown one.
+    With `rejects_unknown_keys`, as in a strict project, every ignored key counts as a slip.
     """
 
-    def __init__(self, *, is_stored: bool = False, homes: Mapping[str, KeyHome] | None = None) -> None:
-        self.is_stored = is_stored
+    def __init__(
+        self, *, is_stored: bool = False, homes: Mapping[str, KeyHome] | None = None, rejects_unknown_keys: bool = False
+    ) -> None:
+        self.is_stored, self.rejects_unknown_keys = is_stored, rejects_unknown_keys
+        self.sources: dict[str | None, SourceText] = {}  # by `Finding.action`
         self.homes = homes or {}
         self.files: set[str] = set()  # of the commit, which a `dep` names: no actions, so their slips are errors
         self.findings_max = limits.FINDINGS_MAX
@@ -141,6 +148,11 @@ class DocumentReport:
         self.action = action
 
     @property
+    def source(self) -> SourceText | None:
+        """The document as it was written, if it was read for this report."""
+        return self.lint_report.sources.get(self.action)
+
+    @property
     def forgives_slips(self) -> bool:
         """Whether slips are warnings only: the document is stored, or an action."""
         return self.lint_report.is_stored or self.is_of_action
@@ -156,7 +168,11 @@ class DocumentReport:
 
     def warn(self, at: SourcePosition, code: str, message: str, hint: str | None = None) -> None:
         """Report something odd at `at` with which the document can still run."""
-        self._add("warning", at, code, message, hint)
+        if code in IGNORED_KEY_CODES and self.lint_report.rejects_unknown_keys and not self.forgives_slips:
+            message = f"{message.removesuffix(' and is ignored')}; a strict project allows no ignored keys"
+            self._add("error", at, code, message, hint)
+        else:
+            self._add("warning", at, code, message, hint)
 
     def slip(
         self, at: SourcePosition, code: str, message: str, hint: str | None = None, *, effect: str = "; it is ignored"

@@ -83,20 +83,25 @@ def _misspelt_key(key: str, level: Level, homes: Mapping[str, KeyHome]) -> Unkno
     if level.has_work and (note := _NOTES.get(_plain(key))) is not None:
         return UnknownKey("unknown-key", f"{unrecognized} and is ignored", note, "warning")
     if (near := closest_match(key, sorted(level.keys))) is not None:
-        return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'?", _severity(near, level))
+        return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'?")
     if (near := closest_match(key, (name for name, home in homes.items() if home.only))) is not None:
         hint = f"did you mean '{near}'? it belongs to {homes[near].only}"
-        return UnknownKey("unknown-key", unrecognized, hint, _severity(near, level))
+        return UnknownKey("unknown-key", unrecognized, hint)
     if level.has_work and (near := closest_match(key, _LONG)) is not None:
         return _key_of_another_tool(key, _ADVICE[_plain(near)], level, homes)
+    return _key_of_another_level(key, level, homes)
+
+
+def _key_of_another_level(key: str, level: Level, homes: Mapping[str, KeyHome]) -> UnknownKey:
+    """Explain a key that resembles no key of `level`. It is only a warning unless another level has it."""
+    unrecognized = f"the key '{shortened(key)}' is not recognized in {level.what}"
+    if (place := homes.get(key, KeyHome()).level) and key not in _ALSO_NOTES and not homes[key].is_minor:
+        message = f"'{key}' has no effect in {level.what}: it belongs to {place}"
+        return UnknownKey("misplaced-key", message, "correct its indentation, or move it there")
+    if near := key if key in WORK | GUARDS else closest_match(key, sorted(WORK | GUARDS)):
+        return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'? it belongs at another level")
     known = f"{level.what} can have {', '.join(sorted(level.keys))}; custom keys begin with 'x-'"
     return UnknownKey("unknown-key", f"{unrecognized} and is ignored", known, "warning")
-
-
-def _severity(near: str, level: Level) -> Literal["slip", "warning"]:
-    """A word that resembles a key of version 0.4 was a note before it."""
-    is_newer = near in {"todo", "compat", "title", "deploys", "reuse", "shell", "shm_size"}
-    return "warning" if level.has_work and is_newer else "slip"
 
 
 def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping[str, KeyHome]) -> UnknownKey:
@@ -121,6 +126,14 @@ def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping
 
 #: Keys of features that do not exist yet. They are always errors: a run that silently lacks them would be wrong.
 LATER: Final = frozenset({"triggers"})
+#: Keys that define what runs, in both dialects.
+WORK: Final = frozenset(
+    {"run", "script", "command", "entrypoint", "entryPoint", "dep", "steps", "tasks", "pipelineTasks"}
+)
+#: Keys that decide whether and when it runs.
+GUARDS: Final = frozenset({"when", "needs", "approve", "deploys", "paths"})
+#: Known keys that are probably notes when they appear at another level.
+_ALSO_NOTES: Final = frozenset({"name", "description", "todo", "language", "file", "from"})
 
 #: A key with its value, as in `{when:false}` and `{needs build}`. Other words before a blank may begin a note.
 _JOINED: Final = r"(?P<colon>\w+):|(?P<blank>when|needs) +\S"

@@ -22,6 +22,8 @@ def check_indentation(definition: Definition) -> None:
     for label, holder in holders:
         for key in ("needs", "when"):
             if isinstance(holder, MapNode) and _is_own_key(key, holder.get(key), names, is_variable=label == "env"):
+                if any(one.path == str(holder.keys[key].path) for one in definition.report.lint_report.findings):
+                    continue  # `check_values` reports the names that nothing refers to
                 message = f"'{key}' is inside '{label}', where it has no effect"
                 hint = f"indent it as far as '{label}'"
                 definition.report.slip(holder.keys[key], "too-deep", message, hint, effect="")

@@ -20,7 +20,9 @@ from pistage.core.definition.document.fields import (
     wrong_kind,
 )
 from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.document.misplaced_work import is_misplaced
 from pistage.core.definition.document.names import normalised_reference
+from pistage.core.definition.document.unknown_keys import WORK
 from pistage.core.definition.inputs import inputs_field
 from pistage.core.definition.keys.levels import JSON_STEP, JSON_TASK, PIPELINE, PIPELINE_SPELLINGS, SETTINGS_AT
 from pistage.core.definition.keys.settings import SharedSettings, read_settings, without
@@ -54,6 +56,7 @@ from pistage.core.plans.left_files import names_env
 from pistage.core.plans.plan import RETRIED_DEFAULT, RegistryAuth, SequenceBlock, Step, Task, When, Workspace
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, shortened
 from pistage.core.values.text import strip_invisible
+from pistage.errors import closest_match
 from pistage.value import Frozen, replace
 
 NAMELESS: Final = "pipeline"
@@ -341,9 +344,9 @@ def _auth(node: Node | None, report: DocumentReport) -> RegistryAuth | None:
     for key, item in mapping.entries.items():
         name = key.replace("_", "").lower()
         if name not in known:
-            report.warn(
-                mapping, "unknown-key", "a key of authConfig is not recognized", f"known are {', '.join(known)}"
-            )
+            is_slip = name in WORK or closest_match(name, known) or is_misplaced(report, mapping.keys[key], item)
+            note = report.slip if is_slip else report.warn
+            note(mapping, "unknown-key", "a key of authConfig is not recognized", f"known are {', '.join(known)}")
         elif isinstance(item, ScalarNode):
             known[name] = "" if mapping.get(key) is None else item.text
         else:

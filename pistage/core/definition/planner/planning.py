@@ -128,6 +128,7 @@ def make_plan(
     parse: TreeReader = read_tree,
     scheduled: ScheduledTime | None = None,
     now_ms: int = 0,
+    rejects_unknown_keys: bool = False,
 ) -> Planned:
     """Plan a document; PistageError `invalid` has every finding in its details.
 
@@ -146,9 +147,10 @@ def make_plan(
     With a `commit` the text is its file `commit.git.file`, whose mistakes are errors in any case. The plan has the
     facts and its tasks a checkout; whether the event fits `on` is not asked. If it `has_fingerprints`, `with_skips` can
     apply its `paths`. Only masters of version 5 can read a plan that `has_caption`. The logical date is
-    `scheduled`, else `now_ms`: see `_Planner.dated`.
+    `scheduled`, else `now_ms`: see `_Planner.dated`. `rejects_unknown_keys` is for strict projects.
     """
-    lint_report = LintReport(is_stored=(is_stored or is_unattended) and commit is None, homes=HOMES)
+    is_stored = (is_stored or is_unattended) and commit is None
+    lint_report = LintReport(is_stored=is_stored, homes=HOMES, rejects_unknown_keys=rejects_unknown_keys)
     planner = _Planner(lint_report, actions, languages, bytes_max, is_strict=True, is_unattended=is_unattended)
     planner.library.default_image, planner.renderer.may_share = default_image, may_share
     planner.names_secrets, planner.renderer.keeps_parameters = names_secrets, keeps_parameters
@@ -175,15 +177,18 @@ def lint(
     knows_approvals: bool = True,
     commit: Commit | None = None,
     foreign: Collection[str] = (),
+    rejects_unknown_keys: bool = False,
 ) -> Lint:
     """Check a document before its parameters are known. With `actions` None no action is found.
 
-    `is_stored`, `knows_approvals` and `foreign` are as for `make_plan`; `given` names parameters that runs will get.
+    `given` names parameters that runs will get. The other options are as for `make_plan`.
 
     A document whose `on` has events is checked as the file of a repository. So is any with a `commit`, of which only
     the files count: the findings hold for every event.
     """
-    lint_report = LintReport(is_stored=is_stored and commit is None, homes=HOMES)
+    lint_report = LintReport(
+        is_stored=is_stored and commit is None, homes=HOMES, rejects_unknown_keys=rejects_unknown_keys
+    )
 
     def check(report: LintReport, time: ScheduledTime | None) -> _Planner:
         planner = _Planner(report, actions, languages, limits.DOCUMENT_BYTES_MAX, is_strict=False)

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from pistage.core import limits
 from pistage.core.definition.document.findings import PORTING_FINDINGS_MAX, DocumentReport, LintReport
+from pistage.core.definition.document.source_text import SourceText
 from pistage.core.definition.other_tools.documents import file_of_another_tool, tool_of
 from pistage.core.repositories.commits import UNREADABLE
 from pistage.core.values.documents import read_tree
@@ -61,6 +62,7 @@ def read_document(
     except UnreadableError as error:
         report.error(error.at, error.code, error.message, error.hint)
         return None
+    lint_report.sources[action] = SourceText(written, document.root)
     for remark in read.remarks:
         report.warn(remark.place, remark.code, remark.message, remark.hint)
     return document

@@ -345,9 +345,11 @@ def _check_command(node: MapNode, report: DocumentReport) -> bool:
         return False
     if "dep" in present and len(present) > 1:
         others = " and ".join(f"'{key}'" for key in present[1:])
-        report.warn(
-            node.keys[present[1]], "dep-wins", f"a step with 'dep' does not run its {others}", f"remove {others}"
+        message, hint = (
+            f"a step with 'dep' does not run its {others}",
+            f"start a new step with '- ', or remove {others}",
         )
+        report.slip(node.keys[present[1]], "dep-wins", message, hint, effect="")
     elif "run" in present and len(present) > 1:
         report.error(
             node.keys[present[1]],

@@ -8,7 +8,7 @@ from typing import Final
 
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.plans.languages import SHELL, interpreter_of
-from pistage.core.values.nodes import Node, ScalarNode, shortened
+from pistage.core.values.nodes import ListNode, Node, ScalarNode, shortened
 from pistage.core.values.text import UNSEEN, describe_character
 
 _QUOTED: Final = re.compile(r"^.*?(?P<value>\{\{[^{}]*\|\s*q\s*\}\})", re.MULTILINE)
@@ -34,8 +34,9 @@ def check_shell_text(run: Node, lines: Sequence[str], report: DocumentReport, *,
     if found := _INTO_DIRECTORY.search("\n".join(lines)):
         hint = f'write a file for each name: echo 1.2 >"${found[1]}/VERSION"'
         report.warn(run, "no-file", f"${found[1]} is a directory, so this command fails", hint)
-    if isinstance(run, ScalarNode):
-        _check_rows(run, report)
+    for item in run.items if isinstance(run, ListNode) else (run,):
+        if isinstance(item, ScalarNode):
+            _check_rows(item, report)
     if not all(line.isascii() for line in lines):
         _check_characters(run, "\n".join(lines), report)
 

@@ -20,6 +20,14 @@ def has_schedule(content: bytes) -> bool:
     return False
 
 
+def may_have_lost_events(content: bytes) -> bool:
+    """Check whether a file mentions an event but has no top-level `on`, as after a typo or wrong indentation."""
+    with suppress(StopError):
+        document = read_document(content, LintReport()) if b"push" in content or b"pull_request" in content else None
+        return document is not None and document.root.get("on") is None
+    return False
+
+
 def is_asked_for(commit: Commit) -> bool:
     """Whether the event would make a run of `commit.git.file`, if its message did not say `[skip ci]`."""
     return reason_for_no_run(replace(commit, git=replace(commit.git, message=""))) is None

@@ -11,6 +11,7 @@ from pistage.core.changes import RunBegun, RunEnded, RunReprioritised, TaskUnque
 from pistage.core.commands import versions
 from pistage.core.machine import commit_statuses, idle_time, notices
 from pistage.core.machine.environments import deployments
+from pistage.core.machine.health import empty_runs
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import ReleaseRun, TaskKey, Transaction
 from pistage.core.machine.repository_runs import APPROVAL_POSITION
@@ -174,8 +175,9 @@ def start(tx: Transaction, run_id: str) -> None:
 
 
 def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None:
-    sql = "SELECT state, cancel_reason, idle_since FROM run WHERE id = ?"
-    state, cancel_reason, idle_since = tx.db.execute(sql, (run_id,)).fetchone()
+    has_ended = all(one.is_terminal for one in states)  # only then is the plan parsed
+    sql = f"SELECT state, cancel_reason, idle_since, IIF(?, {empty_runs.MUST_RUN_STEPS}, NULL) FROM run WHERE id = ?"
+    state, cancel_reason, idle_since, must_run_steps = tx.db.execute(sql, (has_ended, run_id)).fetchone()
     is_idle = idle_time.is_idle(tx.db, run_id, states) and command_version(tx.db) >= versions.IDLE_TIME_SINCE
     if is_idle and idle_since is None:
         idle_time.begin(tx, run_id)
@@ -183,7 +185,11 @@ def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None
         idle_time.end(tx, run_id, idle_since)
     old = State(state)
     new = run_state(old, states)
-    if new is not old:
+    if new is old:
+        return
+    if new is State.SUCCEEDED and must_run_steps and (reason := empty_runs.find_reason(tx.db, run_id)):
+        move_run(tx, run_id, old, State.FAILED, reason=reason)
+    else:
         move_run(tx, run_id, old, new, reason=_run_reason(tx, run_id, new, cancel_reason))
 
 

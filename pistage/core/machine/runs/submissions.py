@@ -16,6 +16,7 @@ from pistage.core.commands import versions
 from pistage.core.demand import demands_of
 from pistage.core.machine import commit_statuses, meta, notices, task_results
 from pistage.core.machine.environments import deployments
+from pistage.core.machine.health import empty_runs
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import ReleaseRun, Transaction
 from pistage.core.machine.repository_runs import ref_of, repository_id_of
@@ -262,6 +263,7 @@ class Draft(Frozen, kw_only=False):
     queued: tuple[_Queued, ...]
     has_due_tasks: bool
     notes: tuple[str, ...] = ()  # for people
+    reason: str = ""  # why the run fails as soon as it is created
 
     @property
     def name(self) -> str:
@@ -286,7 +288,7 @@ def _run_row(origin: Origin, at: int, run_id: str, number: int, draft: Draft) ->
     end: tuple[object, ...]
     end = (notes, 0, "", at, finished_at, output_bytes, *trust, *_git_columns(plan.git), draft.head, origin.source)
     end += (origin.timezone, plan.caption and codec.to_json(Caption, plan.caption), plan.is_backfill)
-    return (*head, *started_by, draft.state, plan.refusal, origin.priority_of(plan), plan.queue, *group, *end)
+    return (*head, *started_by, draft.state, draft.reason, origin.priority_of(plan), plan.queue, *group, *end)
 
 
 def _task_rows(at: int, run_id: str, draft: Draft) -> Iterator[tuple[object, ...]]:
@@ -342,11 +344,14 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
     for move in moved.values():
         check_transition(f"task {move.name!r}", State.PENDING, move.to)
     state = State.FAILED if plan.refusal else run_state(State.QUEUED, states.values())
+    reason = plan.refusal
+    if state is State.SUCCEEDED and plan.must_run_steps:
+        state, reason = State.FAILED, empty_runs.describe((move.name, move.reason) for move in moved.values())
     events = [_event_of(move) for move in moved.values()]
     asked = demands_of(plan)
     if state is not State.QUEUED:
         check_transition("a new run", State.QUEUED, state)
-        events.append(("run_finished", {"state": state, "reason": plan.refusal}))
+        events.append(("run_finished", {"state": state, "reason": reason}))
     return Draft(
         plan=plan,
         concurrency=plan.concurrency,
@@ -363,6 +368,7 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
             if move.to is State.QUEUED and (task := plan.tasks[move.position])
         ),
         has_due_tasks=bool(due),
+        reason=reason,
     )
 
 

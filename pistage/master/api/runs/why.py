@@ -56,7 +56,7 @@ class WhyHandlers(ClientHandlers, kw_only=False):
                 await asyncio.sleep(0)  # each task looks at every agent: let other requests run in between
             await _name_runs(snapshot, tasks, head["project"])
         shown = Why(tasks=tasks, more=len(chosen) - len(tasks), applied_index=head["applied_index"])
-        return http.answer({**runs.run_head(head), **shown})
+        return http.answer({**runs.run_head(head), **shown, "warnings": runs.warnings_view(head)})
 
     def _task(self, row: Row, facts: _RunFacts, in_background: list[str]) -> ExplainedTask:
         attempts = facts.attempts.get(row["position"], [])

@@ -10,6 +10,7 @@ from sqlite3 import Row
 from typing import Any
 
 from pistage.api_types.approvals import Approval
+from pistage.api_types.common import Finding
 from pistage.api_types.explanations import AttemptHead
 from pistage.api_types.runs import (
     Attempt,
@@ -25,11 +26,12 @@ from pistage.api_types.runs import (
 from pistage.api_types.runs import Task as TaskAnswer
 from pistage.core import codec
 from pistage.core.approvals import ApprovalState
+from pistage.core.definition import Finding as DefinitionFinding
 from pistage.core.definition.readers.captions import given_to
 from pistage.core.model import State, Trigger
 from pistage.core.notices import Notify, redacted_url
 from pistage.core.plans.captions import Caption, caption_of
-from pistage.core.plans.plan import Plan, Resources, Service, Task
+from pistage.core.plans.plan import Plan, PlanWarning, Resources, Service, Task
 from pistage.core.plans.resolved_tasks import with_late_values
 from pistage.core.plans.service_steps import service_step
 from pistage.core.plans.shared_parameters import plan_for_display, with_shared_parameters
@@ -37,6 +39,7 @@ from pistage.core.usage import StepLoad, StepUsage, usage_hint
 from pistage.master.api import visitors
 from pistage.master.api.views.background_steps import background_steps
 from pistage.master.api.views.git import git_view
+from pistage.master.planning.planner import finding_view
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import (
     approval_queries,
@@ -48,6 +51,7 @@ from pistage.master.state.queries import (
 )
 from pistage.master.state.queries.artifact_queries import counts_of_tests
 from pistage.master.state.timestamps import rfc3339
+from pistage.value import asdict
 
 WhyWaiting = Callable[[str, int], tuple[str, bool]]
 _EXPLAINED_MAX = 20  # waiting tasks; the route `why` explains all of them
@@ -138,9 +142,15 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
     for task in tasks:
         task["waiting"] = with_titles(task["waiting"])
     notices = await notices_of(snapshot, run_id) if approvals or State(row["state"]).is_terminal else []
-    body = Run(tasks=tasks, notices=notices, applied_index=row["applied_index"])
+    body = Run(tasks=tasks, notices=notices, warnings=warnings_view(row), applied_index=row["applied_index"])
     caption = run_queries.caption_view(row, _former_caption(rows) if row["caption"] is None else None)
     return {**run_head(row), **caption, "git": git_view(row["git"], with_message=True), **body}
+
+
+def warnings_view(head: Row) -> list[Finding]:
+    """Convert the stored warnings of a run to findings."""
+    stored = (codec.from_plain(PlanWarning, one) for one in json.loads(head["warnings"]))
+    return [finding_view(DefinitionFinding(severity="warning", **asdict(one))) for one in stored]
 
 
 def _former_caption(tasks: Sequence[Row]) -> Caption | None:

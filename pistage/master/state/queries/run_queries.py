@@ -291,12 +291,14 @@ CASE WHEN repository IS NOT NULL AND json_valid(plan) THEN json_extract(plan, '$
 json_object({_COUNTED}) AS task_counts
 """
 _APPLIED_INDEX = "(SELECT CAST(value AS INTEGER) FROM meta WHERE key = 'applied_index') AS applied_index"
-#: The head of one run, and the applied index of the state.
-RUN_HEAD: Final = f"SELECT {RUN_COLUMNS}, {_APPLIED_INDEX} FROM run WHERE id = ?"
+#: The warnings of a row of `run`, as a JSON list.
+WARNINGS: Final = "COALESCE(IIF(json_valid(plan), json_extract(plan, '$.warnings'), NULL), '[]')"
+#: The head of one run, its warnings, and the applied index of the state.
+RUN_HEAD: Final = f"SELECT {RUN_COLUMNS}, {WARNINGS} AS warnings, {_APPLIED_INDEX} FROM run WHERE id = ?"
 
 
 async def head(snapshot: Snapshot, run_id: str) -> Row:
-    """`RUN_COLUMNS` of a run, and `applied_index`. PistageError `not_found`."""
+    """`RUN_COLUMNS` of a run, `warnings` and `applied_index`. PistageError `not_found`."""
     row = await snapshot.row(RUN_HEAD, (run_id,))
     if row is None:
         raise PistageError(Code.NOT_FOUND, f"no run {run_id}", hint="pistage ps lists the runs")

@@ -186,3 +186,20 @@ def test_an_edit_between_the_key_and_the_checkout_leaves_no_result(laptop: Lapto
     (top / "a").write_text("old\n", encoding="utf-8")
     laptop.says("run")
     assert "old" in laptop.says("logs", "CI#2/test:2")
+
+
+def test_a_local_run_fails_if_no_step_ran_and_nothing_was_reused(laptop: Laptop) -> None:
+    top = laptop.tree("shop", "gate: release\nsecrets: {TOKEN: token}\nrun: exit 1\n")
+    printed = laptop.says("run", code=1)
+    assert "no step ran and nothing was reused: task 'main': this machine has no secret 'token'" in printed
+    assert "succeeded" not in printed
+    assert "no step ran" in laptop.says("retry", "CI#1", code=1)
+    for command in ("show", "why"):
+        assert ".pistage/ci.yaml:3:1: warning: gate: the key 'gate'" in laptop.says(command, "CI#1")
+
+    (top / "other.yaml").write_text("name: Other\ntasks: {a: [{run: exit 1, when: failure}]}\n")
+    assert "no step ran" in laptop.json("run", "other.yaml", code=1)["reason"]
+
+    laptop.tree("reused", "tasks: {a: {reuse: true, run: echo built}, b: {when: false, run: exit 1}}\n")
+    laptop.says("run")
+    assert "reused from" in laptop.says("run")

@@ -19,7 +19,7 @@ from pistage.value import Frozen, field, replace
 _OPEN: Final = f"""
 SELECT run_id, commit_id, context, ref, source_ref, rank, posted, problem, is_final, {IS_AT_HEAD} AS is_at_head,
   number, state, reason, started_at, finished_at, idle_ms, debugged, is_untrusted, failed_before,
-  {HAS_DEPLOYMENTS} AS has_deployments,
+  {HAS_DEPLOYMENTS} AS has_deployments, json_array_length({run_queries.WARNINGS}) AS warnings,
   retry_of IS NOT NULL AND COALESCE(json_array_length(plan, '$.fingerprints'), 0) = 0 AND EXISTS (
     SELECT 1 FROM task WHERE task.run_id = run.id AND task.state = 'skipped' AND task.reason GLOB 'no changed file *'
   ) AS repeats_blind_skip,
@@ -145,4 +145,5 @@ def _standing_of(row: Row) -> RunStanding:
         is_debugged=row["debugged"] is not None,
         repeats_blind_skip=bool(row["repeats_blind_skip"]),
         is_untrusted=bool(row["is_untrusted"]),
+        warnings=row["warnings"],
     )

@@ -2,9 +2,9 @@
 
 import pytest
 
-from pistage.core.definition import lint
+from pistage.core.definition import lint, make_plan
 from pistage.core.plans.plan import Block, When
-from tests.support.core.definition.documents import only_step, only_task, plan_of, planned, refused, runs
+from tests.support.core.definition.documents import library, only_step, only_task, plan_of, refused, runs
 
 TWO_STEPS = "name: Two Steps\nuses:\n  main:\n    - {image: alpine, run: a}\n    - {image: debian, run: b}\n"
 MAIN_AND_SIDE = "name: Sides\nuses:\n  side: [{image: side, run: s}]\n  main: [{image: main, run: m}]\n"
@@ -40,8 +40,10 @@ def test_actions_are_expanded_recursively_and_pinned() -> None:
     assert all(len(pin.sha256) == 64 and pin.version == 1 for pin in plan.pins)
 
 
-def test_dep_wins_over_run_with_a_warning() -> None:
-    result = planned(group("{dep: Two Steps, run: never}"), ACTIONS)
+def test_dep_with_run_is_rejected_but_wins_in_a_stored_definition() -> None:
+    text = group("{dep: Two Steps, run: never}")
+    assert [one["code"] for one in refused(text, ACTIONS)] == ["dep-wins"]
+    result = make_plan(text, actions=library(ACTIONS), is_stored=True)
     assert [step.script for step in result.plan.tasks[0].steps()] == ["a", "b"]
     (finding,) = result.findings
     assert (finding.code, finding.path) == ("dep-wins", "uses.main[0].run")

@@ -1,0 +1,38 @@
+"""Decides whether a local run did nothing. Such a run fails, because it proves nothing about the pipeline."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable
+from typing import Final
+
+from pistage.core import limits
+
+#: Whether a row of `run` is a local run, as an SQL expression.
+MUST_RUN_STEPS: Final = "IIF(json_valid(plan), json_extract(plan, '$.must_run_steps'), NULL)"
+# The ids of services are above those of all steps.
+_HAS_WORK: Final = f"""
+SELECT EXISTS (SELECT 1 FROM task WHERE run_id = ?1 AND kept_from IS NOT NULL AND state = 'succeeded')
+  OR EXISTS (SELECT 1 FROM attempt JOIN step ON step.attempt_id = attempt.id WHERE attempt.run_id = ?1
+    AND step.state != 'skipped' AND CAST(step.id AS INTEGER) <= {limits.PLAN_STEPS_MAX})
+"""
+_TASKS: Final = """
+SELECT name, COALESCE(NULLIF(reason, ''), (
+  SELECT step.reason FROM step WHERE step.attempt_id = task.attempt_id ORDER BY step.id LIMIT 1), '')
+FROM task WHERE run_id = ? ORDER BY position
+"""
+_TASKS_NAMED_MAX: Final = 3
+
+
+def find_reason(db: sqlite3.Connection, run_id: str) -> str:
+    """Return why a finished run did nothing, or "" if a step ran or a result was reused."""
+    if db.execute(_HAS_WORK, (run_id,)).fetchone()[0]:
+        return ""
+    return describe(db.execute(_TASKS, (run_id,)))
+
+
+def describe(reasons: Iterable[tuple[str, str]]) -> str:
+    """Build the reason of an empty run from the name of each task and the reason why the task ran no step."""
+    tasks = [f"task {name!r}: {reason or 'all steps were skipped'}" for name, reason in reasons]
+    more = f"; and {len(tasks) - _TASKS_NAMED_MAX} more" if len(tasks) > _TASKS_NAMED_MAX else ""
+    return f"no step ran and nothing was reused: {'; '.join(tasks[:_TASKS_NAMED_MAX])}{more}"[: limits.REASON_CHARS_MAX]

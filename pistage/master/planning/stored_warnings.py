@@ -1,0 +1,36 @@
+"""Adds the warnings about a pipeline file to its plan, so that they are stored with the run and its retries."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.definition import Finding, Planned
+from pistage.core.definition.document.findings import IGNORED_KEY_CODES
+from pistage.core.plans.plan import PlanWarning
+from pistage.core.values.lines import short_line
+from pistage.value import replace
+
+_DROPS_WORK: Final = IGNORED_KEY_CODES | {"nested-key", "joined-items", "dep-wins"}
+
+
+def with_warnings(planned: Planned) -> Planned:
+    """Copy the findings into the plan. If there are too many, prefer those about ignored keys and count the rest."""
+    findings = sorted(planned.findings, key=lambda finding: finding.code not in _DROPS_WORK)
+    warnings = [_shorten(finding) for finding in findings[: limits.RUN_WARNINGS_MAX]]
+    if len(findings) > len(warnings):
+        message = "the run has more warnings than are stored"
+        warnings.append(PlanWarning(code="more-warnings", message=message, hint="pistage lint lists them"))
+    return replace(planned, plan=replace(planned.plan, warnings=tuple(warnings)))
+
+
+def _shorten(finding: Finding) -> PlanWarning:
+    return PlanWarning(
+        code=finding.code,
+        message=short_line(finding.message, limits.WARNING_CHARS_MAX),
+        hint=finding.hint and short_line(finding.hint, limits.WARNING_CHARS_MAX),
+        path=short_line(finding.path, limits.WARNING_CHARS_MAX),
+        line=finding.line,
+        column=finding.column,
+        action=finding.action and short_line(finding.action, limits.WARNING_CHARS_MAX),
+    )

@@ -1,0 +1,106 @@
+"""Commands and guards in a place where they have no effect are errors; harmless keys are not."""
+
+import json
+
+import pytest
+
+from pistage.core.definition import lint, make_plan
+from tests.support.core.definition.documents import library
+
+ACTIONS = library({"Greet": "name: Greet\nwith: {who: world}\nrun: echo {{ .who }}\n"})
+
+
+def task(*lines: str) -> str:
+    """Build a file whose task has these lines, starting on line 5."""
+    return "name: CI\ntasks:\n  first: {run: make}\n  second:\n" + "".join(f"    {line}\n" for line in lines)
+
+
+def pipeline(**keys: object) -> str:
+    return json.dumps({"name": "CI", "pipelineTasks": [{"name": "a", "steps": [{"image": "i"}], **keys}]})
+
+
+LOST = [
+    (task("run: make", "licences:", "  run: exit 1"), 6),
+    (task("run: make", "licences:", "- dep: Greet"), 6),
+    (task("run: make", "licences: ./check.sh"), 6),
+    (task("run: make", "licences: [exit 1]"), 6),
+    (task("run: make", "extra: {deep: [{deeper: {steps: [{run: x}]}}]}"), 6),
+    (task("run: make", "options: {approve: true}"), 6),
+    (task("run: make") + "licences:\n  run: exit 1\n", 6),
+    (task("run: make") + "reports:\n  run: exit 1\n", 6),
+    (task("run: make") + "description:\n  run: exit 1\n", 7),
+    (task("run: make") + ".unused: &unused {run: exit 1}\n", 6),
+    (task("<<: &base {run: make}", "licences: {<<: *base}"), 6),
+    (task("run: make", "deploy: production"), 6),
+    (task("run: make", "resue: true"), 6),
+    (task("- run: make", "  need: first"), 6),
+    (task("run: make", "resources:", "  cpus: 1", "  needs: first"), 8),
+    (task("run: make", "services:", "  db:", "    image: postgres", "    when: failure"), 9),
+    (task("run: make", "env:", "  A: b", "  deploys: production"), 8),
+    (task("run: make", "secrets:", "  A: b", "  deploys: production"), 8),
+    (task("run: make", "artifacts:", "  a: b", "  deploys: production"), 8),
+    (task("run: make", "matrix:", "  a: [b]", "  needs: [first]"), 8),
+    (task("run: make", "matrix:", "  include:", "  - a: b", "    approve: true"), 9),
+    (task("run: make", "with:", "  a: b", "  licences: {run: exit 1}"), 8),
+    (task("dep: Greet", "with:", "  who: you", "  approve: true"), 8),
+    (task("run: |", "  ./deploy.sh", "  when: .ref == 'main'"), 7),
+    (task("run:", "  echo one", "  - exit 1"), 6),
+    (task("run:", "- echo one", "  - exit 1"), 6),
+    (task("- dep: Greet", "  run: exit 1"), 6),
+    (pipeline(second={"steps": [{"image": "i"}]}), 1),
+    (pipeline(steps=[{"image": "i", "authConfig": {"username": "a", "command": "x"}}]), 1),
+]
+HARMLESS = [
+    task("run: make", "owner: team a"),
+    task("run: make", "note: make sure that this stays fast"),
+    task("run: make", "gate: {by: [release]}"),
+    task("run: make", "extra: {x-old: {run: make}}"),
+    task("run: make", "resources: {cpus: 1, name: small}"),
+    task("run: make") + "defaults: {run: {shell: bash}}\n",
+    "name: CI\n.base: &base {run: make}\ntasks: {a: {<<: *base}}\n",
+    "name: CI\nshared: {base: &base [{run: make}]}\ntasks: {a: *base}\n",
+    pipeline(owner="team a"),
+]
+CORRECT = [
+    task("run: make", "x-old: {run: make}"),
+    task("run: make", "env: {'when': now}"),
+    task("run: echo $deploys", "env: {deploys: 3}"),
+    task("run: echo $PISTAGE_MATRIX_NEEDS", "matrix: {needs: [a, b]}"),
+    task("run: |", "  cat <<EOF", "  when: now", "  EOF"),
+    task("run: |", "  echo '", "  run: x", "  '"),
+    task("image: plugin", "settings: {paths: a, script: b}"),
+]
+
+
+@pytest.mark.parametrize(("text", "line"), LOST)
+def test_lost_work_is_an_error_and_a_warning_in_a_stored_definition(text: str, line: int) -> None:
+    assert [one.line for one in lint(text, actions=ACTIONS).errors] == [line]
+    stored = make_plan(text, actions=ACTIONS, is_stored=True, rejects_unknown_keys=True)
+    assert line in [one.line for one in stored.findings]
+
+
+@pytest.mark.parametrize("text", HARMLESS)
+def test_a_harmless_key_is_a_warning_and_an_error_in_a_strict_project(text: str) -> None:
+    (warning,) = make_plan(text, actions=ACTIONS).findings
+    assert [one.path for one in lint(text, actions=ACTIONS, rejects_unknown_keys=True).errors] == [warning.path]
+
+
+@pytest.mark.parametrize("text", CORRECT)
+def test_intended_names_and_data_have_no_findings(text: str) -> None:
+    assert make_plan(text, actions=ACTIONS, rejects_unknown_keys=True).findings == ()
+
+
+@pytest.mark.parametrize(
+    ("text", "line"),
+    [
+        (task("run: make", "env:", "  A: b", "  timeout: 1m"), 8),
+        (task("command:", "- make", "  check"), 6),
+        (task("language: python", "script: |", "  print(1)", "  when: always"), 8),
+    ],
+)
+def test_an_ambiguous_line_gets_a_warning(text: str, line: int) -> None:
+    assert {one.line for one in make_plan(text, actions=ACTIONS).findings} == {line}
+
+
+def test_many_harmless_keys_do_not_hide_a_task() -> None:
+    assert lint(task("run: make", *(f"key{n}: a" for n in range(100)), "licences: {run: x}"), actions=None).errors

@@ -1,0 +1,41 @@
+"""A damaged pipeline file is rejected, does the same as before, or has a warning that names the line."""
+
+from collections import Counter
+from random import Random
+
+import pytest
+
+from pistage.core.definition.document import fields
+from tests.support import nightly
+from tests.support.core.definition.damage import classify, evaluate, generate, mutations, written_files
+
+
+def try_mutations(text: str, rng: Random, count: int) -> tuple[Counter[str], list[str]]:
+    """Return how often each result occurred, and the damaged files that violate the property."""
+    original, damaged = evaluate(text), list(mutations(text, rng))
+    assert original is not None
+    results = [(classify(original, one), one.text) for one in rng.sample(damaged, min(count, len(damaged)))]
+    return Counter(result for result, _ in results), [text for result, text in results if result == "silent"]
+
+
+def test_damaged_examples_lose_nothing_silently() -> None:
+    files, total = written_files(), Counter[str]()
+    for name, text in files.items():
+        counts, silent = try_mutations(text, Random(name), nightly.seeds(3, 10_000))
+        assert silent == [], name
+        total += counts
+    assert len(files) > 80 and total["error"] > 100 and total["same"] > 20
+
+
+@pytest.mark.parametrize("seed", range(nightly.seeds(8, 100)))
+def test_damaged_generated_files_lose_nothing_silently(seed: int) -> None:
+    counts, silent = try_mutations(generate(seed), Random(seed), nightly.seeds(60, 10_000))
+    assert silent == []
+    assert counts["error"] > 10
+
+
+def test_the_property_detects_a_missing_check(monkeypatch: pytest.MonkeyPatch) -> None:
+    text = "on: push\ntasks:\n  a:\n    run: make\n    env:\n      A: b\n    deploys: production\n"
+    assert try_mutations(text, Random(0), 10_000)[1] == []
+    monkeypatch.setattr(fields, "check_values", lambda *_: None)
+    assert text.replace("deploys", "  deploys") in try_mutations(text, Random(0), 10_000)[1]

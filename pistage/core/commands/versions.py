@@ -66,6 +66,8 @@ DIGESTS_SINCE: Final = 6
 INTERVALS_SINCE: Final = 6
 #: From this version on, plans have warnings, and a local run without any executed step fails.
 WARNINGS_SINCE: Final = 6
+#: From this version on, a deployment fails if one of its matrix jobs does, even with `may_fail`.
+PARTIAL_DEPLOYMENTS_SINCE: Final = 6
 #: The version in which a kind of command was added, if it is not the first.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 

@@ -31,7 +31,7 @@ _OF_VERDICTS = (
         "a-skip-is-a-pass",
         "paths compares with the push before, whatever became of that: a reworded red commit is green",
         _RESULTS,
-        'has_passed=bool(row["has_passed"])',
+        'has_passed=bool(row["has_passed"]) and row["task"] not in unsuccessful[row["run_id"]]',
         "has_passed=True",
     ),
     _mutant(
@@ -387,10 +387,76 @@ _OF_REUSE = (
         "misses-ignore-max-parallel", "each job that misses is queued at once", _HITS, "if row[1] is None:", "if True:"
     ),
 )
-MUTANTS = (*_OF_VERDICTS, *_OF_DEPLOYMENTS, *_OF_REUSE)
+_OF_PIPELINES = (
+    _mutant(
+        "a-supplier-never-changes",
+        "`paths` ignores the files of a supplier without `paths`",
+        _SKIPS,
+        "return changes[commit].reason_to_skip(files)",
+        "return name not in filters or changes[commit].reason_to_skip(files)",
+    ),
+    _mutant(
+        "reuse-hides-the-date",
+        "a task with `reuse` does not get the date of a scheduled run",
+        "core.reuse.dates",
+        "if time is None:",
+        "if True:",
+    ),
+    _mutant(
+        "the-date-is-not-keyed",
+        "a run reuses the result of another date",
+        "master.reuse.inputs",
+        "dates=self._dates_of(task)",
+        "dates={}",
+    ),
+    _mutant(
+        "a-failure-ends-one-key",
+        "a result outlasts a failure with other parameters",
+        _LEFT,
+        "tx.db.execute(_WITH_FILES, (files_key,))",
+        "tx.db.execute(_WITH_KEY, tx.db.execute(_KEYED, task.id).fetchone()[:1])",
+    ),
+    _mutant(
+        "a-retried-failure-leaves-a-result",
+        "a task that passes on its retry is reused",
+        _LEFT,
+        "        tx.db.execute(_INCOMPLETE, task.id)",
+        "        pass",
+    ),
+    _mutant(
+        "a-failed-matrix-job-passes",
+        "`paths` skips a matrix whose job with `may_fail` has failed",
+        _RESULTS,
+        ' and row["task"] not in unsuccessful[row["run_id"]]',
+        "",
+    ),
+    _mutant(
+        "a-failed-supplier-counts",
+        "`paths` skips a task that has passed without its supplier's data",
+        _SKIPS,
+        "last.unsuccessful.isdisjoint(required_for(one.task))",
+        "True",
+    ),
+    _mutant(
+        "a-default-skips-a-producer",
+        "a task runs without an artifact, because a default output has skipped its producer",
+        _SKIPS,
+        " or _may_run_without(user, source)",
+        "",
+    ),
+    _mutant(
+        "half-a-deployment-succeeds",
+        "a deployment is listed as succeeded although one of its matrix jobs has failed",
+        _ROWS,
+        "if is_judged_by_jobs and",
+        "if False and",
+    ),
+)
+MUTANTS = (*_OF_VERDICTS, *_OF_DEPLOYMENTS, *_OF_REUSE, *_OF_PIPELINES)
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
-#: Of those that need histories with deployments or with reuse.
-MODES = {mutant.name: "deploys" for mutant in _OF_DEPLOYMENTS} | {mutant.name: "reuse" for mutant in _OF_REUSE}
+_BY_MODE = {"deploys": _OF_DEPLOYMENTS, "reuse": _OF_REUSE, "pipelines": _OF_PIPELINES}
+#: Of those that need histories with deployments, reuse or generated pipelines.
+MODES = {mutant.name: mode for mode, chosen in _BY_MODE.items() for mutant in chosen}
 #: Seeds that showed those which the first few do not: tried first, and for nothing once the program has changed enough.
 SHOWN_BY: dict[str, int] = {
     "a-skip-is-a-pass": 2,
@@ -402,4 +468,9 @@ SHOWN_BY: dict[str, int] = {
     "a-lost-environment-is-new": 3,
     "an-unrun-holder-counts": 4,
     "a-newer-run-is-reused": 6,
+    "a-supplier-never-changes": 5,
+    "reuse-hides-the-date": 1,
+    "the-date-is-not-keyed": 1,
+    "a-failure-ends-one-key": 4,
+    "a-retried-failure-leaves-a-result": 4,
 }

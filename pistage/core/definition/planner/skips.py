@@ -32,6 +32,7 @@ class LastResult(Frozen):
     definitions: Set[str]
     has_passed: bool  # it has succeeded, and nobody had a shell in the run
     was_not_needed: bool = False  # its condition was false while the run went on, and nobody had a shell in the run
+    unsuccessful: Set[str] = frozenset()  # the tasks of the run that have not succeeded, unless they were not needed
 
 
 def fingerprints_of(plan: Plan, paths: Mapping[str, NameFilter]) -> tuple[Fingerprint, ...]:
@@ -72,7 +73,10 @@ def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str
     holding = _holding(plan, flow, filters, results, since)
     passed = {name for name in holding.keys() & filters.keys() if holding[name].has_passed}
     needed = {one.task for one in plan.fingerprints} - holding.keys() - {WHOLE_FILE}
-    needed |= {source for name in flow.tasks.keys() - passed for source in flow.files[name] if source in filters}
+    taken = (
+        (flow.tasks[source], flow.tasks[name]) for name in flow.tasks.keys() - passed for source in flow.files[name]
+    )
+    needed |= {source.name for source, user in taken if source.name in filters or _may_run_without(user, source)}
     skipped = {name: holding[name] for name in passed - needed - flow.all_sources_of(needed)}
     reasons = {one.task: skip_reason_of(one, skipped[one.task]) for one in plan.fingerprints if one.task in skipped}
     tasks = [replace(one, skip_reason=reasons[one.name]) if one.name in reasons else one for one in plan.tasks]
@@ -106,10 +110,17 @@ def _holding(
         """A task without `paths` runs in any case, so only the files of its sources count."""
         return flow.all_sources_of({name} - {WHOLE_FILE}) | ({name} & filters.keys())
 
+    def required_for(name: str) -> frozenset[str]:
+        """Return the tasks that must have succeeded too. With `may_fail` or `when: always`, a result outlasts them."""
+        if name == WHOLE_FILE:
+            return flow.all_sources_of(flow.tasks) | {task.name for task in flow.tasks.values() if task.deploys}
+        return flow.all_sources_of({name})
+
     return {
         one.task: last
         for one in plan.fingerprints
         if (last := _of_same_definition(one, results))
+        and last.unsuccessful.isdisjoint(required_for(one.task))
         and all(is_unchanged(last.commit, name) for name in sorted(compared_for(one.task)))
     }
 
@@ -198,6 +209,17 @@ def _last_with(volume: str, task: Task, tasks: Mapping[str, Task]) -> Iterator[s
         elif before is not None:
             waiting += (new := set(before.needs) - seen)
             seen |= new
+
+
+def _may_run_without(task: Task, source: Task) -> bool:
+    """Return whether a default output can skip `source` while `task` still runs."""
+    selectors = _selectors_of(source)
+    return bool(selectors) and not selectors <= _selectors_of(task)
+
+
+def _selectors_of(task: Task) -> set[str]:
+    """Return the tasks whose outputs decide whether a task runs, or which matrix jobs it has."""
+    return _read_by([one for one in task.late if one.kind in {LateKind.WHEN, LateKind.MATRIX} and not one.at])
 
 
 def _read_by(late: Sequence[LateValue]) -> set[str]:

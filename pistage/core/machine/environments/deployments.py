@@ -10,7 +10,9 @@ from typing import Final
 
 from pistage.core import commands as c
 from pistage.core import limits
+from pistage.core.commands import versions
 from pistage.core.machine import meta
+from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.model import State
 from pistage.core.plans.plan import Plan
@@ -78,6 +80,9 @@ _END: Final = f"""
 UPDATE deployment SET state = IIF(state = 'planned', 'skipped', ?), reason = ?, finished_at = ?, is_stale = 0
 WHERE run_id = ? AND position = ? AND (state IN {WAITING} OR state IN ('planned', 'running'))
 RETURNING project, environment, begun
+"""
+_FAILED_JOB: Final = """
+SELECT name FROM task WHERE run_id = ? AND leg_of = ? AND state IN ('failed', 'lost') ORDER BY position LIMIT 1
 """
 _HAS_RUN: Final = "SELECT 1 FROM task WHERE run_id = ?1 AND ?2 IN (position, leg_of) AND attempts > 0"
 # Not for the holder in a backup, which may have run since.
@@ -193,7 +198,11 @@ def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reas
     """End the deployment of a task, if it has one that has not ended. That releases its lock.
 
     A holder that never ran has changed nothing, so it leaves the history, and verdicts that relied on it are void.
+    A matrix that succeeds only because of `may_fail` is a failed deployment.
     """
+    is_judged_by_jobs = state is State.SUCCEEDED and command_version(tx.db) >= versions.PARTIAL_DEPLOYMENTS_SINCE
+    if is_judged_by_jobs and (job := tx.db.execute(_FAILED_JOB, key.id).fetchone()) is not None:
+        state, reason = State.FAILED, f"the matrix job {job[0]!r} failed"
     for project, environment, begun in tx.db.execute(_END, (state, reason, tx.at, *key.id)).fetchall():
         if begun is not None:
             tx.has_due_tasks = True

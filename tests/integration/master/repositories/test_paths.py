@@ -17,6 +17,7 @@ uses:
 """
 OF_FILE = "on: {push: true, pull_request: true, paths: [src]}\nimage: alpine\nuses:\n  test: {run: make}\n"
 DOCS = {"docs/a": "1"}
+GO = ".needs.api.outputs.go == 'yes'"
 
 
 async def test_a_task_is_skipped_once_it_has_passed_and_names_that_run(tmp_path: Path) -> None:
@@ -156,6 +157,42 @@ async def test_a_task_runs_if_it_has_not_passed_with_what_its_source_makes_now(t
         await ci.push(DOCS)
         assert await ci.push({"web/a": "1"}, message="quick") == ["web"]
         assert await ci.push({"docs/a": "2"}) == ["e2e", "web"]
+
+
+async def test_a_matrix_has_not_passed_if_a_job_that_may_fail_has_failed(tmp_path: Path) -> None:
+    text = PARTS + "  test: {paths: [api], matrix: {n: [1, 2]}, may_fail: true, run: test}\n"
+    async with a_checked(tmp_path, text) as ci:
+        await ci.push(DOCS, fails=["test:2"])
+        assert await ci.push({"docs/a": "2"}) == ["test:1", "test:2"]
+        assert await ci.push({"docs/a": "3"}) == []
+
+
+@pytest.mark.parametrize(("of_web", "of_pack"), [("may_fail: true, ", ""), ("", "when: always, ")])
+async def test_a_pass_after_a_failed_supplier_does_not_count(tmp_path: Path, of_web: str, of_pack: str) -> None:
+    text = PARTS.replace("run: make web}", f"{of_web}run: make web, artifacts: {{out: out}}}}")
+    text += f"  pack: {{paths: [pack], {of_pack}needs: [web], files: {{in/: web.out}}, run: pack}}\n"
+    async with a_checked(tmp_path, text) as ci:
+        assert await ci.push(DOCS, fails=["web"]) == ["api", "pack", "web"]
+        assert await ci.push({"docs/a": "2"}) == ["pack", "web"]
+        assert await ci.push({"docs/a": "3"}) == []
+
+
+async def test_a_file_is_not_skipped_after_a_failed_deployment_that_may_fail(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, OF_FILE + "  ship: {deploys: production, may_fail: true, run: ship}\n") as ci:
+        await ci.push(DOCS, fails=["ship"])
+        assert await ci.push({"docs/a": "2"}) == ["ship", "test"]
+        assert await ci.push({"docs/a": "3"}) == []
+
+
+@pytest.mark.parametrize("condition", ["", f"when: {GO}, "])
+async def test_a_task_runs_if_its_output_selects_the_producer_of_needed_files(tmp_path: Path, condition: str) -> None:
+    text = PARTS.replace("[api], ", "[api], outputs: {go: {default: 'yes'}}, ") + (
+        f"  build: {{needs: [api], when: {GO}, reuse: {{paths: [api]}}, artifacts: {{out: out}}, run: build}}\n"
+        f"  ship: {{needs: [api, build], {condition}files: {{in/: build.out}}, run: ship}}\n"
+    )
+    async with a_checked(tmp_path, text) as ci:
+        await ci.push(DOCS)
+        assert await ci.push({"docs/a": "2"}) == (["build", "ship"] if condition else ["api", "build", "ship"])
 
 
 async def test_late_values_do_not_keep_a_task_from_being_skipped(tmp_path: Path) -> None:

@@ -27,6 +27,13 @@ FROM task_result AS result JOIN run ON run.id = result.run_id
 LEFT JOIN task ON task.run_id = result.run_id AND task.position = result.position
 WHERE result.repository_id = ?1 AND result.ref = ?2 AND result.file = ?3 AND result.key = ''
 """
+# A matrix succeeds even if jobs with `may_fail` have failed, so each job counts under the name of its matrix.
+_UNSUCCESSFUL: Final = """
+SELECT planned.name FROM task
+JOIN task AS planned ON planned.run_id = task.run_id AND planned.position = COALESCE(task.leg_of, task.position)
+WHERE task.run_id = ? AND task.state != 'succeeded'
+AND NOT (task.state = 'skipped' AND (task.is_skip_planned OR task.run_when = 'failure'))
+"""
 _LAST_PASSES: Final = """
 SELECT task, commit_id, patterns FROM last_pass
 WHERE repository_id = ? AND ref = ? AND (ref != '' OR project = ?) AND pipeline = ? AND key = ?
@@ -75,14 +82,19 @@ async def last_results(
 
 async def _of_ref(snapshot: Snapshot, repository_id: str, ref: str, git: GitFacts) -> dict[str, LastResult]:
     rows = await snapshot.rows(_LAST, (repository_id, ref, git.file, git.is_untrusted))
+    unsuccessful = {
+        run_id: frozenset(name for (name,) in await snapshot.rows(_UNSUCCESSFUL, (run_id,)))
+        for run_id in {row["run_id"] for row in rows}
+    }
     return {
         row["task"]: LastResult(
             run_id=row["run_id"],
             title=row["title"],
             commit=row["commit_id"],
             definitions=frozenset(json.loads(row["definitions"])),
-            has_passed=bool(row["has_passed"]),
+            has_passed=bool(row["has_passed"]) and row["task"] not in unsuccessful[row["run_id"]],
             was_not_needed=bool(row["was_not_needed"]),
+            unsuccessful=unsuccessful[row["run_id"]],
         )
         for row in rows
     }

@@ -138,6 +138,20 @@ async def test_a_matrix_holds_one_lock_and_is_superseded_as_a_whole(shop: Deploy
     assert shop.states("r4") == {"ship": "pending", "ship:a": "queued", "ship:b": "queued"}
 
 
+@pytest.mark.parametrize(
+    ("version", "end"), [(5, ("succeeded", "")), (6, ("failed", "the matrix job 'ship:b' failed"))]
+)
+async def test_a_deployment_fails_with_a_matrix_job_that_may_fail(
+    shop: DeployingCluster, version: int, end: tuple[str, str]
+) -> None:
+    shop.apply(c.RaiseVersion(at=1, command_version=version))
+    await start(shop, "r1", ship(matrix=Matrix(lists=(("n", '["a", "b"]'),)), may_fail=True))
+    await finish(shop, "r1", "ship:a")
+    await finish(shop, "r1", "ship:b", FAILED)
+    assert shop.run()[0] == "succeeded"
+    assert shop.db.execute("SELECT state, reason FROM deployment").fetchall() == [end]
+
+
 async def test_a_partial_retry_does_not_rely_on_a_deployment_that_was_replaced(shop: DeployingCluster) -> None:
     async def kept() -> tuple[str, ...]:
         async with shop.snapshot() as snapshot:

@@ -31,4 +31,6 @@ whole     a hit has its artifacts with all their blocks, until somebody removes 
 hit       a task with such a result is a hit, unless its run is a retry, scheduled or fresh
 late      a decision changes no task that was cancelled or decided since its key was read
 parallel  misses keep to `max_parallel`
+
+Histories with `--pipelines` also generate the pipelines; see `generated`.
 """

@@ -94,6 +94,38 @@ REUSED_BY_60 = {
     "output kept": 750,
     "run removed": 20,
 }
+GENERATING_SEEDS = nightly.seeds(6, 120)
+#: The same for 120 seeds with generated pipelines.
+GENERATED_BY_120 = {
+    "backfill": 35,
+    "cache restored": 700,
+    "date in a reusable task": 110,
+    "deployment": 300,
+    "environment compared": 180,
+    "environment compared after a skip": 10,
+    "expected: a rollback deploys the same contents": 5,
+    "expected: a test of a deployment is reused or skipped": 5,
+    "green": 1_200,
+    "hit": 700,
+    "hit in a follower": 250,
+    "inputs compared": 3_000,
+    "past day": 45,
+    "result ended by a failure": 100,
+    "retry": 90,
+    "rollback": 18,
+    "run cancelled": 35,
+    "run failed": 120,
+    "run succeeded": 1_300,
+    "scheduled run": 50,
+    "skip": 350,
+    "skip behind a supplier": 80,
+}
+#: Faults of release 0.4.0 that appear only where two keys meet, with the invariant that each one violates.
+WHERE_KEYS_MEET = {
+    "a-supplier-never-changes": "skip",
+    "reuse-hides-the-date": "inputs",
+    "a-failure-ends-one-key": "failure",
+}
 #: The three ways in which release 0.3.0 let broken commits be merged.
 OF_THE_RELEASE = ("a-skip-is-a-pass", "the-newest-ref-wins", "a-shell-passes")
 
@@ -119,6 +151,19 @@ def test_a_run_with_reuse_equals_a_fresh_run() -> None:
     assert nightly.idle(report.reached, REUSED_BY_60, REUSING_SEEDS / 60) == {}
 
 
+@pytest.mark.timeout(nightly.seeds(900, 14_400))
+def test_generated_pipelines_agree_with_the_reference_interpreter() -> None:
+    report = runs.run(range(GENERATING_SEEDS), mode="pipelines")
+    assert report.failures == []
+    assert nightly.idle(report.reached, GENERATED_BY_120, GENERATING_SEEDS / 120) == {}
+
+
+def test_the_reference_interpreter_imports_nothing_of_pistage() -> None:
+    code = "import sys, tests.support.commits.generated.reference; print([m for m in sys.modules if 'pistage' in m])"
+    done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True)
+    assert done.stdout == "[]\n"
+
+
 def test_the_modelled_listing_is_that_of_git(tmp_path: Path) -> None:
     forge = SimForge(tmp_path, ForgeKind.GITEA)
     *_, contents = builds.near_misses(builds.building_contents(Random(0)))
@@ -126,7 +171,7 @@ def test_the_modelled_listing_is_that_of_git(tmp_path: Path) -> None:
     assert forge.list_files(commit) == subprocess.run(command, env=ENVIRONMENT, capture_output=True, check=True).stdout
 
 
-@pytest.mark.parametrize("mode", ["", *nightly.only("deploys", "reuse")])
+@pytest.mark.parametrize("mode", ["", *nightly.only("deploys", "reuse", "pipelines")])
 def test_a_seed_plays_the_same_history_twice(mode: str) -> None:
     assert runs.run([1], events=100, mode=mode) == runs.run([1], events=100, mode=mode)
 
@@ -137,9 +182,12 @@ def test_a_mutant_still_stands_in_the_source(mutant: mutants.Mutant) -> None:
     compile(mutating.mutated(mutating.source_of(module).read_text(encoding="utf-8"), [(old, new)]), module, "exec")
 
 
-@pytest.mark.parametrize("name", mutants.BY_NAME if nightly.IS_NIGHTLY else (*OF_THE_RELEASE, "names-are-not-keyed"))
+@pytest.mark.parametrize(
+    "name", mutants.BY_NAME if nightly.IS_NIGHTLY else (*OF_THE_RELEASE, *WHERE_KEYS_MEET, "names-are-not-keyed")
+)
 def test_every_mutant_is_killed(name: str) -> None:
     command = [sys.executable, "-m", "tests.support.commits", "--mutant", name]
     command += ["--invariant", "green"] if name in OF_THE_RELEASE else []
+    command += ["--invariant", WHERE_KEYS_MEET[name]] if name in WHERE_KEYS_MEET else []
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=1_700, check=False)
     assert (done.returncode, "\nseed " in done.stdout) == (1, True), done.stdout + done.stderr

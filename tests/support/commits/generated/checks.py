@@ -21,6 +21,7 @@ EXPECTED = frozenset(
         "a test of a deployment is reused or skipped",
         "a test passes against a later deployment",
         "a rollback deploys the same contents",
+        "a rollback repeats a failed supplier, and deploys new contents",
         "cancel-old stops a running deployment",
     }
 )
@@ -39,6 +40,8 @@ class ObservedRun:
     ref: str = ""
     is_untrusted: bool = False
     rolls_back: str = ""
+    earlier: ObservedRun | None = None  # set for a rollback, and for its retries
+    kept: frozenset[str] = frozenset()  # the tasks of `earlier` that it keeps, at least in part
     state: str = ""  # once it has ended
     skipped: frozenset[str] = frozenset()  # by `paths`
     omitted: frozenset[str] = frozenset()  # deployments before the one that a rollback repeats
@@ -51,9 +54,13 @@ class ObservedRun:
         """Its concurrency group. Untrusted runs have groups of their own, which are not checked."""
         return "" if self.is_untrusted else self.request.pipeline.group.replace("{{ .git.ref }}", self.ref)
 
-    def reference(self, *, is_dated: bool = True) -> ReferenceRun:
+    def reference(self, *, is_dated: bool = True, has_skips: bool = True) -> ReferenceRun:
+        """Interpret the run, optionally without its date, or without the skips by `paths`."""
         request = self.request if is_dated else replace(self.request, date="")
-        return _interpret(request, self.skipped | self.omitted, frozenset(self.forced.items()))
+        earlier = self.earlier.reference(is_dated=is_dated).jobs if self.earlier else {}
+        kept = frozenset(one for one in earlier.items() if one[0].partition(":")[0] in self.kept)
+        skipped = self.omitted | self.skipped if has_skips else self.omitted
+        return _interpret(request, skipped, frozenset(self.forced.items()), kept)
 
     def files_of(self, job: str) -> object:
         """Identify a job together with its checkout."""
@@ -113,12 +120,9 @@ class PipelineOracle(Oracle):
         wanted, task = self._wanted(run, job), run.request.pipeline.task_of(job)
         if steps != wanted.steps or [one.cache_key for one in steps] != [one.cache_key for one in wanted.steps]:
             raise Violation("inputs", f"{job} of {run} gets {steps}, not {wanted.steps}")
-        if run.skipped and (
-            unskipped := _interpret(run.request, run.omitted, frozenset(run.forced.items())).jobs.get(job)
-        ):
-            places = dict(unskipped.steps[0].artifacts).keys() - dict(steps[0].artifacts)
-            if lacking := {place.partition("/")[0] for place in places} - {task.found_of}:  # its `when` handles that
-                raise Violation("files", f"{job} of {run} lacks the artifacts of {lacking}; skipped: {run.skipped}")
+        unskipped = run.reference(has_skips=False).jobs.get(job, wanted)
+        if lacking := dict(unskipped.steps[0].artifacts).keys() - dict(steps[0].artifacts):
+            raise Violation("files", f"{job} of {run} lacks the artifacts of {lacking}; skipped: {run.skipped}")
         run.executed.add(job)
         self.reached["inputs compared"] += 1
         self.reached["date in a reusable task"] += bool(run.request.date and task.reuse and "--dated" in task.options)
@@ -211,7 +215,8 @@ class PipelineOracle(Oracle):
 
     def check_deployed(self, request: RunRequest, run: ObservedRun | None) -> None:
         """Check the environments after a push to main has succeeded, or after `paths` has skipped its file."""
-        fresh, actual = _interpret(request), run.reference().jobs if run else {}
+        fresh = run.reference(has_skips=False) if run else _interpret(request)
+        actual = run.reference().jobs if run else {}
         for task in (one for one in request.pipeline.tasks if one.deploys):
             for name, job in fresh.jobs_of(task.name).items():
                 deployed = self._environments.get(task.deploys, {}).get(name)
@@ -219,6 +224,12 @@ class PipelineOracle(Oracle):
                 if wanted.state == "succeeded" and deployed != wanted.steps:
                     raise Violation("deployed", f"after {run}, {task.deploys} has {deployed}, not {wanted.steps}")
                 self.reached["environment compared" + " after a skip" * (name not in actual)] += 1
+
+    def check_success(self, run: ObservedRun, task: str) -> None:
+        """Check a deployment that its environment's history lists as succeeded."""
+        states = {name: job.state for name, job in run.reference().jobs_of(task).items()}
+        if set(states.values()) != {"succeeded"}:
+            raise Violation("deployed", f"{run} is listed as deployed, but its jobs have ended as {states}")
 
     def report_known(self, fault: str, where: str) -> None:
         if fault not in EXPECTED:
@@ -232,6 +243,10 @@ class PipelineOracle(Oracle):
                 self.report_known("a rollback deploys the same contents", f"{job} of {run}")
             if run.request.pipeline.task_of(job).name != next(iter(jobs), "").partition(":")[0]:
                 jobs.clear()
+        if run.rolls_back == environment and run.earlier is not None:
+            original = run.earlier.reference().jobs.get(job)
+            if original is None or original.steps != run.reference().jobs[job].steps:
+                self.report_known("a rollback repeats a failed supplier, and deploys new contents", f"{job} of {run}")
         jobs[job], self._deployed_by[environment] = None, run
         self.reached["deployment"] += 1
 
@@ -244,6 +259,9 @@ class PipelineOracle(Oracle):
 
 @lru_cache(maxsize=256)
 def _interpret(
-    request: RunRequest, skipped: frozenset[str] = frozenset(), forced: frozenset[tuple[str, str]] = frozenset()
+    request: RunRequest,
+    skipped: frozenset[str] = frozenset(),
+    forced: frozenset[tuple[str, str]] = frozenset(),
+    kept: frozenset[tuple[str, JobResult]] = frozenset(),
 ) -> ReferenceRun:
-    return ReferenceRun(request, skipped, dict(forced))
+    return ReferenceRun(request, skipped, dict(forced), dict(kept))

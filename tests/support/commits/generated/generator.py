@@ -116,7 +116,7 @@ def _task(rng: Random, name: str, earlier: Sequence[str]) -> GeneratedTask:
         waits_for=tuple(one for one in earlier if chance(0.2)),
         artifacts_of=tuple(one for one in earlier if chance(0.4)),
         stamp_of=one_earlier(0.4),
-        found_of=one_earlier(0.2),
+        found_of=one_earlier(0.3),
         shards_of=one_earlier(0.15),
     )
 
@@ -124,7 +124,7 @@ def _task(rng: Random, name: str, earlier: Sequence[str]) -> GeneratedTask:
 def _step(rng: Random, *, is_first: bool) -> GeneratedStep:
     may_fail = rng.random() < 0.15
     return GeneratedStep(
-        command="false" if rng.random() < (0.15 if may_fail else 0.01) else rng.choice(("check", "test")),
+        command="false" if rng.random() < (0.15 if may_fail else 0.01) else rng.choice(("check", "publish")),
         when="" if is_first else rng.choice(("", "", "always", "failure", "strict", "not strict")),
         may_fail=may_fail,
         has_cache=rng.random() < 0.25,
@@ -170,9 +170,14 @@ def _made_valid(task: GeneratedTask, earlier: dict[str, GeneratedTask]) -> Gener
     # A task without `paths` that an output selects is skipped with its supplier, so it must not read other files.
     for supplier in (earlier[name] for name in (task.found_of, task.shards_of) if name and not task.has_paths):
         task = replace(task, reads=supplier.reads)
-    return replace(
-        task, steps=tuple(replace(one, has_cache=one.has_cache and not one.calls_action) for one in task.steps)
-    )
+    return replace(task, steps=tuple(_valid_step(step, task) for step in task.steps))
+
+
+def _valid_step(step: GeneratedStep, task: GeneratedTask) -> GeneratedStep:
+    if not step.calls_action:
+        return step
+    has_forbidden_effects = bool(task.reuse) and step.command == "publish"
+    return replace(step, has_cache=False, command="check" if has_forbidden_effects else step.command)
 
 
 def _with_valid_needs(task: GeneratedTask, earlier: dict[str, GeneratedTask]) -> GeneratedTask:

@@ -11,12 +11,12 @@ from random import Random
 
 from pistage.core.definition.document.declaration import KeySpec, Where
 from tests.support.commits.generated import generator
-from tests.support.commits.generated.models import Document, GeneratedPipeline
+from tests.support.commits.generated.models import Document, GeneratedPipeline, action_document
 
 _LEVELS = {"pipeline": Where.DEFINITION, "task": Where.TASK, "step": Where.STEP}
 _REASONS = {
     "It only describes the pipeline to readers.": "description title todo step.name",
-    "It is another spelling of a generated key.": "uses pipeline.with",
+    "It is another spelling of a generated key.": "uses",
     "It is another way to write a step's command, and the simulated agent runs only `run`.": """
         args command compat entrypoint file language requirements script settings shell stdin""",
     "It configures containers, which the simulated agent does not have.": """
@@ -37,7 +37,10 @@ LEFT_OUT = {name: reason for reason, names in _REASONS.items() for name in names
 #: Pairs that Pistage rejects in one task. They meet in a task and a task that it needs, or a pipeline that it follows.
 INCOMPATIBLE = {
     *(frozenset(("reuse", other)) for other in ("approve", "deploys")),
-    *(frozenset(("after", other)) for other in ("checkout", "dep", "deploys", "on", "paths", "schedule", "with")),
+    *(
+        frozenset(("after", other))
+        for other in ("checkout", "dep", "deploys", "effects", "on", "paths", "schedule", "with")
+    ),
 }
 
 
@@ -46,7 +49,7 @@ class KeyCoverage:
 
     def __init__(self, seeds: Iterable[int]) -> None:
         self.written: set[tuple[str, str]] = set()  # levels and names
-        self._together: set[frozenset[str]] = set()  # in one task, its steps and the top of its file
+        self._together: set[frozenset[str]] = set()  # in one task, its steps and action, and the top of its file
         self._adjacent: set[frozenset[str]] = set()
         for rng in map(Random, seeds):
             upstream = self._add(generator.generate_contents(rng).files[0], set())
@@ -87,6 +90,8 @@ class KeyCoverage:
 
     def _add_task(self, task: Document) -> set[str]:
         written = {("task", name) for name in task} | {("step", name) for step in task["steps"] for name in step}
+        if ("step", "dep") in written:
+            written |= {("pipeline", name) for name in action_document("")}
         self.written |= written
         return {name for _, name in written}
 

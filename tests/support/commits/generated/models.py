@@ -167,8 +167,12 @@ class GeneratedContents(Contents):
 
     @cached_property
     def _texts(self) -> dict[str, str]:
-        action = {"with": {"words": "check"}, "run": f"{{{{ .words }}}} {self.tool}"}
-        return super().texts() | {f".pistage/{ACTION}": json.dumps(action)}
+        return super().texts() | {f".pistage/{ACTION}": json.dumps(action_document(self.tool))}
+
+
+def action_document(tool: str) -> Document:
+    """Return the repository's action. It has effects if its command is `publish`."""
+    return {"with": {"words": "check"}, "effects": "'publish' in .words", "run": f"{{{{ .words }}}} {tool}"}
 
 
 def _output(task: str, name: str) -> str:

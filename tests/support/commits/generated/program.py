@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 #: Versions of a source file. A `bad` one fails every step that reads it. A `flawed` one builds, but taints the outputs
 #: and artifacts, which then fail a later step with `--verify`. A `sloppy` one fails only in strict mode.
 VERSIONS = ("good", "good with a comment", "better", "best", "sloppy", "flawed", "bad")
-#: The simulated clock stays in this year. The planner gives other runs the real date, which the program ignores.
+#: The simulated clock stays in this year. Runs for the present have a date in another year, which the program ignores.
 YEAR = 2020
 DATE, MODE, MATRIX = "PISTAGE_SCHEDULE_DATE", "PISTAGE_PARAM_MODE", "PISTAGE_MATRIX_N"
 _TAINT = "flawed-"

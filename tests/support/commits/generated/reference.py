@@ -60,18 +60,23 @@ class ReferenceRun:
     """The results of a run. With only a `request` it is a fresh run, in which nothing is skipped, reused or flaky.
 
     Tasks in `skipped` are omitted as if their condition were false. Jobs in `forced` end in the given state.
+    `kept` has the jobs of the tasks that a rollback keeps. It repeats only those that had failed.
     """
 
     request: RunRequest
     skipped: frozenset[str] = frozenset()
     forced: dict[str, str] = field(default_factory=dict)
+    kept: dict[str, JobResult] = field(default_factory=dict)
     jobs: dict[str, JobResult] = field(default_factory=dict, init=False)  # only those that start
     #: By task, what its dependents see: "ok", "failed" or "cancelled".
     outcomes: dict[str, str] = field(default_factory=dict, init=False)
 
     def __post_init__(self) -> None:
         for task in self.request.pipeline.tasks:
-            self.outcomes[task.name] = self._run_task(task)
+            kept = {name: job for name, job in self.kept.items() if name.partition(":")[0] == task.name}
+            is_kept = {job.state for job in kept.values()} == {"succeeded"}
+            self.jobs |= kept if is_kept else {}
+            self.outcomes[task.name] = "ok" if is_kept else self._run_task(task)
 
     @property
     def failures(self) -> list[str]:
@@ -95,10 +100,11 @@ class ReferenceRun:
             return "ok"
         for value in self._output(task.shards_of, "shards") if task.shards_of else task.values or ("",):
             name, job = f"{task.name}:{value}" if value else task.name, self._run_job(task, value)
+            job = self.kept[name] if name in self.kept and self.kept[name].state == "succeeded" else job
             self.jobs[name] = JobResult(self.forced.get(name, job.state), job.steps)
         states = {job.state for job in self.jobs_of(task.name).values()}
-        if "failed" in states:
-            return "ok" if task.may_fail else "failed"
+        if "failed" in states and not task.may_fail:
+            return "failed"
         return "cancelled" if "cancelled" in states else "ok"
 
     def _run_job(self, task: GeneratedTask, value: str) -> JobResult:

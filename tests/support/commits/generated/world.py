@@ -10,6 +10,7 @@ from dataclasses import replace
 from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from pistage import wire
 from pistage.core import commands as c
@@ -19,6 +20,7 @@ from pistage.core.model import Result, State
 from pistage.core.plans.git import BRANCHES
 from pistage.core.plans.reuse import ObservedInputs
 from pistage.errors import PistageError
+from pistage.master.planning import planner
 from pistage.master.state.queries import artifact_queries, assignment_queries, file_queries, run_queries
 from pistage.master.state.queries.repositories import environment_queries
 from tests.support.commits.builds import ArtifactModel
@@ -42,12 +44,14 @@ FROM task LEFT JOIN task_values USING (run_id, position) WHERE run_id = ? AND na
 _BESIDE_ROLLBACK = """
 SELECT name, is_skip_planned FROM task WHERE run_id = ? AND leg_of IS NULL AND reason LIKE 'this run only rolls back %'
 """
+_DEPLOYED = "SELECT task FROM deployment WHERE run_id = ? AND state = 'succeeded'"
 _HIT = "SELECT name, kept_from FROM task WHERE run_id = ? AND position = ? AND reuse_state = 'hit'"
 _RUNNING = "SELECT run_id, name FROM task WHERE state = 'running' AND attempt_id NOT NULL AND attempt_id != ?"
 _REQUESTS = """
 SELECT run_id, task FROM approval JOIN run ON id = run_id WHERE approval.state = 'waiting' ORDER BY run.rowid, task
 """
 _FIRST_DAY = datetime(program.YEAR, 1, 10, 12, tzinfo=UTC)
+_PRESENT_MS = int(datetime(program.YEAR + 1, 6, 1, tzinfo=UTC).timestamp()) * 1_000
 _DAY_MS = 86_400_000
 _LUCK_IF_MAY_FAIL = 0.7  # tasks get `may_fail` because they are flaky
 
@@ -72,14 +76,20 @@ class GeneratingWorld(World):
         self._cancelled: set[str] = set()  # runs that a user has cancelled
         self._last_rowid = 0
 
+    async def play(self, events: int) -> None:
+        """Play without the real clock: schedules start from it, and the follower of a push has it in its keys."""
+        present = mock.patch.object(planner, "now_ms", lambda: _PRESENT_MS)
+        with present, mock.patch.object(wire, "now_ms", self.leader.now_ms):
+            await super().play(events)
+
     def _actions(self) -> dict[Callable[[], object], float]:
         at_forge = {action: weight * 0.2 for action, weight in self.people.actions().items()}
-        users = {self.retry: 2, self.cancel: 0.7, self.start_by_hand: 1, self.roll_back: 0.7, self.decide: 3}
+        users = {self.retry: 2, self.cancel: 0.7, self.start_by_hand: 0.7, self.roll_back: 0.7, self.decide: 3}
         times = {self.pass_night: 1.2, self.run_past_day: 0.7, self.backfill: 0.5, self.edit_follower: 0.5}
         faults = {self.move_image: 0.3, self.change_leader: 0.7, self.upset_api: 0.3}
         checks = {self.release: 3, self.come_to_rest: 0.5, self.show: 0.5}
         return (
-            at_forge | users | times | faults | checks | {self.push_main: 1, self.look: 4, self.post: 3, self.work: 90}
+            at_forge | users | times | faults | checks | {self.push_main: 1, self.look: 4, self.post: 3, self.work: 180}
         )
 
     async def _begin_history(self) -> None:
@@ -123,6 +133,8 @@ class GeneratingWorld(World):
         old = self.oracle.runs[command.retry_of]
         run = replace(old, id=row["id"], title=row["title"], unsteady=set(), executed=set())
         run.rolls_back, run.state = command.rolls_back, ""
+        if command.rolls_back or old.earlier:
+            run.earlier, run.kept = old, frozenset(name.partition(":")[0] for name in command.kept)
         others = self.leader.rows(_BESIDE_ROLLBACK, run.id)
         run.omitted = frozenset(name for name, is_excused in others if is_excused)
         run.forced = {name: "cancelled" for name, is_excused in others if not is_excused}
@@ -160,8 +172,14 @@ class GeneratingWorld(World):
             if task["state"] in {"succeeded", "failed"} and not task["has_jobs"]
         }
         self.oracle.check_run(self._observe(run.id), state, jobs)
+        for (task,) in self.leader.rows(_DEPLOYED, run.id):
+            self.oracle.check_success(run, task)
 
     # --- the agent ---------------------------------------------------------------------------------------------------
+
+    def _goes_on(self, task: sqlite3.Row) -> bool:
+        """Advance in small steps, so that runs overlap."""
+        return self._is_calm or self._rng.random() < 0.35
 
     def _check_start(self, task: sqlite3.Row) -> None:
         if task["git_commit"] is not None:
@@ -289,7 +307,9 @@ class GeneratingWorld(World):
         while self.decide():  # an approval would expire
             pass
         self.leader.at += _DAY_MS - (self.leader.at - 3 * 3_600_000) % _DAY_MS
+        count = len(self.oracle.runs)
         await self._triggers.fire_schedules()
+        self.reached["scheduled run"] += len(self.oracle.runs) - count
 
     async def run_past_day(self) -> None:
         day, run_id = self._a_past_day(), wire.new_id()

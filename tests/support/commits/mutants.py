@@ -473,4 +473,8 @@ SHOWN_BY: dict[str, int] = {
     "the-date-is-not-keyed": 1,
     "a-failure-ends-one-key": 4,
     "a-retried-failure-leaves-a-result": 4,
+    "a-failed-matrix-job-passes": 87,
+    "a-failed-supplier-counts": 144,
+    "a-default-skips-a-producer": 236,
+    "half-a-deployment-succeeds": 114,
 }

@@ -14,7 +14,7 @@ from typing import TypeVar
 from pistage.core import limits
 from pistage.core.definition.document.declaration import NOTE, Level
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.document.misplaced_work import MISPLACED_EVENT, check_values, describe_work, has_events
+from pistage.core.definition.document.misplaced_work import MISPLACED_EVENT, check_values, find_work, has_events
 from pistage.core.definition.document.names import HINT, problem_of_name, with_plain_spaces
 from pistage.core.definition.document.units import words_of
 from pistage.core.definition.document.unknown_keys import explain_unknown_key
@@ -254,9 +254,10 @@ def check_keys(report: DocumentReport, node: MapNode, level: Level) -> None:
         is_absent = said.severity == "slip" and node.get(key) is None and not said.holds_value
         severity = "warning" if is_absent else said.severity
         unrecognized = f"the key '{shortened(key)}' is not recognized in {level.what}"
-        if severity == "warning" and (work := describe_work(report, node.keys[key], value)):
+        if severity == "warning" and (work := find_work(report, node.keys[key], value)):
             hint = "correct its indentation or its name; to keep it as a note, start its name with 'x-'"
-            report.slip(node.keys[key], said.code, f"{unrecognized}, but contains {work}", hint)
+            message = f"{unrecognized}, but contains '{work.text}' on line {work.line}"
+            report.slip(node.keys[key], said.code, message, hint)
         elif has_events(key, value) and level.what == "a pipeline file":
             hint = "events belong in the top-level 'on', as in on: {push: main}"
             report.slip(node.keys[key], MISPLACED_EVENT, unrecognized, hint)

@@ -1,12 +1,12 @@
 """Finds commands and guards that wrong indentation has moved to a place where they have no effect.
 
-Such a place is an unknown key, a mapping of free names such as `env`, or a multi-line string.
+Such a place is an unknown key, a mapping of free names such as `env`, or a multi-line string. The last two can hold
+anything, so a finding there is an error only if the text has no other plausible meaning.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
@@ -20,39 +20,44 @@ MISPLACED_EVENT: Final = "misplaced-event"
 _NESTED: Final = "nested-key"
 _EVENTS: Final = frozenset({"push", "pull_request"})
 #: Mappings whose keys the author chooses. The other ones reject a misplaced key because of its value.
-_FREE_NAMES: Final = ("env", "environment", "secrets", "with", "settings", "matrix", "artifacts", "files")
-_VARIABLES: Final = frozenset({"env", "environment", "secrets"})
+_FREE_NAMES: Final = ("env", "environment", "secrets", "with", "settings", "matrix", "artifacts", "files", "agent")
 _TEXTS: Final = frozenset({"description", "todo", "title", "message", "stdin"})
-#: Keys whose value is prose, even if it starts like a command.
-_PROSE: Final = re.compile(r"comment|note|doc|desc|summary|help|usage|example|purpose|reason|label|tag|name", re.I)
-_COMMAND: Final = re.compile(
-    r"""\.\.?/\S+(\.sh|\.py|\ .*|/[\w-]+)?$ | [\w./-]+\.sh\b | [a-z][\w./-]*\ (.*\ )?(&&|\|\|?|--?[a-z][\w=-]*)(\ |$)
-    | (make|pytest|tox|mypy)$
-    | (echo|exit|cd|test|sh|bash|make|python3?|pytest|pip|uv|ruff|mypy|npm|npx|yarn|pnpm|node|go|cargo|mvn|gradle
-       |docker|git|curl|kubectl|helm|terraform)\ """,
-    re.VERBOSE,
-)
-_KEY_LINE: Final = re.compile(r"^ *(- +)?(\w+):(?: (.*)|$)", re.MULTILINE)
-#: Parts of a script that are data: here-documents and quoted strings.
-_DATA: Final = re.compile(
-    r"""<<-?\ *\\?['"]?(\w+).*?(?:^\s*\1$|\Z) | \\. | \#[^\n]* | '[^']*(?:'|\Z) | "(?:\\.|[^"\\])*"?""",
-    re.VERBOSE | re.MULTILINE | re.DOTALL,
-)
+#: Keys that get a warning in any such mapping. Others, such as `image`, are usual names of parameters and settings.
+_SIGNIFICANT: Final = GUARDS | {"run", "dep", "concurrency", "schedule", "after", "on"}
+_CONDITION: Final = re.compile(r"(success|failure|always|false)$|(not |\{\{ ?|\()*\.[^\W\d][\w.]*( |$)")
+_KEY_LINE: Final = re.compile(r" *(- +)?(\w+):( |$)")
 
 
-def describe_work(report: DocumentReport, key: ScalarNode, value: Node) -> str | None:
-    """Describe the command or guard in the value of an ignored key. Return None if there is none."""
-    if (found := _find_work(report, key, value)) is not None:
-        return f"'{found.text}' on line {found.line}"
-    items = value.items if isinstance(value, ListNode) else (value,)
-    has_command = any(isinstance(item, ScalarNode) and _COMMAND.match(item.text[:200]) for item in items)
-    return "a command" if has_command and not _PROSE.search(key.text) and not _is_aliased(report, key, value) else None
+def find_work(report: DocumentReport, outer: ScalarNode, value: Node) -> ScalarNode | None:
+    """Find the first command or guard at any depth of `value`, except in custom keys and in templates for aliases."""
+    if isinstance(value, ListNode):
+        return next(filter(None, (find_work(report, outer, item) for item in value.items)), None)
+    if not isinstance(value, MapNode):
+        return None
+    for name, item in value.entries.items():
+        if is_null(item) or re.match(NOTE, name):
+            continue
+        if not _is_command(name, value) and not is_guard(report, name, item):
+            if found := find_work(report, outer, item):
+                return found
+        elif not any(_is_aliased(report, outer, one) for one in (item, *value.keys.values())):
+            return value.keys[name]
+    return None
+
+
+def is_guard(report: DocumentReport, name: str, value: Node) -> bool:
+    """Check whether an entry has the name and the value of a guard. `when: nightly` and `paths: src` may be data."""
+    words = _list_words(value)
+    if name == "when":
+        return any(_CONDITION.match(word) for word in words)
+    if name == "needs":
+        return report.source is not None and not report.source.task_names.isdisjoint(words)
+    return name in {"approve", "deploys"} and not is_null(value)
 
 
 def has_events(key: str, value: Node) -> bool:
-    """Check whether a key that is not the top-level `on` is a repository event, or a misspelled or misplaced `on`."""
-    items = value.keys.values() if isinstance(value, MapNode) else getattr(value, "items", (value,))
-    return key in _EVENTS or (len(key) <= 3 and any(getattr(item, "text", "") in _EVENTS for item in items))
+    """Check whether an unknown top-level key is a repository event, or a misspelled `on`."""
+    return key in _EVENTS or (len(key) <= 3 and re.search("[noNO]", key) is not None and _names_event(value))
 
 
 def check_values(report: DocumentReport, node: MapNode, level: Level) -> None:
@@ -66,35 +71,31 @@ def check_values(report: DocumentReport, node: MapNode, level: Level) -> None:
             continue
         if key not in _TEXTS:
             _check_items(report, key, value)
-        if key in _TEXTS and (found := _find_work(report, node.keys[key], value)):
+        if key in _TEXTS and (found := find_work(report, node.keys[key], value)):
             _report_nested(report, found, key, is_error=True)
         elif isinstance(value, ScalarNode) and key in {"run", "script", "description", "message"}:
             _check_lines(report, key, value)
         elif isinstance(value, MapNode) and key in _FREE_NAMES and not (key == "with" and node.get("dep")):
-            for names in (value, *_matrix_rows(value)) if key == "matrix" else (value,):
-                _check_names(report, key, names, level)
-
-
-def is_misplaced(report: DocumentReport, key: ScalarNode, value: Node) -> bool:
-    """Check whether an entry in a mapping of free names looks like a guard, a step or a task."""
-    return key.text in {*GUARDS, "run", "dep"} or _find_work(report, key, value) is not None
+            lists = (value.get("include"), value.get("exclude")) if key == "matrix" else ()
+            for names in (value, *(row for rows in lists for row in getattr(rows, "items", ()))):
+                if isinstance(names, MapNode):
+                    _check_names(report, key, names, level)
 
 
 def _check_names(report: DocumentReport, parent: str, names: MapNode, level: Level) -> None:
+    """Report a known key in a mapping of free names. One that is indented too far starts a line after another entry."""
     source = report.source
-    for name, value in names.entries.items():
+    for name, value in list(names.entries.items())[1:]:
         key = names.keys[name]
-        if source is None or (parent == "matrix" and name in {"include", "exclude"}):
+        is_task = parent in {"with", "settings"} and find_work(report, key, value) is not None
+        if source is None or not (is_task or name in level.keys or name in GUARDS or name in {"run", "dep"}):
             continue
-        is_event = name == "on" and has_events(name, value)
-        is_work = is_event or (not is_null(value) and is_misplaced(report, key, value))
-        is_setting = name in level.keys and (parent in _VARIABLES or name in {"concurrency", "schedule", "after", "on"})
-        if (is_work or is_setting) and not source.is_quoted(key) and name.lower() not in source.references:
-            is_plausible = name == "paths" and parent in {"with", "settings", "artifacts"}
-            if is_plausible and name == next(iter(names.entries)):
-                continue  # a key that is indented too far follows another entry
-            code = MISPLACED_EVENT if is_event else _NESTED
-            _report_nested(report, key, parent, is_error=is_work and not is_plausible, code=code)
+        if not source.starts_line(key) or name.lower() in source.references:
+            continue
+        if name == "on" and _names_event(value) and level.what == "a pipeline file":
+            _report_nested(report, key, parent, is_error=True, code=MISPLACED_EVENT)
+        elif is_task or name in _SIGNIFICANT or parent in {"env", "environment", "secrets"}:
+            _report_nested(report, key, parent, is_error=parent != "settings" and is_guard(report, name, value))
 
 
 def _report_nested(
@@ -109,19 +110,27 @@ def _report_nested(
 
 
 def _check_lines(report: DocumentReport, key: str, value: ScalarNode) -> None:
-    """Report a key that has become a line of a block scalar. Only in a shell script is that certainly a mistake."""
-    if report.source is None or not _KEY_LINE.search(value.text) or not report.source.is_block(value):
+    """Report keys that have become the last lines of a block scalar. A here-document ends with its delimiter."""
+    if report.source is None or ":" not in value.text or not report.source.is_block(value):
         return
-    text = _DATA.sub(lambda data: re.sub(".", "_", data[0]), value.text) if key in {"run", "script"} else value.text
-    for found in _KEY_LINE.finditer(text):
-        is_work = found[2] in GUARDS | WORK
-        # In Python and JavaScript, `name: value` is common, but rarely the last line or without a value.
-        is_unusual = key == "run" or found[1] or not found[3] or not text[found.end() :].strip()
-        if is_work or (is_unusual and found[2] in report.lint_report.homes):
-            at = SourcePosition(line=value.line + 1 + text.count("\n", 0, found.start()), path=value.path)
-            note = partial(report.slip, effect="") if is_work and key == "run" else report.warn
-            note(at, _NESTED, f"'{found[2]}:' is a line of the text of '{key}', not a key", "indent it less")
-            return
+    lines, first, text_depth = value.text.split("\n"), None, len(value.text)
+    for at, line in reversed(list(enumerate(lines))):
+        depth = len(line) - len(line.lstrip(" "))
+        if found := _KEY_LINE.match(line):
+            if depth < text_depth and (found[2] in report.lint_report.homes or found[2] in GUARDS | WORK):
+                first = at, found[2]
+        elif line.strip() and not line.lstrip().startswith(("- ", "#")):
+            text_depth = min(text_depth, depth)
+    if first is None:
+        return
+    at, name = first
+    before = "\n".join(lines[:at])
+    may_be_data = "<<" in before or before.endswith("\\") or before.count('"') % 2 or before.count("'") % 2
+    note = (
+        partial(report.slip, effect="") if key == "run" and name in GUARDS | WORK and not may_be_data else report.warn
+    )
+    place = SourcePosition(line=value.line + 1 + at, path=value.path)
+    note(place, _NESTED, f"'{name}:' is a line of the text of '{key}', not a key", "indent it less")
 
 
 def _check_items(report: DocumentReport, key: str, value: Node) -> None:
@@ -130,37 +139,35 @@ def _check_items(report: DocumentReport, key: str, value: Node) -> None:
     for item in value.items if isinstance(value, ListNode) else (value,):
         if isinstance(item, ScalarNode) and len(item.rows) > 1:
             message = f"{len(item.rows)} lines of '{key}' are read as one string: {shortened(item.text)}"
-            if any(row.startswith("- ") for row in item.rows[1:]):
+            has_dash = any(row.startswith("- ") for row in item.rows[1:])
+            if has_dash and item is not value:
                 report.slip(item, "joined-items", message, hint, effect="")
-            elif item is not value and key != "run":  # `check_shell_text` knows how commands continue
+            elif has_dash or (item is not value and key != "run"):  # `check_shell_text` knows how commands continue
                 report.warn(item, "joined-items", message, hint)
+
+
+def _is_command(name: str, holder: MapNode) -> bool:
+    """Check whether the key `name` makes `holder` a step or a task."""
+    value = holder.entries[name]
+    if name == "settings":  # of a plugin, which needs no command
+        return "image" in holder.entries
+    if name in {"steps", "tasks", "pipelineTasks"}:
+        return not isinstance(value, ScalarNode)
+    # GitHub's `defaults: {run: {shell: bash}}` has no command.
+    return name in WORK | {"commands"} and not isinstance(value, MapNode)
 
 
 def _is_blank(node: Node) -> bool:
     return isinstance(node, ScalarNode) and is_null(node) and not node.text
 
 
-def _matrix_rows(matrix: MapNode) -> Iterator[MapNode]:
-    for rows in (matrix.get("include"), matrix.get("exclude")):
-        yield from (row for row in getattr(rows, "items", ()) if isinstance(row, MapNode))
+def _names_event(value: Node) -> bool:
+    return not _EVENTS.isdisjoint(value.keys if isinstance(value, MapNode) else _list_words(value))
 
 
-def _find_work(report: DocumentReport, outer: ScalarNode, value: Node) -> ScalarNode | None:
-    """Find the first command or guard at any depth of `value`, except in custom keys and in templates for aliases."""
-    if isinstance(value, ListNode):
-        return next(filter(None, (_find_work(report, outer, item) for item in value.items)), None)
-    if not isinstance(value, MapNode):
-        return None
-    for name, item in value.entries.items():
-        if is_null(item) or re.match(NOTE, name):
-            continue
-        # GitHub's `defaults: {run: {shell: bash}}` has no command.
-        is_work = (name in WORK or name in GUARDS) and not (name == "run" and isinstance(item, MapNode))
-        if is_work and not any(_is_aliased(report, outer, one) for one in (item, *value.keys.values())):
-            return value.keys[name]
-        if not is_work and (found := _find_work(report, outer, item)):
-            return found
-    return None
+def _list_words(value: Node) -> list[str]:
+    items = value.items if isinstance(value, ListNode) else (value,)
+    return [item.text for item in items if isinstance(item, ScalarNode)]
 
 
 def _is_aliased(report: DocumentReport, outer: ScalarNode, node: Node) -> bool:

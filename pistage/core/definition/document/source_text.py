@@ -19,23 +19,29 @@ class SourceText:
     @cached_property
     def references(self) -> frozenset[str]:
         """The names that the document uses as `.name` or `$name`, in lower case."""
-        pattern = r"(?:\.|\$\{?(?:PISTAGE_(?:[A-Z]+_)?)?)(\w+)"
+        pattern = r"(?:(?<![\w/])\.(?:matrix\.)?|\$\{?(?:PISTAGE_(?:[A-Z]+_)?)?)(\w+)"
         return frozenset(name.lower() for name in re.findall(pattern, self._text))
 
-    def is_quoted(self, node: ScalarNode) -> bool:
-        """Check whether a key or value is written in quotes."""
-        return self._first_character(node) in {"'", '"'}
+    @cached_property
+    def task_names(self) -> frozenset[str]:
+        """The names of the tasks of a pipeline file."""
+        tasks = self._root.get("tasks") or self._root.get("uses")
+        return frozenset(tasks.entries if isinstance(tasks, MapNode) else ())
+
+    def starts_line(self, key: ScalarNode) -> bool:
+        """Check whether a key is the first word of its line, and is not in quotes."""
+        return self._line_of(key).lstrip(" ").startswith(key.text)
 
     def is_block(self, node: ScalarNode) -> bool:
         """Check whether a value is a block scalar."""
-        return self._first_character(node) in {"|", ">"}
+        return self._line_of(node).startswith(("|", ">"), node.column - 1)
 
     def count_uses(self, node: Node) -> int:
         """Count how often a key or value occurs in the tree: once, and once more for each alias."""
         return self._uses[type(node), node.line, node.column]
 
-    def _first_character(self, node: Node) -> str:
-        return "".join(self._lines[node.line - 1 : node.line])[node.column - 1 : node.column]
+    def _line_of(self, node: Node) -> str:
+        return "".join(self._lines[node.line - 1 : node.line])
 
     @cached_property
     def _lines(self) -> list[str]:

@@ -83,7 +83,8 @@ def _misspelt_key(key: str, level: Level, homes: Mapping[str, KeyHome]) -> Unkno
     if level.has_work and (note := _NOTES.get(_plain(key))) is not None:
         return UnknownKey("unknown-key", f"{unrecognized} and is ignored", note, "warning")
     if (near := closest_match(key, sorted(level.keys))) is not None:
-        return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'?")
+        severity: Literal["slip", "warning"] = "warning" if near == "todo" else "slip"  # `TODO` is a common note
+        return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'?", severity)
     if (near := closest_match(key, (name for name, home in homes.items() if home.only))) is not None:
         hint = f"did you mean '{near}'? it belongs to {homes[near].only}"
         return UnknownKey("unknown-key", unrecognized, hint)
@@ -95,10 +96,11 @@ def _misspelt_key(key: str, level: Level, homes: Mapping[str, KeyHome]) -> Unkno
 def _key_of_another_level(key: str, level: Level, homes: Mapping[str, KeyHome]) -> UnknownKey:
     """Explain a key that resembles no key of `level`. It is only a warning unless another level has it."""
     unrecognized = f"the key '{shortened(key)}' is not recognized in {level.what}"
-    if (place := homes.get(key, KeyHome()).level) and key not in _ALSO_NOTES and not homes[key].is_minor:
-        message = f"'{key}' has no effect in {level.what}: it belongs to {place}"
-        return UnknownKey("misplaced-key", message, "correct its indentation, or move it there")
-    if near := key if key in WORK | GUARDS else closest_match(key, sorted(WORK | GUARDS)):
+    if (home := homes.get(key)) and home.level and not home.is_minor and key not in _ALSO_NOTES:
+        hint = "it belongs at another level: correct its indentation, or move it"
+        return UnknownKey("misplaced-key", f"'{key}' has no effect in {level.what}", hint)
+    # Words that resemble the other guards and commands are common notes: `path`, `dept`, `step`.
+    if near := key if key in WORK | GUARDS else closest_match(key, ("approve", "deploys", "needs")):
         return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'? it belongs at another level")
     known = f"{level.what} can have {', '.join(sorted(level.keys))}; custom keys begin with 'x-'"
     return UnknownKey("unknown-key", f"{unrecognized} and is ignored", known, "warning")

@@ -9,7 +9,7 @@ from __future__ import annotations
 from pistage.core.definition.document.declaration import Where
 from pistage.core.definition.document.fields import texts_field, words_field
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.document.misplaced_work import is_misplaced
+from pistage.core.definition.document.misplaced_work import is_guard
 from pistage.core.definition.keys.levels import SETTINGS_AT
 from pistage.core.definition.keys.settings import SharedSettings, read_settings
 from pistage.core.definition.planner.action_body import body_of
@@ -433,7 +433,7 @@ class Expander(Mutable, kw_only=False):
         for name, near in used.unused(with_.entries):
             if near is not None or action:
                 whose = f" in the action '{shortened(action, 40)}'" if action else " in the step"
-                is_slip = near or is_misplaced(report, with_.keys[name], with_.entries[name])
+                is_slip = near or is_guard(report, name, with_.entries[name])
                 report_unused(with_.keys[name], name, near, report.slip if is_slip else report.warn, whose)
 
     def _entry(self, step: StepSource, previous: LeftContainer | None, report: DocumentReport) -> LeftContainer | None:

@@ -20,9 +20,9 @@ from pistage.core.definition.document.fields import (
     wrong_kind,
 )
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.document.misplaced_work import is_misplaced
+from pistage.core.definition.document.misplaced_work import find_work
 from pistage.core.definition.document.names import normalised_reference
-from pistage.core.definition.document.unknown_keys import WORK
+from pistage.core.definition.document.unknown_keys import GUARDS, WORK
 from pistage.core.definition.inputs import inputs_field
 from pistage.core.definition.keys.levels import JSON_STEP, JSON_TASK, PIPELINE, PIPELINE_SPELLINGS, SETTINGS_AT
 from pistage.core.definition.keys.settings import SharedSettings, read_settings, without
@@ -344,7 +344,7 @@ def _auth(node: Node | None, report: DocumentReport) -> RegistryAuth | None:
     for key, item in mapping.entries.items():
         name = key.replace("_", "").lower()
         if name not in known:
-            is_slip = name in WORK or closest_match(name, known) or is_misplaced(report, mapping.keys[key], item)
+            is_slip = name in WORK | GUARDS or closest_match(name, known) or find_work(report, mapping.keys[key], item)
             note = report.slip if is_slip else report.warn
             note(mapping, "unknown-key", "a key of authConfig is not recognized", f"known are {', '.join(known)}")
         elif isinstance(item, ScalarNode):

@@ -60,7 +60,7 @@ MEANT = [
             '.b == "it\'s" or .b == \'a "b" "c"\'',
         ],
     ),
-    "uses:\n  a: {run: x}\n  b: {env: {'needs': nothing, 'when': .later}, run: y}\n",
+    "uses:\n  a: {run: x}\n  b: {env: {needs: nothing, when: .later}, run: y}\n",
     "uses:\n  a: [{with: {when: always}, run: 'y {{ .when }}'}]\n",
     "uses:\n  a: {run: x}\n  tell: {run: y, when: failure, needs: a}\n",
     "uses:\n  first: {run: x, when: always}\n  b: {run: y, needs: first}\n",

@@ -72,7 +72,7 @@ def test_a_todo_is_the_one_error_of_lint_a_run_and_a_push(text: str) -> None:
     assert [one.code for one in errors_at(a_commit(text))] == ["todo"]
 
 
-@pytest.mark.parametrize("key", ["todo", "compat", "title"])
+@pytest.mark.parametrize("key", ["todo", "TODO", "todos", "compat", "title"])
 @pytest.mark.parametrize("note", ["a note", "[a]", "'{{ x'"])
 def test_a_note_that_a_release_ignored_changes_nothing(key: str, note: str) -> None:
     for text in ("run: x\nKEY", "KEY\nuses: {a: [{run: x}]}", "uses: {a: {KEY, steps: [{command: x, KEY}]}}"):

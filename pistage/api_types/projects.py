@@ -41,7 +41,7 @@ class ListedProject(TypedDict, total=False):
 class OpenDefault(TypedDict, total=False):
     """Something of a project that a permissive default leaves open, and that a strict project closes."""
 
-    kind: str  # secret, forge, agent or member
+    kind: str  # secret, file, forge, agent or member
     name: str
     risk: str  # without strictness
     effect: str  # of strictness, with what to do about it

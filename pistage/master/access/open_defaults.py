@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from sqlite3 import Row
 
 from pistage.api_types.projects import OpenDefault
 from pistage.core import codec
+from pistage.core.definition.document.findings import IGNORED_KEY_CODES
 from pistage.core.demand import is_met
 from pistage.core.model import AgentInfo, Feature
 from pistage.core.plans.secrets import SecretRule
@@ -22,6 +24,7 @@ async def load_open_defaults(snapshot: Snapshot, project: str) -> list[OpenDefau
     found: list[OpenDefault] = []
     if await queries.has_repositories(snapshot, project):
         found += _of_secrets(rules, await queries.repositories_by_secret(snapshot, project))
+        found += _of_files(await queries.recent_warnings(snapshot, project))
     found += _of_forges(await queries.forges_in_use(snapshot, project))
     found += _of_agents(await queries.agents_of(snapshot, project), rules)
     for name in await queries.members_by_group(snapshot, project):
@@ -43,6 +46,13 @@ def _of_secrets(rules: Mapping[str, SecretRule], users: Mapping[str, Collection[
             risk = "if the Git provider does not report who pushed, the pusher can approve its use"
             effect = "a run whose starter is unknown needs two approvers"
             yield OpenDefault(kind="secret", name=name, risk=risk, effect=effect)
+
+
+def _of_files(rows: Sequence[Row]) -> Iterator[OpenDefault]:
+    for repository, file, warnings in rows:
+        if any(one["code"] in IGNORED_KEY_CODES and not one.get("action") for one in json.loads(warnings)):
+            effect = "its runs fail until you correct the unknown keys that `pistage lint` lists"
+            yield OpenDefault(kind="file", name=f"{repository}/{file}", risk="unknown keys are ignored", effect=effect)
 
 
 def _of_forges(rows: Sequence[Row]) -> Iterator[OpenDefault]:

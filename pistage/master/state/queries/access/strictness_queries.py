@@ -10,6 +10,7 @@ from pistage.core.machine.runs.legs import SPEC
 from pistage.core.machine.strictness import strict_sql
 from pistage.core.plans.secrets import secret_uses_of
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.run_queries import WARNINGS
 
 _RECENT_TASKS: Final = f"""
 SELECT DISTINCT run.repository, {SPEC} AS spec FROM run JOIN task ON task.run_id = run.id
@@ -17,6 +18,12 @@ WHERE run.id IN (
   SELECT MAX(id) FROM run WHERE project = ? AND repository_id IS NOT NULL GROUP BY name, git_ref
   ORDER BY 1 DESC LIMIT 200)
 AND instr({SPEC}, '"secrets"') LIMIT 2000
+"""
+_RECENT_WARNINGS: Final = f"""
+SELECT repository, git_file, {WARNINGS} FROM run WHERE id IN (
+  SELECT MAX(id) FROM run WHERE project = ? AND repository_id IS NOT NULL AND pull_request IS NULL AND retry_of IS NULL
+  GROUP BY name ORDER BY 1 DESC LIMIT 200)
+ORDER BY repository, git_file
 """
 _AGENTS: Final = """
 SELECT agent.name, agent.info,
@@ -42,6 +49,11 @@ async def repositories_by_secret(snapshot: Snapshot, project: str) -> dict[str, 
         for use in secret_uses_of(json.loads(spec), None):
             found.setdefault(use.name, set()).add(repository)
     return found
+
+
+async def recent_warnings(snapshot: Snapshot, project: str) -> list[Row]:
+    """Load the repository, the file and the warnings of the latest run of each pipeline, except for pull requests."""
+    return await snapshot.rows(_RECENT_WARNINGS, (project,))
 
 
 async def forges_in_use(snapshot: Snapshot, project: str) -> list[Row]:

@@ -105,6 +105,8 @@ async def test_the_commit_status_counts_warnings_and_reports_rejected_files(tmp_
             await until(lambda: any(one.description.startswith(description) for one in statuses), 60)
 
         await push(f"on: push\n{NOTED}", "#1 waits (1 warning)")
+        _, strictness = await watched.api.call("GET", "/api/v1/strictness")
+        assert [one["name"].endswith(FILE) for one in strictness["items"] if one["kind"] == "file"] == [True]
         await push("no: push\nname: Noted\nrun: make\n", f"#2 failed: {FILE}:1: the key 'no'")
         await push("name: Noted\nrun: make\nenv:\n  A: b\n  on: push\n", f"#3 failed: {FILE}:5: 'on' is inside 'env'")
         await propose(watched.api, c.PutProject(name="default", is_strict=True, owner="cluster"))

@@ -47,12 +47,11 @@ def find_work(report: DocumentReport, outer: ScalarNode, value: Node) -> ScalarN
 
 def is_guard(report: DocumentReport, name: str, value: Node) -> bool:
     """Check whether an entry has the name and the value of a guard. `when: nightly` and `paths: src` may be data."""
-    words = _list_words(value)
     if name == "when":
-        return any(_CONDITION.match(word) for word in words)
+        return isinstance(value, ScalarNode) and _CONDITION.match(value.text) is not None
     if name == "needs":
-        return report.source is not None and not report.source.task_names.isdisjoint(words)
-    return name in {"approve", "deploys"} and not is_null(value)
+        return report.source is not None and not report.source.task_names.isdisjoint(_list_words(value))
+    return name in {"approve", "deploys"} and not is_null(value) and not isinstance(value, ListNode)
 
 
 def has_events(key: str, value: Node) -> bool:

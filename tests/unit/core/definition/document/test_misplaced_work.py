@@ -108,6 +108,8 @@ def test_intended_names_and_data_have_no_findings(text: str) -> None:
     [
         (task("run: make", "env:", "  A: b", "  timeout: 1m"), 8),
         (task("run: make", "matrix:", "  a: [b]", "  dep: [lowest, latest]"), 8),
+        (task("run: make", "matrix:", "  a: [b]", "  when: [success, failure]"), 8),
+        (task("run: make", "matrix:", "  a: [b]", "  approve: [true, false]"), 8),
         (task("run: make", "with:", "  a: b", "  licences: {run: exit 1}"), 8),
         (task("image: plugin", "settings:", "  a: b", "  approve: true"), 8),
         (task("run: |", "  echo $((1<<3))", "  when: failure"), 7),

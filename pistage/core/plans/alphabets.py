@@ -18,7 +18,9 @@ from pistage.core.plans.plan import Network, Task, Volume
 from pistage.core.values.nodes import shortened
 
 _NON_ASCII: Final = "\xa1-\U0010ffff"
-_IMAGE_PART: Final = r"[A-Za-z0-9\[][A-Za-z0-9._:@+\[\]-]*(?<!:)"
+_WORD: Final = r"[A-Za-z0-9_][A-Za-z0-9_.+-]*"
+# Only a port may follow a colon before a slash: Podman's libraries read `dir:some/path` as a directory of the host.
+_REGISTRY: Final = rf"(?:{_WORD}|\[[0-9A-Fa-f:.]+\])(?::[0-9]+)?"
 _ACCOUNT: Final = rf"[A-Za-z0-9_.@+$\\{_NON_ASCII}-]*"
 
 
@@ -32,7 +34,10 @@ class Alphabet(Enum):
     PATH = (rf"[ -~{_NON_ASCII}]*", "a path of printable characters")
     NAME = (r"[A-Za-z0-9][A-Za-z0-9_.-]*", "letters, digits, '_', '.' and '-'")
     DRIVER = (r"[A-Za-z0-9][A-Za-z0-9_./:@-]*", "the name of a driver or a plugin, such as local or vendor/plugin:1")
-    IMAGE = (rf"{_IMAGE_PART}(?:/{_IMAGE_PART})*", "[REGISTRY/]NAME[:TAG][@DIGEST]")
+    IMAGE = (
+        rf"(?:{_REGISTRY}/)?{_WORD}(?:/{_WORD})*(?::{_WORD})?(?:@{_WORD}:{_WORD})?",
+        "[REGISTRY/]NAME[:TAG][@DIGEST]",
+    )
     USER = (rf"{_ACCOUNT}(?::{_ACCOUNT})?", "a name or a number, optionally with a group, as in 1000:1000")
     VARIABLE = (rf"[!-<>-~{_NON_ASCII}]+", "a name without spaces or '='")
 

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from pistage.core.definition.document.fields import text_field, wrong_kind
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.templates.late_templates import LateString
+from pistage.core.plans.alphabets import Alphabet
 from pistage.core.plans.plan import Task
 from pistage.core.values.nodes import MapNode, Node, ScalarNode, SourcePosition, shortened
 from pistage.core.values.text import strip_invisible
@@ -139,3 +140,6 @@ def check_image(text: str, report: DocumentReport, at: SourcePosition) -> None:
     elif (strange := _STRANGE.search(text)) is not None:
         message = f"'{shortened(text)}' cannot be the name of an image: it contains '{strange[0]}'"
         report.slip(at, "bad-image", message, "write it as registry/name:tag", effect="")
+    elif not Alphabet.IMAGE.allows(text):
+        message = f"'{shortened(text)}' cannot be the name of an image"
+        report.slip(at, "bad-image", message, f"write it as {Alphabet.IMAGE.expected}", effect="")

@@ -24,6 +24,7 @@ from pistage.core.definition.document.fields import (
 )
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.readers.environment import environment_field, variables_schema
+from pistage.core.definition.readers.images import image_field
 from pistage.core.definition.readers.resources import RESOURCES, resources_field, shm_size_field
 from pistage.core.definition.readers.secrets import secrets_field, secrets_schema
 from pistage.core.definition.readers.storage import is_path, mounts_field, mounts_schema
@@ -116,7 +117,7 @@ def _service(report: DocumentReport, node: Node, at: SourcePosition, name: str) 
         return None
     if mapping.get("image") is None:
         report.error(at, "no-image", f"the service '{name}' has no 'image'", "give it 'image: …'")
-    image = text_field(report, mapping.get("image"), "image")
+    image = image_field(report, mapping.entries["image"]) if mapping.get("image") is not None else None
     command = words_field(report, mapping.get("command"), "command")
     env = environment_field(report, mapping.get("env") or mapping.get("environment"), "env")
     secrets = secrets_field(report, mapping.get("secrets"))

@@ -27,6 +27,11 @@ TASK = only_task("name: a\nimage: alpine\nrun: make")
             ["alpine", "[::1]:5000/a/b:1", f"r.example:443/a_b@sha256:{'0' * 64}"],
             ["a/../../containers", "dir:/etc", "docker://a", "a?force=1", "a#b", "a%2f", "-a"],
         ),
+        (
+            Alphabet.IMAGE,
+            ["localhost:5000/a", "my_registry/a__b/c-d:_1.2-rc", f"a:1@sha256:{'0' * 64}", f"sha256:{'0' * 64}"],
+            ["dir:etc/a", "docker-archive:var/a.tar", "oci:srv/a:1", "docker-daemon:a:1", "containers-storage:[a@b]c"],
+        ),
     ],
 )
 def test_an_alphabet_allows_usual_strings_only(alphabet: Alphabet, allowed: list[str], rejected: list[str]) -> None:
@@ -56,6 +61,13 @@ def test_an_allowed_mount_path_stays_one_field_of_a_mount_option() -> None:
 def test_lint_reports_a_string_outside_its_alphabet(keys: str) -> None:
     (error,) = lint(f"name: a\nimage: alpine\nrun: make\n{keys}", actions=None).errors
     assert "," in error.message
+
+
+@pytest.mark.parametrize("image", ["a,b", "a:", "a/../b", "https://registry.example.org/a", "dir:etc/a"])
+@pytest.mark.parametrize("keys", ["image: 'IMAGE'", "image: alpine\nservices: {db: {image: 'IMAGE'}}"])
+def test_lint_reports_an_image_that_an_agent_would_refuse(keys: str, image: str) -> None:
+    found = lint(f"name: a\nrun: make\n{keys.replace('IMAGE', image)}", actions=None)
+    assert [one.code for one in found.errors] == ["bad-image"]
 
 
 @pytest.mark.parametrize(

@@ -45,7 +45,10 @@ class CommitFiles:
         return _hashed([*map(self._digest_of_term, terms), *(special[path] for path in (*submodules, *of_git))])
 
     def empty_patterns(self, patterns: Sequence[str]) -> tuple[str, ...]:
-        """Return the patterns that select no file. One that reaches into a submodule is assumed to select some."""
+        """Return the patterns that select no file.
+
+        A pattern is assumed to select some if it reaches into a submodule, or if the limit on matches is exhausted.
+        """
         return tuple(term[0] for term in _terms_of(patterns) if term != ("**",) and self._is_empty(term))
 
     def _is_empty(self, term: tuple[str, ...]) -> bool:
@@ -54,8 +57,13 @@ class CommitFiles:
         elif term not in self._empty:
             paths, passes = self._sorted[0], expression_of_list(term).fullmatch
             near = (paths[at] for span in self._spans_of(root_of(term[0])) for at in range(span.start, span.stop))
-            self._empty[term] = not any(map(passes, near))
+            self._empty[term] = not any(not self._may_match(len(term)) or passes(path) for path in near)
         return self._empty[term] and not reached_submodules(term, self._submodules)
+
+    def _may_match(self, count: int) -> bool:
+        """Count these matches, and return whether they are within the limit."""
+        self._matches_left -= count
+        return self._matches_left >= 0
 
     def _spans_of(self, root: str) -> list[slice]:
         """Return the ranges of the sorted paths that are at or below `root`."""
@@ -70,8 +78,7 @@ class CommitFiles:
             spans = self._spans_of(root)
             near = [line for span in spans for line in lines[span]] if root else lines
             if term != (root,):
-                self._matches_left -= len(near) * len(term)
-                if self._matches_left < 0:
+                if not self._may_match(len(near) * len(term)):
                     hint = "begin the patterns with a directory"
                     raise PistageError(Code.TOO_LARGE, "the run's reuse.paths take too long to match", hint=hint)
                 passes = expression_of_list(term).fullmatch

@@ -114,6 +114,12 @@ def test_patterns_that_would_take_too_long_are_refused(monkeypatch: pytest.Monke
         files.digest(["?"])
 
 
+def test_the_search_for_empty_patterns_has_the_same_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pistage.core.limits.REUSE_MATCHES_MAX", 15)
+    files = listing({str(number): "100644 blob 1" for number in range(10)})
+    assert files.empty_patterns(["*.a", "*.b", "moved"]) == ("*.a", "moved")
+
+
 def test_many_files_of_a_working_tree_are_named_by_their_directories() -> None:
     assert list(named_files({"a/b": "1", "\udcff": "1"})) == ["the file a/b", "the file \\xff"]
     many = {f"src/{number % 3}/{number}": "1" for number in range(6_000)} | {"go.sum": "1"}

@@ -19,7 +19,7 @@ from pistage.core.definition.planner.nesting import check_nested_group
 from pistage.core.definition.planner.task_builder import Budget, TaskBuilder
 from pistage.core.definition.planner.uses import Use, has_own_images
 from pistage.core.definition.readers.approvals import approval_field
-from pistage.core.definition.readers.conditions import ConditionResult, evaluate_when
+from pistage.core.definition.readers.conditions import ConditionResult, evaluate_effects, evaluate_when
 from pistage.core.definition.readers.deployments import deploys_field
 from pistage.core.definition.readers.images import (
     UNKNOWN,
@@ -401,7 +401,8 @@ class Expander(Mutable, kw_only=False):
         own = evaluate_when(definition.when, inner_scope, self.renderer, definition.report)
         skip_reason = use.skip_reason or verdict.skip_reason or own.skip_reason
         conditions = _with(_with(use.conditions, verdict), own)
-        if spot.task.has_reuse and not skip_reason and self._has_effects(definition, inner_scope):
+        effects = definition.node.get("effects") if spot.task.has_reuse and not skip_reason else None
+        if evaluate_effects(effects, inner_scope, self.renderer, definition.report):
             spot.task.actions_with_effects.append(definition.name)
         spot.task.add_constraints(None if skip_reason else beside.constraints, conditions)
         return Use(
@@ -419,11 +420,6 @@ class Expander(Mutable, kw_only=False):
             is_file=self.library.is_file(name),
             caller=use.caller or (report, step.node),
         )
-
-    def _has_effects(self, action: Definition, scope: Scope) -> bool:
-        """Evaluate the action's `effects`. A condition whose value is not known yet counts as true."""
-        node = action.node.get("effects")
-        return node is not None and evaluate_when(node, scope, self.renderer, action.report).skip_reason is None
 
     def _check_usage(self, report: DocumentReport, with_: MapNode, used: UsedParameters, action: str = "") -> None:
         """Report parameters in a `with` that nothing uses.

@@ -23,7 +23,7 @@ from pistage.core.definition.planner.task_builder import Budget, TaskBuilder
 from pistage.core.definition.planner.uses import Use
 from pistage.core.definition.readers.captions import caption_field
 from pistage.core.definition.readers.concurrency import concurrency_field
-from pistage.core.definition.readers.conditions import ConditionResult, evaluate_when
+from pistage.core.definition.readers.conditions import ConditionResult, evaluate_effects, evaluate_when
 from pistage.core.definition.readers.images import check_images_in_use
 from pistage.core.definition.readers.kept_files import FilesReader, names_of_artifacts
 from pistage.core.definition.readers.matrix import names_in_matrix, versions_in_matrix
@@ -78,6 +78,7 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
         for name, needed in needs.items()
     )
     check_that_they_wait(definition, tasks)
+    _check_effects(definition, tasks, scope, renderer)
     if given.has_given_text and any(step.compat is Compat.GITHUB for task in tasks for step in task.steps()):
         refuse_added_lines(definition.inputs, admitted, report)
     paths = {group.name: group.paths for group in definition.groups}
@@ -92,6 +93,14 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
         caption=caption_field(report, definition.node.get("title"), scope, renderer),
         paths={name: one for name, one in paths.items() if one is not None},
     )
+
+
+def _check_effects(definition: Definition, tasks: Sequence[Task], scope: Scope, renderer: Renderer) -> None:
+    """Report a definition with `effects` in which every task has `reuse`, so that hits would skip them."""
+    node, report = definition.node.get("effects"), definition.report
+    if node is not None and evaluate_effects(node, scope, renderer, report) and all(task.reuse for task in tasks):
+        message = "the pipeline has effects, but every task has 'reuse', so hits would skip them"
+        report.slip(node, "not-reusable", message, "remove 'reuse' from the task that has the effects", effect="")
 
 
 def _with_action(group: GroupSource, library: Library, report: DocumentReport) -> GroupSource:

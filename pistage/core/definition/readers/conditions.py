@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from pistage.core.definition.document.fields import wrong_kind
-from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.document.findings import DocumentReport, LintReport
 from pistage.core.definition.document.foreign_hints import hint_for_condition
 from pistage.core.definition.readers.late_evaluation import as_when
 from pistage.core.definition.templates.late_templates import LateString
@@ -72,6 +72,22 @@ def evaluate_when(  # noqa: PLR0911  # one return a form of `when`
         case _:
             wrong_kind(report, node, "when", _EXPECTED, _HINT)
             return ConditionResult()
+
+
+def evaluate_effects(node: Node | None, scope: Scope, renderer: Renderer, report: DocumentReport) -> bool:
+    """Evaluate a definition's `effects`. A value that is invalid or not known yet counts as true.
+
+    An invalid value is only a warning: earlier releases ignored the key.
+    """
+    if node is None:
+        return False
+    own = LintReport()
+    result = evaluate_when(node, scope, renderer, own.for_document(report.action))
+    if own.findings or result.when is not None:
+        message = "'effects' is not true, false or a condition on known parameters, so it counts as true"
+        report.warn(node, "bad-effects", message, "write effects: true, or a condition such as effects: .push")
+        return True
+    return result.skip_reason is None
 
 
 def _check_its_meaning(node: ScalarNode, scope: Scope, renderer: Renderer, report: DocumentReport) -> None:

@@ -122,3 +122,26 @@ def test_a_task_that_calls_an_action_with_effects_cannot_be_reused(step: str, ha
     assert [one.code for one in lint(text, actions=actions).errors] == ["not-reusable"] * has_effects
     stored = make_plan(text, actions=actions, is_stored=True)
     assert (stored.plan.tasks[0].reuse is None) == has_effects
+
+
+@pytest.mark.parametrize(
+    ("effects", "other", "codes"),
+    [
+        ("true", "reuse: true, ", ["not-reusable"]),
+        (".push", "reuse: true, ", ["not-reusable"]),
+        ("not .push", "reuse: true, ", []),
+        ("true", "", []),
+    ],
+)
+def test_a_pipeline_with_effects_needs_a_task_without_reuse(effects: str, other: str, codes: list[str]) -> None:
+    tasks = f"{{build: {{reuse: true, run: make}}, ship: {{{other}run: ship}}}}"
+    text = f"name: A\nimage: alpine\nwith: {{push: true}}\neffects: {effects}\ntasks: {tasks}"
+    assert [one.code for one in lint(text, actions=None).findings] == codes
+
+
+@pytest.mark.parametrize("effects", ["sends mail", "[mail]", "failure", "'a ==='", ".psuh"])
+def test_invalid_effects_are_a_warning_and_count_as_true(effects: str) -> None:
+    action = f"name: A\nimage: alpine\nwith: {{push: false}}\neffects: {effects}\nrun: ship"
+    assert [one.code for one in make_plan(action, actions=library({})).findings] == ["bad-effects"]
+    found = lint("name: CI\ntasks: {main: {reuse: true, dep: A}}", actions=library({"A": action}))
+    assert [one.code for one in found.errors] == ["not-reusable"]

@@ -68,6 +68,7 @@ from pistage.master.repositories.deployer import Deployer
 from pistage.master.repositories.looks import LookParts
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.repositories.status_poster import StatusPoster
+from pistage.master.repositories.unfiltered_runs import check_paths
 from pistage.master.repositories.watcher import Watcher
 from pistage.master.reuse.contents import ContentDigests
 from pistage.master.reuse.images import ImageCheck
@@ -358,6 +359,7 @@ class Master:
             free_bytes_min=2 * settings.disk_free_min,  # before output and submissions are refused
             refuse_unless_space=refuse_full_disk,
         )
+        planner.check_paths_with(partial(check_paths, looks))
         watcher = Watcher(looks, StatusPoster(replica, remotes, self._url_of_run))
         return {
             "cron_trigger": CronTrigger(

@@ -11,6 +11,8 @@ from typing import Final
 
 from pistage.core.machine.outcome import TaskKey, Transaction
 
+#: In place of a ref: the latest pass of a trusted run on any ref. It outlives a pull request that is closed.
+ANY_REF: Final = "*"
 # A matrix job counts for its task. `{key}` and `{task}` are SQL expressions.
 _RECORD: Final = """
 INSERT INTO last_pass (project, repository_id, ref, pipeline, task, key, run_id, commit_id, patterns)
@@ -51,6 +53,16 @@ _FOR_REUSE: Final = _RECORD.format(
 WHERE task.run_id = ? AND task.position = ? AND run.git_event != 'manual'
 AND IIF(run.repository_id IS NULL, task_key.patterns != '[]', {_IS_LATEST})""",
 )
+_FOR_ANY_REF: Final = f"""
+INSERT INTO last_pass (project, repository_id, ref, pipeline, task, key, run_id, commit_id, patterns)
+SELECT pass.project, pass.repository_id, '{ANY_REF}', pass.pipeline, pass.task, pass.key, run.id, pass.commit_id, '[]'
+FROM {_TASK} JOIN last_pass AS pass
+ON (pass.repository_id, pass.ref, pass.project, pass.pipeline)
+ = (run.repository_id, run.git_ref, run.project, run.git_file) AND pass.task IN (planned.name, '')
+WHERE task.run_id = ? AND task.position = ? AND pass.run_id = run.id AND run.is_untrusted IS NULL
+ON CONFLICT (repository_id, ref, project, pipeline, task, key) DO UPDATE
+SET run_id = excluded.run_id, commit_id = excluded.commit_id WHERE excluded.run_id > last_pass.run_id
+"""
 _FROM_RESULTS: Final = """
 task_result AS result JOIN run ON run.id = result.run_id
 LEFT JOIN task ON task.run_id = result.run_id AND task.position = result.position
@@ -76,8 +88,8 @@ UPDATE task_key SET files = 'incomplete' WHERE (run_id, position) IN (
 
 def record(tx: Transaction, task: TaskKey) -> None:
     """Record that a task of a commit or a working tree has passed, by running or by a hit."""
-    tx.db.execute(_FOR_PATHS, task.id)
-    tx.db.execute(_FOR_REUSE, task.id)
+    if sum(tx.db.execute(statement, task.id).rowcount for statement in (_FOR_PATHS, _FOR_REUSE)):
+        tx.db.execute(_FOR_ANY_REF, task.id)
 
 
 def replace_earlier_results(db: sqlite3.Connection) -> None:

@@ -892,7 +892,7 @@ CREATE INDEX task_result_by_files ON task_result (files_key) WHERE files_key != 
 -- Where each task with `paths` or `reuse` last passed, by ref. A row outlives its run.
 CREATE TABLE last_pass (
   repository_id TEXT NOT NULL, -- this and the next are '' for a working tree
-  ref TEXT NOT NULL,
+  ref TEXT NOT NULL, -- or '*' for the latest on any ref
   project TEXT NOT NULL,
   pipeline TEXT NOT NULL, -- its file; for a working tree, its name
   task TEXT NOT NULL, -- '' for `paths` in `on`

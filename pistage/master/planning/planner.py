@@ -9,7 +9,7 @@ import re
 import sqlite3
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from functools import cache, partial
 from pathlib import Path
@@ -211,6 +211,10 @@ def _commit_of(tree: WorkingTreeBody, definition: str | None) -> Commit:
     return Commit(git=GitFacts(repository="", event=GitEvent.LOCAL, **tree.model_dump(exclude={"files"})), files=files)
 
 
+#: Given a project, a plan and the `paths` of its tasks, returns the plan in which those with stale patterns fail.
+CheckPaths = Callable[[str, Plan, Mapping[str, tuple[str, ...]]], Awaitable[Plan]]
+
+
 class Planner:
     """Makes plans from submissions and registered actions, on threads."""
 
@@ -237,6 +241,11 @@ class Planner:
         self._waiting: deque[_Job] = deque()
         self._running = 0
         self._trees: Recent[YamlText] = Recent(limits.RECENT_PLANS_BYTES_MAX)
+        self._check_paths: CheckPaths | None = None
+
+    def check_paths_with(self, check: CheckPaths) -> None:
+        """Set the check for stale patterns. It needs the repositories' mirrors, which are set up after the planner."""
+        self._check_paths = check
 
     async def plan(self, submission: Submission, project: str) -> tuple[Planned, str]:
         """The plan, and the text that it was made from. PistageError `invalid` with every finding."""
@@ -302,6 +311,9 @@ class Planner:
         """The same for a run that the leader is about to make: the masters keep its secret values."""
         planned, text = await self.plan(submission, project)
         await self._keep(planned.secrets, project, owner)
+        is_backfill = submission.scheduled is not None and submission.scheduled.is_backfill
+        if planned.paths and self._check_paths is not None and not is_backfill:
+            planned = replace(planned, plan=await self._check_paths(project, planned.plan, planned.paths))
         if self._takes_working_trees and submission.is_direct and self._knows_warnings():
             planned = replace(planned, plan=replace(planned.plan, must_run_steps=True))
         return self._with_warnings(planned), text

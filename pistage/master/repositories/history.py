@@ -20,11 +20,12 @@ _GONE: Final = re.compile("not our ref|unadvertised object")  # as Git says it i
 class CommitHistory:
     """For one round of questions: a fetch that has failed is not repeated.
 
-    Calls raise PistageError: `not_found` if the server has answered that it lacks a commit.
+    Calls raise PistageError: `not_found` if the server has answered that it lacks a commit. A caller that holds the
+    mirror's lock must turn off `may_fetch`.
     """
 
-    def __init__(self, parts: LookParts, repository: StoredRepository) -> None:
-        self._parts, self._repository = parts, repository
+    def __init__(self, parts: LookParts, repository: StoredRepository, *, may_fetch: bool = True) -> None:
+        self._parts, self._repository, self._may_fetch = parts, repository, may_fetch
         self._failures: dict[str, PistageError] = {}
 
     async def is_ancestor(self, commit: str, of: str) -> bool:
@@ -62,6 +63,8 @@ class CommitHistory:
             with parts.mirror_space.reading(repository.id):
                 return await read(parts.mirror_of(repository, GitRemote(url=repository.settings.url)))
         except PistageError:
+            if not self._may_fetch:
+                raise
             if (failure := next(filter(None, map(self._failures.get, needed)), None)) is not None:
                 raise failure from None
         async with parts.mirror_locks[repository.id]:

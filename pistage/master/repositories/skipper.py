@@ -17,7 +17,7 @@ from pistage.core.reuse.files import CommitFiles
 from pistage.errors import PistageError
 from pistage.master.group.replica import Replica
 from pistage.master.repositories.mirror import MasterMirror
-from pistage.master.repositories.stale_patterns import StalePatterns
+from pistage.master.repositories.stale_patterns import StalePatterns, with_failures
 from pistage.master.state.queries.repositories.result_queries import LastPass, last_passes, last_results
 from pistage.value import replace
 
@@ -44,7 +44,7 @@ class Skipper:
             results = await last_results(snapshot, self._repository_id, commit.git, stands_for)
             passes = await last_passes(snapshot, self._repository_id, commit.git, "paths")
         if failures := await self._stale_patterns(run.plan, commit.git, passes):
-            run = replace(run, plan=_with_failures(run.plan, failures))
+            run = replace(run, plan=with_failures(run.plan, failures))
         if WHOLE_FILE in failures or not self._may_skip:
             return run, ""
         results = {task: last for task, last in results.items() if not failures or task not in {*failures, WHOLE_FILE}}
@@ -60,16 +60,10 @@ class Skipper:
 
     async def _stale_patterns(self, plan: Plan, git: GitFacts, passes: Mapping[str, LastPass]) -> dict[str, str]:
         """Return the reason for each task that fails because a pattern of its `paths` is stale."""
-        checked = [one for one in plan.fingerprints if one.paths and one.task in passes]
-        if not checked or (files := await self._list_files(git.commit)) is None:
+        paths = {one.task: one.paths for one in plan.fingerprints if one.paths and one.task in passes}
+        if not paths or (files := await self._list_files(git.commit)) is None:
             return {}
-        stale, failures = StalePatterns(self._mirror.list_earlier_files, git), {}
-        empty = await asyncio.to_thread(lambda: [files.empty_patterns(one.paths) for one in checked])
-        for one, patterns in zip(checked, empty, strict=True):
-            key = "on.paths" if one.task == WHOLE_FILE else "paths"
-            if failure := await stale.failure(key, one.paths, patterns, passes[one.task]):
-                failures[one.task] = failure
-        return failures
+        return await StalePatterns(self._mirror.list_earlier_files, git).failures(files, paths, passes)
 
     async def _list_files(self, commit: str) -> CommitFiles | None:
         if self._files is None:
@@ -81,9 +75,3 @@ class Skipper:
         if other not in self._changed and len(self._changed) < _COMPARED_MAX:
             self._changed[other] = await self._mirror.changed_paths(other, commit, from_merge_base=False)
         return self._changed.get(other)
-
-
-def _with_failures(plan: Plan, failures: Mapping[str, str]) -> Plan:
-    """Return the plan in which these tasks fail. A failure for the whole file applies to every task."""
-    of_file = failures.get(WHOLE_FILE, "")
-    return replace(plan, tasks=tuple(replace(one, refusal=failures.get(one.name, of_file)) for one in plan.tasks))

@@ -7,13 +7,16 @@ task with `paths` would be skipped from then on.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
+from pistage.core.plans.fingerprints import WHOLE_FILE
 from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.plans.plan import Plan
 from pistage.core.reuse.files import CommitFiles
 from pistage.core.values.nodes import shortened
 from pistage.errors import PistageError
 from pistage.master.state.queries.repositories.result_queries import LastPass
+from pistage.value import replace
 
 #: Lists the files of a commit or, given a second commit, those of the merge base of the two.
 ListEarlierFiles = Callable[[str, str | None], Awaitable[bytes]]
@@ -34,6 +37,18 @@ class StalePatterns:
         was_empty = await asyncio.to_thread(earlier.empty_patterns, patterns)
         return failure_for(key, [one for one in empty if one not in was_empty], last)
 
+    async def failures(
+        self, files: CommitFiles, paths: Mapping[str, Sequence[str]], passes: Mapping[str, LastPass]
+    ) -> dict[str, str]:
+        """Return the reason for each task that fails because of its `paths`. `files` are those of the run's commit."""
+        empty = await asyncio.to_thread(lambda: {task: files.empty_patterns(paths[task]) for task in paths})
+        found = {}
+        for task, patterns in paths.items():
+            key = "on.paths" if task == WHOLE_FILE else "paths"
+            if failure := await self.failure(key, patterns, empty[task], passes.get(task)):
+                found[task] = failure
+        return found
+
     async def _files_at(self, last: LastPass) -> CommitFiles | None:
         """Return the files to compare with, or None if the Git server has lost that commit.
 
@@ -47,6 +62,12 @@ class StalePatterns:
             except PistageError:
                 self._earlier[wanted] = None
         return self._earlier[wanted]
+
+
+def with_failures(plan: Plan, failures: Mapping[str, str]) -> Plan:
+    """Return the plan in which these tasks fail. A failure for the whole file applies to every task."""
+    of_file = failures.get(WHOLE_FILE, "")
+    return replace(plan, tasks=tuple(replace(one, refusal=failures.get(one.name, of_file)) for one in plan.tasks))
 
 
 def failure_for(key: str, stale: Sequence[str], last: LastPass) -> str:

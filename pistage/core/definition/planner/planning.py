@@ -72,6 +72,7 @@ class Planned(Frozen):
     plan: Plan
     findings: tuple[Finding, ...]
     secrets: Hidden[Mapping[str, str]] = field(default_factory=dict)
+    paths: Mapping[str, tuple[str, ...]] = field(default_factory=dict)  # the `paths` of each task that has them
 
 
 class Lint(Frozen):
@@ -164,7 +165,7 @@ def make_plan(
         raise planner.lint_report.refusal()
     plan = _guarded(planner, plan, actions, has_fingerprints=has_fingerprints)
     plan = replace(plan, caption=planner.caption) if has_caption else plan
-    return Planned(plan=planner.dated(plan), findings=lint_report.warnings, secrets=planner.renderer.secrets.values)
+    return _planned(planner, plan)
 
 
 def lint(
@@ -478,6 +479,15 @@ def _guarded(planner: _Planner, plan: Plan, actions: Actions, *, has_fingerprint
     if has_fingerprints and commit is not None and commit.git.event is not GitEvent.LOCAL and not commit.git.is_of_tag:
         plan = replace(plan, fingerprints=fingerprints_of(plan, planner.paths))
     return plan
+
+
+def _planned(planner: _Planner, plan: Plan) -> Planned:
+    return Planned(
+        plan=planner.dated(plan),
+        findings=planner.lint_report.warnings,
+        secrets=planner.renderer.secrets.values,
+        paths={task.name: planner.paths[task.name].patterns for task in plan.tasks if task.name in planner.paths},
+    )
 
 
 def _plan_fields(root: MapNode, report: DocumentReport, dialect: str) -> dict[str, Any]:

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.git.watched import FILE
-from tests.support.master.reuse import a_site
+from tests.support.master.reuse import a_site, started
 
 FILES = {"api/a": "a\n", "lib/l": "l\n", "go.sum": "", "README": ""}
 MOVED = {"api/a": None, "server/a": "a\n"}
@@ -77,3 +77,39 @@ tasks:
     async with a_site(tmp_path, text) as site:
         assert (await site.push(FILES)).tasks["api"]["state"] == "succeeded"
         assert (await site.push(MOVED)).tasks["api"]["state"] == "skipped"
+
+
+async def test_tags_schedules_and_manual_runs_check_paths_too(tmp_path: Path) -> None:
+    text = """\
+on: {push: true, tag: true, manual: true}
+schedule: '0 3 * * *'
+tasks:
+  main: {paths: [api, go.sum], run: 'true'}
+"""
+    async with a_site(tmp_path, text) as site:
+        api, tree = site.watched.api, site.watched.tree
+        before = tree.commit(FILES)
+        await site.look()
+        await site.push(MOVED)
+        tree.git("tag", "v2")
+        tagged = await site.look()
+        manual = await started(api, "/api/v1/repositories/shop%2Fprices/runs", {"pipeline": "ci"})
+        nightly = await started(api, "/api/v1/schedules/shop%2Fprices%2Fci/run", {})
+        for ended in (tagged, manual, nightly):
+            assert ended.tasks["main"]["reason"].startswith("'api' in paths selects no file")
+        await site.watched.look()
+        tree.git("tag", "v1", before)
+        assert (await site.look()).shown["state"] == "succeeded"
+
+
+@pytest.mark.parametrize("keys", ["paths: [api, go.sum]", "reuse: {paths: [api, go.sum]}"])
+async def test_a_pipeline_that_never_runs_on_the_default_branch_is_checked(tmp_path: Path, keys: str) -> None:
+    async with a_site(tmp_path, f"on: {{push: 'topic-*'}}\ntasks:\n  main: {{{keys}, run: 'true'}}") as site:
+        tree = site.watched.tree
+        tree.commit(FILES)
+        tree.git("switch", "-c", "topic-1")
+        assert (await site.push({"go.sum": "1"})).shown["state"] == "succeeded"
+        tree.git("switch", "-c", "topic-2", "main")
+        tree.git("branch", "-D", "topic-1")
+        await site.watched.look()
+        assert (await site.push(MOVED)).tasks["main"]["reason"].startswith("'api' in")

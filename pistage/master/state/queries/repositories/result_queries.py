@@ -8,6 +8,7 @@ from typing import Final
 
 from pistage.core.definition.planner.skips import LastResult
 from pistage.core.machine.environments.deployments import IS_REPLACED
+from pistage.core.machine.last_passes import ANY_REF
 from pistage.core.plans.git import BRANCHES, GitFacts
 from pistage.master.state.database import Snapshot
 from pistage.value import Frozen
@@ -51,11 +52,11 @@ class LastPass(Frozen):
 async def last_passes(
     snapshot: Snapshot, repository_id: str, git: GitFacts, key: str, *, tree: tuple[str, str] = ("", "")
 ) -> dict[str, LastPass]:
-    """Load where each task with `key` last passed on the ref of `git`, or else on the default branch.
+    """Load where each task with `key` last passed on the ref of `git`, else on the default branch, else on any ref.
 
     For a working tree, `repository_id` is empty and `tree` has the project and the pipeline's name.
     """
-    refs = (BRANCHES + git.default_branch, git.ref) if repository_id else ("",)
+    refs = (ANY_REF, BRANCHES + git.default_branch, git.ref) if repository_id else ("",)
     project, pipeline = ("", git.file) if repository_id else tree
     found = {}
     for ref in dict.fromkeys(refs):

@@ -1,0 +1,37 @@
+"""Checks `paths` for stale patterns in the runs that it never skips: those of tags and schedules, and manual runs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from pistage.core.plans.git import GitEvent
+from pistage.core.plans.plan import Plan
+from pistage.core.reuse.files import CommitFiles
+from pistage.errors import PistageError
+from pistage.master.repositories.history import CommitHistory
+from pistage.master.repositories.looks import LookParts
+from pistage.master.repositories.stale_patterns import StalePatterns, with_failures
+from pistage.master.state.queries.repositories import repository_queries
+from pistage.master.state.queries.repositories.result_queries import last_passes
+
+_UNFILTERED: Final = (GitEvent.TAG, GitEvent.SCHEDULE, GitEvent.MANUAL)  # the `Skipper` checks the other events
+
+
+async def check_paths(parts: LookParts, project: str, plan: Plan, paths: Mapping[str, tuple[str, ...]]) -> Plan:
+    """Return the plan in which each task with a stale pattern in its `paths` fails."""
+    if (git := plan.git) is None or git.event not in _UNFILTERED:
+        return plan
+    async with parts.replica.reader.snapshot() as snapshot:
+        if (repository := await repository_queries.named(snapshot, project, git.repository)) is None:
+            return plan
+        passes = await last_passes(snapshot, repository.id, git, "paths")
+    if not (checked := {task: patterns for task, patterns in paths.items() if task in passes}):
+        return plan
+    # The run of a tag is planned during a poll, which holds the mirror's lock.
+    history = CommitHistory(parts, repository, may_fetch=git.event is not GitEvent.TAG)
+    try:
+        files = CommitFiles(await history.list_files(git.commit))
+    except PistageError:  # the checkout reports a commit that is too large or cannot be fetched
+        return plan
+    return with_failures(plan, await StalePatterns(history.list_earlier_files, git).failures(files, checked, passes))

@@ -472,7 +472,7 @@ SHOWN_BY: dict[str, int] = {
     "reuse-hides-the-date": 1,
     "the-date-is-not-keyed": 1,
     "a-failure-ends-one-key": 4,
-    "a-retried-failure-leaves-a-result": 4,
+    "a-retried-failure-leaves-a-result": 226,
     "a-failed-matrix-job-passes": 87,
     "a-failed-supplier-counts": 144,
     "a-default-skips-a-producer": 236,

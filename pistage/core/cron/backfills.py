@@ -78,7 +78,12 @@ class Backfill(Frozen):
         return replace(fresh, resumed_at=max(self.cursor, self.resumed_at or self.cursor))
 
     def chooses(self, state: TimeState, nominal: int | None = None) -> bool:
-        """Decide whether to run a time with this result. Before `resumed_at`, a success is not repeated."""
+        """Decide whether to run a time with this result. Before `resumed_at`, a success is not repeated.
+
+        A time that is running there is chosen, so that the backfill waits for its result.
+        """
         if nominal is None or self.resumed_at is None or nominal > self.resumed_at:
             return state in _CHOSEN[self.only]
-        return state in _CHOSEN["failed"] or (state is TimeState.MISSING and self.only != "failed")
+        if state is TimeState.MISSING:
+            return self.only != "failed"
+        return state is TimeState.RUNNING or state in _CHOSEN["failed"]

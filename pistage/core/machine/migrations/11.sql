@@ -26,10 +26,12 @@ CREATE TABLE time_follower (
   nominal INTEGER NOT NULL,
   path TEXT NOT NULL,
   run_id TEXT NOT NULL,
+  first_run_id TEXT NOT NULL,
   state TEXT NOT NULL,
   PRIMARY KEY (schedule_id, nominal, path)
 ) WITHOUT ROWID;
 CREATE INDEX time_follower_by_run ON time_follower (run_id);
+CREATE INDEX time_follower_by_first_run ON time_follower (first_run_id);
 CREATE TABLE former_schedule (
   id TEXT PRIMARY KEY,
   project TEXT NOT NULL,

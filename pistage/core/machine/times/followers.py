@@ -1,7 +1,7 @@
 """Tracks the runs that follow a scheduled run by `after`, since the result of its time includes theirs.
 
 A row's `path` lists the rules that lead to it; the scheduled run itself has the empty path. Until a follower has a run,
-`run_id` holds the placeholder of `due_key`.
+`run_id` holds the placeholder of `due_key`. `first_run_id` is the follower before any retry.
 """
 
 from __future__ import annotations
@@ -15,14 +15,19 @@ from pistage.core.machine.outcome import Transaction
 #: A schedule's id and one of its times.
 TimeKey = tuple[str, int]
 
-_PUT: Final = "INSERT OR REPLACE INTO time_follower (schedule_id, nominal, path, run_id, state) VALUES (?, ?, ?, ?, ?)"
+_PUT: Final = """
+INSERT INTO time_follower (schedule_id, nominal, path, run_id, first_run_id, state) VALUES (?1, ?2, ?3, ?4, ?4, ?5)
+ON CONFLICT (schedule_id, nominal, path) DO UPDATE SET run_id = ?4, state = ?5
+"""
 _OF_TIME: Final = "SELECT path, run_id, state FROM time_follower WHERE schedule_id = ? AND nominal = ? ORDER BY path"
 _PLACE: Final = """
 SELECT schedule_id, nominal, path FROM time_follower WHERE run_id = ?1
 UNION ALL SELECT schedule_id, nominal, '' FROM time_result WHERE run_id = ?1
 """
 _HAND_OVER: Final = f"""
-UPDATE time_follower SET run_id = ?, state = '{TimeState.RUNNING}' WHERE run_id = ? AND path != ''
+WITH RECURSIVE retried (id) AS (SELECT ?2 UNION SELECT retry_of FROM retried JOIN run USING (id))
+UPDATE time_follower SET run_id = ?1, first_run_id = IIF(?3, ?1, first_run_id), state = '{TimeState.RUNNING}'
+WHERE (run_id = ?2 OR first_run_id IN (SELECT id FROM retried)) AND path != ''
 RETURNING schedule_id, nominal, path
 """
 _DELETE_BELOW: Final = "DELETE FROM time_follower WHERE schedule_id = ? AND nominal = ? AND instr(path, ?) = 1"
@@ -40,8 +45,8 @@ def is_due_key(run_id: str) -> bool:
 
 
 def hand_over(tx: Transaction, former: str, run_id: str) -> None:
-    """Let a new run replace a placeholder, or the follower that it retries together with that one's followers."""
-    for schedule_id, nominal, path in tx.db.execute(_HAND_OVER, (run_id, former)).fetchall():
+    """Let a new run replace a placeholder, or the latest try of the follower that it retries, with its followers."""
+    for schedule_id, nominal, path in tx.db.execute(_HAND_OVER, (run_id, former, is_due_key(former))).fetchall():
         tx.db.execute(_DELETE_BELOW, (schedule_id, nominal, f"{path}/"))
         tx.db.execute(_REOPEN, (schedule_id, nominal))
 

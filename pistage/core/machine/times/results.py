@@ -40,7 +40,7 @@ WHERE schedule_id = ?1 AND nominal = ?2 AND since IS NULL
 _FIRST_AFTER: Final = """
 SELECT nominal, since FROM time_result WHERE schedule_id = ? AND nominal > ? ORDER BY nominal LIMIT 1
 """
-_OF_TIME: Final = "SELECT state, since FROM time_result WHERE schedule_id = ? AND nominal = ?"
+_OF_TIME: Final = "SELECT state, since, run_id FROM time_result WHERE schedule_id = ? AND nominal = ?"
 _PIN_EXPRESSION: Final = """
 UPDATE time_result SET (cron, timezone) = (
   SELECT json_extract(spec, '$.cron'), json_extract(spec, '$.timezone') FROM schedule
@@ -84,9 +84,10 @@ def reason_to_wait(tx: Transaction, time: ScheduledTime | None) -> str:
     key = (time.schedule_id, time.nominal)
     if row := tx.db.execute(_UNFINISHED, (*key, time.is_backfill)).fetchone():
         return f"{row[0]}#{row[1]} is for the same scheduled time, and has not ended"
-    if time.is_backfill and backfill_rows.has_intervals(tx.db):
-        row = tx.db.execute(_OF_TIME, key).fetchone()
-        if row and row[0] == TimeState.RUNNING:
+    row = tx.db.execute(_OF_TIME, key).fetchone()
+    if row and row[0] == TimeState.RUNNING and backfill_rows.has_intervals(tx.db):
+        record = backfill_rows.load(tx.db, time.schedule_id)
+        if time.is_backfill or (record is not None and row[2] in record.running):
             return "a run that follows the run for the same scheduled time has not ended"
     return reason_to_replan(tx, time)
 

@@ -95,11 +95,10 @@ class BackfillHandlers(ClientHandlers, kw_only=False):
             selection = f", only {last.only}" if last.only else ""
             message = f"the latest backfill was from {last.first_day} to {last.last_day}{selection}"
             raise PistageError(Code.CONFLICT, message, hint="resume it unchanged, or start another without --resume")
-        parallel = sent.parallel if sent.parallel > 1 else last.parallel
         return replace(
             last.resumed(),
             until=last_past_time(row),
-            parallel=parallel,
+            parallel=sent.parallel or last.parallel,
             stops_on_failure=sent.stop_on_failure or last.stops_on_failure,
         )
 
@@ -157,7 +156,7 @@ def _record_of(sent: BackfillBody, row: Row, schedule: Schedule, owner: str, bac
         first_day=sent.first_day,
         last_day=sent.last_day,
         only=sent.only,
-        parallel=sent.parallel,
+        parallel=sent.parallel or 1,
         stops_on_failure=sent.stop_on_failure,
         cursor=0,
         until=last_past_time(row),

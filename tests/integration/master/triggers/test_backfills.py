@@ -448,3 +448,50 @@ async def test_an_older_agent_gets_no_day_whose_date_it_would_compute_wrongly(tm
         async with an_agent(api, **ALL) as (newer, _):
             time = (await work(newer)).scheduled
         assert (time.date, time.at) == ("2025-03-01", "2025-02-28T23:30:00Z")
+
+
+async def test_a_second_retry_of_the_same_follower_fixes_its_day(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
+        for text in (ORDERS, LOAD):
+            await api.call("POST", "/api/v1/runs", data=text)
+        await backfill(api, 1, 1)
+        await work(agent)
+        follower = await work(agent, 1)
+        for exit_code in (1, 0):
+            await retry(api, follower.run_id)
+            await work(agent, exit_code)
+        assert await chosen(api, "failed") == []
+
+
+async def test_a_resumed_backfill_waits_for_the_retry_of_its_failed_day(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
+        await api.call("POST", "/api/v1/runs", data=ORDERS)
+        await backfill(api, 1, 2, stop_on_failure=True)
+        await retry(api, (await work(agent, 1)).run_id)
+        retried = await take(agent)
+        assert (await backfill(api, 1, 2, resume=True))[1]["total"] == 2
+        await agent.finish(retried, exit_code=1)
+        assert [script_of(await work(agent)) for _ in "12"] == ["load 2025-03-01 none", "load 2025-03-02 none"]
+
+
+async def test_a_resumed_backfill_keeps_its_parallel_limit_unless_one_is_given(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api:
+        await api.call("POST", "/api/v1/runs", data=ORDERS)
+        await backfill(api, 1, 2, parallel=2)
+        answers = [await backfill(api, 1, 2, resume=True, dry_run=True, **more) for more in ({}, {"parallel": 1})]
+        assert [found["parallel"] for _, found in answers] == [2, 1]
+
+
+async def test_a_retry_of_the_regular_run_waits_for_the_followers_of_a_backfill(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
+        await api.call("POST", "/api/v1/runs", data=LOAD)
+        await api.call("POST", "/api/v1/runs", data=ONCE.replace("enabled: false", "enabled: true") + "retry: 0")
+        regular = await work(agent, 1)
+        dates = {"from": regular.scheduled.date, "to": regular.scheduled.date}
+        await api.call("POST", "/api/v1/runs", data=ORDERS.replace("Europe/Berlin", "UTC"))
+        await api.call("POST", f"{PATH}/backfill", json=dates | {"only": "failed"})
+        await work(agent)
+        follower = await take(agent)
+        assert (await api.call("POST", f"/api/v1/runs/{regular.run_id}/retry", json={}))[0] == 409
+        await agent.finish(follower)
+        assert (await progress(api))["succeeded"] == 1

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+import zlib
 from typing import Final
 
 from pistage.core import codec, limits
@@ -15,6 +16,9 @@ from pistage.core.machine.outcome import Transaction
 from pistage.value import Frozen
 
 _NAME_LINE: Final = re.compile(r"^name:[ \t]*[\"']?(.*?)[\"']?(?:[ \t]+#.*)?[ \t\r]*$\n?", re.MULTILINE)
+_NOT_WORK: Final = re.compile(r"$|#|(?:- )?(?:schedule|cron|timezone):")
+_LINES_MAX: Final = 200
+_SIMILARITY_MIN: Final = 0.75  # stricter than Git, since a wrong match hides missing days
 _PARTS: Final = ("fire", "time_result", "time_follower", "backfill")
 _KEEP: Final = """
 INSERT INTO former_schedule (id, project, at, identity, created_at, decided_until, retimed_at, results, forgotten_until,
@@ -22,7 +26,7 @@ INSERT INTO former_schedule (id, project, at, identity, created_at, decided_unti
 SELECT id, project, ?, ?, created_at, decided_until, retimed_at, results, forgotten_until, paused_reason
 FROM schedule WHERE id = ? RETURNING project
 """
-_OF_PROJECT: Final = "SELECT id, identity FROM former_schedule WHERE project = ? ORDER BY at DESC, id DESC"
+_OF_PROJECT: Final = "SELECT id, identity, at FROM former_schedule WHERE project = ? ORDER BY at DESC, id DESC"
 _REVIVE: Final = """
 UPDATE schedule SET (created_at, decided_until, retimed_at, results, forgotten_until) = (
   SELECT created_at, MAX(decided_until, schedule.decided_until), IIF(at = ?2, ?2, retimed_at), results, forgotten_until
@@ -41,19 +45,27 @@ class ScheduleIdentity(Frozen):
     pipeline: str
     repository_id: str = ""
     content: str = ""  # a digest of a repository's file without its `name`
+    lines: tuple[int, ...] = ()  # the lowest checksums of the lines of that file, without comments and times
 
-    def likeness(self, former: ScheduleIdentity) -> tuple[bool, ...] | None:
+    def likeness(self, former: ScheduleIdentity, *, is_same_push: bool = False) -> tuple[float, ...] | None:
         """Rank how well this schedule continues a removed one; None if it is unrelated."""
-        is_near = self.repository_id == former.repository_id
-        has_content = is_near and self.content != "" and self.content == former.content
-        has_pipeline = is_near and self.pipeline != "" and self.pipeline == former.pipeline
-        has_name, has_key, has_values = (
-            self.name == former.name,
-            self.key == former.key,
-            self.parameters == former.parameters,
-        )
-        is_related = has_name or ((has_content or has_pipeline) and (has_key or has_values))
-        return (has_content, has_name, has_pipeline, has_key, has_values) if is_related else None
+        has_content = self.content != "" and self.content == former.content
+        has_pipeline = self.pipeline != "" and self.pipeline == former.pipeline
+        has_name, has_key = self.name == former.name, self.key == former.key
+        has_values = self.parameters == former.parameters
+        similarity = self._similarity(former) if is_same_push and has_values else 0
+        if self.repository_id != former.repository_id:  # the repository may have been removed and added again
+            is_related = has_name and (has_content or has_pipeline)
+        else:
+            is_renamed = (has_content or has_pipeline) and (has_key or has_values)
+            is_related = has_name or is_renamed or similarity >= _SIMILARITY_MIN
+        return (has_content, has_name, has_pipeline, similarity, has_key, has_values) if is_related else None
+
+    def _similarity(self, former: ScheduleIdentity) -> float:
+        """Return the share of lines that both files have. Two files that each have a `name` are not compared."""
+        if not self.lines or (self.pipeline and former.pipeline):
+            return 0
+        return 2 * len({*self.lines} & {*former.lines}) / (len(self.lines) + len(former.lines))
 
 
 def identity_of(name: str, definition: str, spec: str, repository_id: str | None, source: str) -> ScheduleIdentity:
@@ -62,14 +74,16 @@ def identity_of(name: str, definition: str, spec: str, repository_id: str | None
     parameters = _digest(spec if schedule is None else codec.canonical_json(schedule.parameters))
     if repository_id is None:
         return ScheduleIdentity(name=name, key=name, parameters=parameters, pipeline=definition)
-    named = _NAME_LINE.search(source)
+    named, content = _NAME_LINE.search(source), _NAME_LINE.sub("", source)
+    lines = {zlib.crc32(line.encode()) for line in map(str.strip, content.split("\n")) if not _NOT_WORK.match(line)}
     return ScheduleIdentity(
         name=name,
         key=codec.from_json(tuple[str, str, str], definition)[2],
         parameters=parameters,
         pipeline=named[1] if named else "",
         repository_id=repository_id,
-        content=source and _digest(_NAME_LINE.sub("", source)),
+        content=source and _digest(content),
+        lines=tuple(sorted(lines)[:_LINES_MAX]),
     )
 
 
@@ -85,8 +99,9 @@ def find(tx: Transaction, project: str, identity: ScheduleIdentity) -> str | Non
     """Return the id of the removed schedule that a new one continues. Among equals, the latest wins."""
     related = [
         (likeness, schedule_id)
-        for schedule_id, text in tx.db.execute(_OF_PROJECT, (project,)).fetchall()
-        if (former := codec.from_json_or_none(ScheduleIdentity, text)) and (likeness := identity.likeness(former))
+        for schedule_id, text, at in tx.db.execute(_OF_PROJECT, (project,)).fetchall()
+        if (former := codec.from_json_or_none(ScheduleIdentity, text))
+        and (likeness := identity.likeness(former, is_same_push=at == tx.at))
     ]
     return str(max(related, key=lambda one: one[0])[1]) if related else None
 
@@ -100,7 +115,7 @@ def revive(tx: Transaction, schedule_id: str) -> str:
 
 def prune(tx: Transaction, project: str, count: int) -> None:
     """Delete the history of a project's removed schedules, except for the latest `count`."""
-    for schedule_id, _ in tx.db.execute(_OF_PROJECT, (project,)).fetchall()[count:]:
+    for schedule_id, *_ in tx.db.execute(_OF_PROJECT, (project,)).fetchall()[count:]:
         tx.db.execute(_DELETE, (schedule_id,)).fetchall()
         delete_history(tx, schedule_id)
 

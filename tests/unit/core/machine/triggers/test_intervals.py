@@ -96,6 +96,31 @@ def test_a_renamed_file_is_recognized_by_its_name_or_its_content(
     assert (new.likeness(former) is not None) is is_related
 
 
+UNNAMED = "schedule: '@daily'\nimage: alpine\nretry: 0\nrun: load orders\n"
+
+
+@pytest.mark.parametrize(
+    ("source", "is_related"),
+    [
+        (UNNAMED.replace("@daily", "30 3 * * *"), True),
+        (f"# Loads the orders.\nname: Orders\n{UNNAMED}timeout: 1h\n", True),
+        (UNNAMED.replace("load orders", "send mail"), False),
+    ],
+)
+def test_a_file_without_a_name_may_be_edited_by_the_push_that_renames_it(source: str, is_related: bool) -> None:
+    former = identity_of("night", ' ["shop", "night.yaml", ""]', "{}", "shop", UNNAMED)
+    new = identity_of("orders", ' ["shop", "orders.yaml", ""]', "{}", "shop", source)
+    assert (new.likeness(former, is_same_push=True) is not None) is is_related
+    assert new.likeness(former) is None
+
+
+@pytest.mark.parametrize(("source", "is_related"), [(UNNAMED, True), ("schedule: '@daily'\nrun: other\n", False)])
+def test_another_repository_of_the_same_name_needs_the_same_pipeline(source: str, is_related: bool) -> None:
+    former = identity_of("shop/night", ' ["old", "night.yaml", ""]', "{}", "old", UNNAMED)
+    new = identity_of("shop/night", ' ["new", "night.yaml", ""]', "{}", "new", source)
+    assert (new.likeness(former) is not None) is is_related
+
+
 def test_a_removed_project_leaves_no_history() -> None:
     cluster = a_cluster(6)
     cluster.apply(c.PutProject(name="web", owner="o"))

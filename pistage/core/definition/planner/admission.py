@@ -45,6 +45,10 @@ def admit_to_run(inputs: Inputs | None, given: Scope, report: DocumentReport, re
 
     needed = [] if renderer.is_strict else [one for one in declared.values() if one.is_required]
     renderer.needed.update(dict.fromkeys(one.name for one in needed))
+    if dates := [one.name for one in needed if one.domain.type is InputType.DATE and one.name not in given.entries]:
+        renderer.is_dated = True  # lint repeats its check with a sample date, which these inputs then have too
+        if renderer.time is not None:
+            given = given.with_entries(dict.fromkeys(dates, schedule_parameter(renderer.time, "date")))
     given = _with_times(inputs, given, renderer)
     admitted = _admitted(inputs, given, renderer.fuel, tell, origin="default of the input", later=needed)
     if renderer.keeps_parameters:

@@ -112,6 +112,13 @@ def test_lint_rejects_what_no_date_can_make_work(body: str) -> None:
         plan_of(NIGHT + body)
 
 
+@pytest.mark.parametrize(("days", "codes"), [("1", []), ("'1d'", ["bad-template"]), (".d", ["bad-template"])])
+def test_lint_checks_arithmetic_on_a_required_date(days: str, codes: list[str]) -> None:
+    text = f"name: N\nimage: i\ninputs: {{d: {{type: date, required: true}}}}\nrun: x {{{{ .d - {days} }}}}"
+    found = lint(text, actions=None)
+    assert ([one.code for one in found.findings], found.parameters_needed) == (codes, ("d",))
+
+
 def test_lint_accepts_a_pattern_that_only_some_dates_match() -> None:
     assert lint(DAY.replace("type: date", "pattern: '.*-30'"), actions=None).errors == ()
 

@@ -104,7 +104,7 @@ class Schedule(_With, total=False):
     next: list[str]
     last: Fire | None
     backfill: Backfill | None
-    gaps: NotRequired[list[ScheduleGap]]  # oldest first; lists of schedules omit them
+    gaps: NotRequired[list[ScheduleGap]]  # the latest ones, oldest first; lists of schedules omit them
     created_at: str
     changed_at: str
     warnings: NotRequired[list[Finding]]

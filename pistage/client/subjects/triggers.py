@@ -25,9 +25,10 @@ class TriggerCalls(Calls):
         """Fetch one page of schedules, by name."""
         return await self._page("/schedules", {"limit": limit, "cursor": cursor})
 
-    async def fetch_schedule(self, name: str, *, count: int = 10) -> Schedule:
-        """Fetch a schedule with its next `count` times."""
-        return cast("Schedule", await self._get(f"/schedules/{quoted(name)}", {"next": str(count)}))
+    async def fetch_schedule(self, name: str, *, count: int = 10, gaps: int | None = None) -> Schedule:
+        """Fetch a schedule with its next `count` times and its latest `gaps`, by default 20."""
+        query = {"next": str(count)} | ({} if gaps is None else {"gaps": str(gaps)})
+        return cast("Schedule", await self._get(f"/schedules/{quoted(name)}", query))
 
     async def fetch_fires(self, name: str, *, limit: int | None = None, cursor: str | None = None) -> Page:
         """Fetch past times of a schedule and their results, latest first."""

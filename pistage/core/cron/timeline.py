@@ -148,17 +148,22 @@ class Timeline:
         if self.stored[index : index + 1] != [period]:
             self.stored.insert(index, period)
 
-    def gaps(self, after: int, until: int) -> list[Period]:
-        """Return what did not succeed since the first run, or since `after`. Adjacent equal results are merged."""
+    def gaps(self, after: int, until: int, count: int | None = None) -> list[Period]:
+        """Return what did not succeed since the first run, or since `after`. Adjacent equal results are merged.
+
+        With `count`, only that many of the latest gaps are computed.
+        """
         found: list[Period] = []
-        for index in range(len(self.stored) + 1):
+        for index in range(len(self.stored), -1, -1):
             left, right = self._neighbors(index)
-            for one in filter(None, (self._uncovered(left, right, after, until), right)):
-                if found and (found[-1].nominal, found[-1].state) == (one.since, one.state):
-                    found[-1] = replace(found[-1], nominal=one.nominal)
+            for one in filter(None, (right, self._uncovered(left, right, after, until))):
+                if found and (found[-1].since, found[-1].state) == (one.nominal, one.state):
+                    found[-1] = replace(one, nominal=found[-1].nominal)
                 elif one.state not in _SETTLED and one.nominal <= until:
+                    if len(found) == count:
+                        return found[::-1]
                     found.append(one)
-        return found
+        return found[::-1]
 
     def _uncovered(self, left: Period | None, right: Period | None, after: int, until: int) -> Period | None:
         after = max(after, self._forgotten_until) if left is None else left.nominal

@@ -92,7 +92,7 @@ def progress_of(one: Backfill) -> str:
 
 
 async def _latest(client: Client, name: str) -> Backfill:
-    found = (await client.fetch_schedule(name, count=1)).get("backfill")
+    found = (await client.fetch_schedule(name, count=1, gaps=0)).get("backfill")
     if found is None:
         raise PistageError(Code.NOT_FOUND, f"{name} has had no backfill", hint="start one with --from and --to")
     return found

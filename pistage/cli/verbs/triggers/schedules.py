@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from pistage.client import Schedule
 
 _FIELDS = range(5, 8)  # numbers of fields in a cron expression
-_GAPS_SHOWN = 10
+_GAPS_SHOWN, _ALL_GAPS = 10, 1_000_000
 _NO_TIME = ": no future date matches"
 
 
@@ -69,7 +69,7 @@ async def list_schedules(client: Client, *, fmt: str) -> None:
 @stdio.result_option
 @connected()
 async def show_schedule(client: Client, *, name: str, fmt: str = "table") -> None:
-    one: Any = await client.fetch_schedule(name)
+    one: Any = await client.fetch_schedule(name, gaps=None if fmt == "table" else _ALL_GAPS)
     facts = {
         "schedule": one["name"],
         "runs": _runs_cell(one),
@@ -84,6 +84,8 @@ async def show_schedule(client: Client, *, name: str, fmt: str = "table") -> Non
         "gaps": _gaps_cell(one.get("gaps", [])),
     }
     stdio.print_result(one, fmt=fmt, text="\n".join(f"{label:<10}{text}" for label, text in facts.items()))
+    if fmt == "table":
+        _suggest_backfills(one)
 
 
 @cron_verb.command(
@@ -183,6 +185,7 @@ async def resume_schedule(client: Client, *, name: str, fmt: str = "table") -> N
     schedule = await client.enable_schedule(name, is_enabled=True)
     upcoming = schedule["next"]
     stdio.say(f"{name}: next {second_of(upcoming[0]) if upcoming else 'never'}")
+    _suggest_backfills(schedule)
     stdio.print_result(schedule, fmt=fmt)
 
 
@@ -266,10 +269,22 @@ async def show_history(client: Client, *, name: str, count: int, fmt: str) -> No
     stdio.print_items((await client.fetch_fires(name, limit=count))["items"], columns, fmt=fmt, name="nominal")
 
 
+def _suggest_backfills(schedule: Schedule) -> None:
+    """Print the commands that fill the latest gaps, since no regular run does."""
+    for only in ("missing", "failed"):
+        gaps = [
+            gap for gap in schedule.get("gaps", [])[-_GAPS_SHOWN:] if (gap["state"] == "missing") == (only == "missing")
+        ]
+        if gaps:
+            dates = f"--from {gaps[0]['date']} --to {max(gaps[-1]['date'], gaps[-1]['at'][:10])}"
+            command = f"pistage schedule backfill {shlex.quote(schedule['name'])} {dates} --only {only}"
+            stdio.say(f"to run the {only} times: {command}")
+
+
 def _gaps_cell(gaps: list[dict[str, str]]) -> str:
     lines = [f"{gap['previous']} to {gap['at']} {gap['state']} (from date {gap['date']})" for gap in gaps]
     if len(lines) > _GAPS_SHOWN:
-        lines[:-_GAPS_SHOWN] = [f"{len(lines) - _GAPS_SHOWN} earlier gaps; --json lists all"]
+        lines[:-_GAPS_SHOWN] = ["there are earlier gaps; --json lists all"]
     return f"\n{'':<10}".join(lines) or "-"
 
 

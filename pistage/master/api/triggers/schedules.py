@@ -25,7 +25,14 @@ from pistage.master.api.query_checks import refuse_in_body
 from pistage.master.api.run_warnings import missing_receivers, missing_secrets
 from pistage.master.api.triggers.replacements import changes_by
 from pistage.master.api.triggers.setup import new_schedule
-from pistage.master.api.views.triggers import WITHOUT_DOCUMENT, fire_view, next_times, schedule_view, show_schedule
+from pistage.master.api.views.triggers import (
+    GAPS_SHOWN,
+    WITHOUT_DOCUMENT,
+    fire_view,
+    next_times,
+    schedule_view,
+    show_schedule,
+)
 from pistage.master.planning.planner import Planner, Submission, finding_view
 from pistage.master.secrets.given import GivenValues
 from pistage.master.state.queries import schedule_queries
@@ -54,12 +61,15 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
     async def list(self, request: web.Request) -> web.Response:
         return await answer_page(self.replica, self.callers, request, schedule_queries.schedules, schedule_view)
 
-    @Route("GET", "/api/v1/schedules/{name}", Permission.VIEWER, By.READ, query="next", answers={200: ScheduleAnswer})
-    @summary("Show a schedule with its next ten times, or ?next= of them.")
+    @Route(
+        "GET", "/api/v1/schedules/{name}", Permission.VIEWER, By.READ, query="next gaps", answers={200: ScheduleAnswer}
+    )
+    @summary("Show a schedule with its next ten times, or ?next= of them, and its latest 20 gaps, or &gaps= of them.")
     async def show(self, request: web.Request) -> web.Response:
         count = http.number_in(request, "next", 10, least=1, most=_NEXT_MAX)
         project, name = self.callers.project_of(request), request.match_info["name"]
-        return http.answer(await show_schedule(self.replica, project, name, count))
+        gaps = http.number_in(request, "gaps", GAPS_SHOWN)
+        return http.answer(await show_schedule(self.replica, project, name, count, gaps))
 
     @Route(
         "GET",

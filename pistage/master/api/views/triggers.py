@@ -30,21 +30,27 @@ from pistage.master.state.timestamps import rfc3339
 #: ends in a space, so the two cannot be confused.
 WITHOUT_DOCUMENT: Final = " (by hand) "
 _FOLLOWED_SHOWN: Final = 20
+GAPS_SHOWN: Final = 20
 
 
-async def show_schedule(replica: Replica, project: str, name: str, count: int = 10) -> ScheduleAnswer:
-    """A schedule in JSON, with its next `count` times. PistageError `not_found`."""
+async def show_schedule(
+    replica: Replica, project: str, name: str, count: int = 10, gaps: int = GAPS_SHOWN
+) -> ScheduleAnswer:
+    """Describe a schedule in JSON, with its next `count` times and its latest `gaps`. PistageError `not_found`."""
     async with replica.reader.snapshot() as snapshot:
         row = await schedule_queries.schedule(snapshot, project, name)
         view = await schedule_view(snapshot, row, count=count)
+        if not gaps:
+            return view
         with suppress(CronError):  # this machine does not know the time zone
             timeline = await schedule_queries.load_timeline(snapshot, row["id"], codec.from_json(Schedule, row["spec"]))
-            view["gaps"] = await asyncio.to_thread(_gaps, timeline, row)
+            view["gaps"] = await asyncio.to_thread(_gaps, timeline, row, gaps)
         return view
 
 
-def _gaps(timeline: Timeline, row: Row) -> list[ScheduleGap]:
-    gaps = [(one.scheduled_time(""), one.state) for one in timeline.gaps(row["created_at"], last_past_time(row))]
+def _gaps(timeline: Timeline, row: Row, count: int) -> list[ScheduleGap]:
+    periods = timeline.gaps(row["created_at"], last_past_time(row), count)
+    gaps = [(one.scheduled_time(""), one.state) for one in periods]
     return [{"previous": time.previous, "at": time.at, "date": time.date, "state": state} for time, state in gaps]
 
 

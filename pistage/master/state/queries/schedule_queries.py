@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import logging
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -182,6 +183,12 @@ async def load_timeline(
 ) -> Timeline:
     """Load the timeline for (after, until], with one stored period on each side, and at most `count` in all."""
     rows = await snapshot.rows(_AROUND, (schedule_id, after, until, count))
+    if len(rows) > _ROWS_INLINE_MAX:  # inferring thousands of intervals would block the event loop for a second
+        return await asyncio.to_thread(_timeline_in, rows, schedule)
+    return _timeline_in(rows, schedule)
+
+
+def _timeline_in(rows: Sequence[Row], schedule: Schedule) -> Timeline:
     stored: list[Period] = []
     for row in sorted((row for row in rows if row["nominal"] is not None), key=lambda row: row["nominal"]):
         stored.append(_period_in(row, schedule, stored))
@@ -203,6 +210,7 @@ def _period_in(row: Row, schedule: Schedule, earlier: Sequence[Period]) -> Perio
     return Period(row["since"], row["nominal"], date.fromisoformat(row["day"]), recurrence, state, run_id)
 
 
+_ROWS_INLINE_MAX: Final = 100
 # One statement, so that it is consistent without a transaction. A schedule without results gives one row of NULLs.
 _AROUND: Final = """
 SELECT retimed_at, forgotten_until, nominal, since, day, cron, timezone, run_id, state FROM schedule LEFT JOIN (

@@ -97,3 +97,14 @@ def test_periods_stay_contiguous_in_whatever_order_they_run_between_edits(crons:
                 assert period in timeline.periods(period.day, period.day, after=period.nominal - 1), seed
                 timeline.add(period if period.run_id else replace(period, run_id="r"))
             stored = timeline.stored
+
+
+def test_only_the_latest_gaps_are_computed() -> None:
+    stored = ran("0 * * * *", *(f"02T{hour:02}:00" for hour in range(0, 24, 3)))
+    timeline, until = Timeline(Schedule(cron="0 * * * *"), stored), at("02T21:00")
+    every = timeline.gaps(END, until)
+    assert [(one.since, one.nominal) for one in every] == [
+        (one.nominal, other.since) for one, other in pairwise(stored)
+    ]
+    timeline.stored[0] = replace(stored[0], recurrence=Recurrence("invalid", "UTC"))  # raises if it is examined
+    assert timeline.gaps(END, until, 2) == every[-2:]

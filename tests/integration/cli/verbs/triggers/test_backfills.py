@@ -30,6 +30,10 @@ def test_a_backfill_is_previewed_followed_shown_and_cancelled(served: Served, ve
     assert (code, "to continue: pistage schedule backfill Orders --resume" in err) == (1, True)
     assert verb("cron backfill Orders --resume --dry-run").out == "2025-03-31T02:30:00+02:00\n"
     assert "gaps      2025-03-30T03:00:00+02:00 to 2025-03-31T02:30:00+02:00 cancelled" in verb("cron show Orders").out
+    advice = "to run the failed times: pistage schedule backfill Orders --from 2025-03-31 --to 2025-03-31 --only failed"
+    assert advice in verb("cron show Orders").err
+    assert "backfill Orders --from 2025-04-01 --to " in verb("cron resume Orders").err
+    verb("cron pause Orders")
     run = json.loads(verb("cron run Orders --at 2025-03-01 --with skip=false --json").out)
     assert (run["state"], run["started_by"]["nominal"]) == ("queued", "2025-03-01T01:30:00.000Z")
     assert "by hand, as a backfill of schedule Orders" in verb("show Orders#1").out

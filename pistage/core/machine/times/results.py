@@ -21,7 +21,7 @@ from pistage.value import replace
 _REPLACE: Final = "UPDATE time_result SET run_id = ?, state = ? WHERE schedule_id = ? AND nominal = ?"
 _COUNT: Final = "UPDATE schedule SET results = results + 1 WHERE id = ? RETURNING results"
 _INSERT: Final = "INSERT INTO time_result (run_id, state, schedule_id, nominal) VALUES (?, ?, ?, ?)"
-_OLDEST: Final = "SELECT nominal, run_id FROM time_result WHERE schedule_id = ? ORDER BY nominal LIMIT 1"
+_OLDEST: Final = "SELECT nominal FROM time_result WHERE schedule_id = ? AND state != ? ORDER BY nominal LIMIT 1"
 _FORGOTTEN: Final = "UPDATE schedule SET results = results - 1, forgotten_until = MAX(forgotten_until, ?) WHERE id = ?"
 _OF_BACKFILL: Final = """
 SELECT json_extract(plan, '$.scheduled.schedule_id') FROM run WHERE id = ? AND is_backfill AND json_valid(plan)
@@ -134,13 +134,12 @@ def _insert(tx: Transaction, run_id: str, key: followers.TimeKey) -> None:
 
 
 def _delete_oldest(tx: Transaction, schedule_id: str) -> None:
-    """Delete the oldest result. A backfill that still waits for its followers counts it as lost."""
-    oldest, run_id = tx.db.execute(_OLDEST, (schedule_id,)).fetchone()
-    if followers.unfinished_after(tx, run_id):
-        _count_in_backfill(tx, schedule_id, run_id, TimeState.LOST)
-    tx.db.execute("DELETE FROM time_result WHERE schedule_id = ? AND nominal = ?", (schedule_id, oldest))
-    tx.db.execute(_FORGOTTEN, (oldest, schedule_id))
-    followers.clear(tx, (schedule_id, oldest))
+    """Delete the oldest result, but no unfinished one, since a backfill tracks its followers by it."""
+    spared = TimeState.RUNNING if backfill_rows.has_intervals(tx.db) else ""
+    for (oldest,) in tx.db.execute(_OLDEST, (schedule_id, spared)).fetchall():
+        tx.db.execute("DELETE FROM time_result WHERE schedule_id = ? AND nominal = ?", (schedule_id, oldest))
+        tx.db.execute(_FORGOTTEN, (oldest, schedule_id))
+        followers.clear(tx, (schedule_id, oldest))
 
 
 def _set_interval(tx: Transaction, key: followers.TimeKey, time: ScheduledTime) -> None:

@@ -122,12 +122,13 @@ async def test_a_backfill_that_cannot_be_right_is_refused(tmp_path: Path, monkey
         assert [(await api.call("POST", f"{PATH}/backfill", json=body, headers=key))[0] for _ in "12"] == [201, 200]
         await progress(api, lambda one: len(one["running"]) == 3)
         assert (await backfill(api, 1, 2))[0] == 409
-        status, said = await backfill(api, 1, 4, only="missing", dry_run=True)
-        assert (status, said["detail"]) == (409, "the results of times up to 2025-03-01 are no longer known")
 
         _, cancelled = await api.call("DELETE", f"{PATH}/backfill")
         assert (cancelled["state"], cancelled["running"], cancelled["failed"]) == ("cancelled", [], 3)
         assert [one["state"] for one in (await api.call("GET", "/api/v1/runs"))[1]["items"]] == ["cancelled"] * 3
+        await api.call("POST", f"{PATH}/run", json={"at": "2025-03-04"})
+        status, said = await backfill(api, 1, 4, only="missing", dry_run=True)
+        assert (status, said["detail"]) == (409, "the results of times up to 2025-03-01 are no longer known")
 
 
 async def states_of(api: Api) -> list[str]:
@@ -495,3 +496,19 @@ async def test_a_retry_of_the_regular_run_waits_for_the_followers_of_a_backfill(
         assert (await api.call("POST", f"/api/v1/runs/{regular.run_id}/retry", json={}))[0] == 409
         await agent.finish(follower)
         assert (await progress(api))["succeeded"] == 1
+
+
+async def test_a_day_before_the_stored_results_includes_its_followers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "TIME_RESULTS_KEPT", 2)
+    async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
+        await api.call("POST", "/api/v1/runs", data=ORDERS)
+        await backfill(api, 5, 6)
+        for _ in "56":
+            await work(agent)
+        await api.call("POST", "/api/v1/runs", data=LOAD)
+        await backfill(api, 1, 2)
+        scripts = [script_of(await work(agent, exit_code)) for exit_code in (0, 1, 0, 0)]
+        assert [script.split()[0] for script in scripts] == ["load", "sum", "load", "sum"]
+        assert (await progress(api))["failed"] == 1

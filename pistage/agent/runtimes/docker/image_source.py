@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from typing import Any, Final, Protocol
@@ -11,6 +11,7 @@ from typing import Any, Final, Protocol
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.pulls import PullProgress
 from pistage.agent.runtimes.common.registry.attempt_images import failed_pull
+from pistage.agent.runtimes.common.registry.client import RegistryClient
 from pistage.agent.runtimes.common.registry.documents import RegistryError
 from pistage.agent.runtimes.common.registry.known_digests import KnownDigests
 from pistage.agent.runtimes.common.registry.references import parse_reference
@@ -43,20 +44,25 @@ class EngineSource:
 
     def __init__(self, images: _Images, own: OwnImages, settings: AgentConfig) -> None:
         self._images, self._own = images, own
-        self._timeout_s = settings.pull_timeout
+        self._timeout_s, self._mirrors = settings.pull_timeout, settings.registry_mirrors
         self._known = KnownDigests(settings.data_dir / "image_digests.json")
         #: Podman and the containerd image store also give digests to images that were built or loaded.
         self.digests_prove_origin = True
+        self.is_podman = False
+        self._untraced: dict[str, str] = {}  # by name: a digest of the local copy
+        self.untraced: Container[str] = self._untraced
 
     async def find_local(self, name: str, *, is_pulled: bool = False) -> str:
         """See `ImageSource`. With `is_pulled`, remember that the image came from its registry."""
         with translated_errors():
             image = await self._images.engine.image(name)
+        self._untraced.pop(name, None)
         if image is None or digest_in(name):
             return "" if image is None else name
         digests = _digests_of(image, name)
         if digests and self._known.get(name) not in digests:
             if not (is_pulled or self.digests_prove_origin or self._own.has_pulled(name, image["Id"])):
+                self._untraced[name] = digests[0]
                 return str(image["Id"])
             self._known.put(name, digests[0])
         return with_digest(name, self._known.get(name)) if digests else str(image.get("Id"))
@@ -67,11 +73,40 @@ class EngineSource:
         A tag that was built locally is never replaced, because other pipelines rely on it.
         """
         if digest_in(local):
-            return await self._update(name, auth, on_answer)
+            return await self._update(name, auth, local, on_answer)
+        if local and (digest := self._untraced.get(name)):
+            if not await self._trace(name, auth, digest, on_answer):
+                return local
+            return await self._update(name, auth, with_digest(name, digest), on_answer)
+        if self.is_podman:  # it has no API for this
+            registries = RegistryClient(self._mirrors)
+            try:
+                return with_digest(name, await registries.fetch_digest(parse_reference(name), auth, ""))
+            finally:
+                await registries.close()
         with translated_errors(), _as_registry_error():
             return with_digest(name, await self._images.engine.fetch_digest(name, auth))
 
-    async def _update(self, name: str, auth: RegistryAuth | None, on_answer: Callable[[], None]) -> str:
+    async def _trace(self, name: str, auth: RegistryAuth | None, digest: str, on_answer: Callable[[], None]) -> bool:
+        """Check whether the registry has the local copy, by a pull of its digest. Ask once for each image and user."""
+        refused = f"{name} refused to {auth.username if auth else ''}"
+        if self._known.get(refused) == digest:
+            return False
+        try:
+            with translated_errors(), _as_registry_error():
+                await self._images.engine.pull(
+                    with_digest(name, digest), auth, timeout_s=self._timeout_s, on_line=lambda _: on_answer()
+                )
+        except RegistryError as error:
+            if error.status != HTTPStatus.NOT_FOUND:
+                raise
+            self._known.put(refused, digest)
+            reason = "its registry does not offer that copy, which counts as built locally"
+            raise RegistryError(reason, status=error.status) from None
+        self._known.put(name, digest)
+        return True
+
+    async def _update(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
         progress, statuses = self._images.progress_of(name), set[str]()
 
         def take(line: Mapping[str, Any]) -> None:
@@ -89,7 +124,10 @@ class EngineSource:
                     raise failed_pull(name, error.message, auth, is_shortage=is_shortage(error)) from None
                 raise
             if not statuses.isdisjoint(_OF_NEW_IMAGE) and (image := await self._images.engine.image(name)) is not None:
-                self._own.note_pull(name, image["Id"])
+                if digest_in(local) in _digests_of(image, name):  # Podman reports layers for an unchanged image, too
+                    progress.is_from_registry = False
+                else:
+                    self._own.note_pull(name, image["Id"])
         digest = next((one.removeprefix("Digest: ") for one in statuses if one.startswith("Digest: ")), "")
         if not digest:
             return await self.find_local(name, is_pulled=True)

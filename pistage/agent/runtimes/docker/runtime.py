@@ -68,6 +68,7 @@ class DockerRuntime(DockerResources):
         components = [str(part.get("Name", "")).lower() for part in version.get("Components") or ()]
         if is_podman := any(_NO_LOCAL_DRIVER in name for name in components):
             self.log_driver = "json-file"
+        self.image_source.is_podman = is_podman
         self.image_source.digests_prove_origin = not (is_podman or has_containerd_store(self._about))
         self.loses_newlines = self.log_driver == "local" and self.engine.api_version < _KEEPS_NEWLINES
         self.binds.engine_closes_below = self.engine.api_version >= _CLOSES_BELOW and mounts.can_be_closed_at_once()

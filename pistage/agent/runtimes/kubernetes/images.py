@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError
@@ -24,6 +24,7 @@ class NodeSource:
     """See `ImageSource`. Nodes pull by digest, so the digest that was resolved last is what they are likely to have."""
 
     is_remote = True
+    untraced: Container[str] = ()
 
     def __init__(self, registries: RegistryClient, known: KnownDigests) -> None:
         self._registries, self._known = registries, known

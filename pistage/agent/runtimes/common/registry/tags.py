@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from http import HTTPStatus
 from typing import Final, Protocol, runtime_checkable
 
@@ -31,6 +31,8 @@ class ImageSource(Protocol):
 
     #: Whether other machines pull and store the images, so that the agent cannot see which are present.
     is_remote: bool
+    #: The names whose local copy has no recorded origin. Their pins are ids, until `look_up` has found out more.
+    untraced: Container[str]
 
     async def find_local(self, name: str) -> str:
         """Return the pin of the local copy, or "" if there is none."""
@@ -64,7 +66,8 @@ class TagResolver:
         if policy in {PullPolicy.MISSING, PullPolicy.NEVER}:
             return ResolvedTag(pin="" if self.source.is_remote else await self.source.find_local(name))
         local = await self.source.find_local(name)
-        cannot_move = digest_in(name) or (local and not digest_in(local))
+        is_untraced = name in self.source.untraced
+        cannot_move = digest_in(name) or (local and not digest_in(local) and not is_untraced)
         if (cannot_move and policy is None) or not (local or looks_up_missing):
             return ResolvedTag(pin=local)
         if policy is None:
@@ -73,7 +76,7 @@ class TagResolver:
             return await self._look_up(name, find_auth, local, fallback="")
         auth = await find_auth()
         try:
-            return ResolvedTag(pin=await self.source.look_up(name, auth, local, lambda: None))
+            return ResolvedTag(pin=await self.source.look_up(name, auth, "" if is_untraced else local, lambda: None))
         except RegistryError as error:
             reason = f"image {name} could not be pulled (pull: always): {mask_password(str(error), auth)}"
             raise ExecutionError(FailureClass.PULL, reason) from None

@@ -13,7 +13,7 @@ import hashlib
 import logging
 import os
 import time
-from collections.abc import Callable, Collection, Hashable
+from collections.abc import Callable, Collection, Container, Hashable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -81,6 +81,7 @@ class ImageStore:
     """The images of one agent. Set `privileges` anew if their namespace was lost."""
 
     is_remote = False
+    untraced: Container[str] = ()
 
     def __init__(self, settings: AgentConfig, privileges: Privileges) -> None:
         self.privileges, self._settings = privileges, settings

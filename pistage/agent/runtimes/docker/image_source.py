@@ -81,7 +81,7 @@ class EngineSource:
         if self.is_podman:  # it has no API for this
             registries = RegistryClient(self._mirrors)
             try:
-                return with_digest(name, await registries.fetch_digest(parse_reference(name), auth, ""))
+                return with_digest(name, await registries.fetch_digest(parse_reference(name), auth, "", on_answer))
             finally:
                 await registries.close()
         with translated_errors(), _as_registry_error():

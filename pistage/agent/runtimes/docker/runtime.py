@@ -51,7 +51,7 @@ class DockerRuntime(DockerResources):
 
     async def open(self, background: asyncio.TaskGroup) -> None:
         """See `Runtime`. Waits for the engine, and logs once that it is missing."""
-        self._background = background
+        self._background = self.tags.background = background
         has_said = False
         while True:
             try:

@@ -77,7 +77,10 @@ class KubernetesExecutor:
         self._notebook = notebook
         self._name = specs.pod_name(assign)
         self._tags = AttemptTags(
-            tags or TagResolver(NodeSource(registries, KnownDigests())), assign, notebook, fetch_login
+            tags or TagResolver(NodeSource(registries, KnownDigests()), PullPolicy.MISSING),
+            assign,
+            notebook,
+            fetch_login,
         )
         if specs.pull_policy_in(template) == "Never":  # nodes have such images by their tags only
             self._tags.policies = dict.fromkeys(self._tags.policies, PullPolicy.NEVER)

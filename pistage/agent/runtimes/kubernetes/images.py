@@ -34,7 +34,7 @@ class NodeSource:
         return digest and with_digest(name, digest)
 
     async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
-        digest = await self._registries.fetch_digest(parse_reference(name), auth, digest_in(local))
+        digest = await self._registries.fetch_digest(parse_reference(name), auth, digest_in(local), on_answer)
         self._known.put(name, digest)
         return with_digest(name, digest)
 

@@ -74,7 +74,7 @@ class KubernetesRuntime:
 
     async def open(self, background: asyncio.TaskGroup) -> None:
         """See `Runtime`. Waits for the API server and for the agent's rights, and logs once what is missing."""
-        self._background = background
+        self._background = self._tags.background = background
         site = PodSite(self._api, self._settings, self._agent_id(), background, self._lease_left_s)
         while True:
             try:

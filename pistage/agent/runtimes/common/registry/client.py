@@ -97,9 +97,11 @@ class RegistryClient:
 
         return await self._with_retries(reference, auth, fetch)
 
-    async def fetch_digest(self, reference: ImageReference, auth: RegistryAuth | None, known: str) -> str:
-        """Resolve a name, with one try and no cache. `known` is its last digest, or "". Raise RegistryError."""
-        return await self._repository(reference, auth).fetch_digest(reference.digest or reference.tag, known)
+    async def fetch_digest(
+        self, reference: ImageReference, auth: RegistryAuth | None, known: str, on_moved: Callable[[], None]
+    ) -> str:
+        """Resolve a name, with one try and no cache. See `ImageRepository.fetch_digest`. Raise RegistryError."""
+        return await self._repository(reference, auth).fetch_digest(reference.digest or reference.tag, known, on_moved)
 
     def _repository(self, reference: ImageReference, auth: RegistryAuth | None) -> ImageRepository:
         return ImageRepository(

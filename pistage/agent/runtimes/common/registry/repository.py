@@ -69,12 +69,17 @@ class ImageRepository:
         answer = await self._fetch(f"manifests/{tag_or_digest}", _Request(accepted=_MANIFESTS))
         return verified(answer.body, tag_or_digest) if ":" in tag_or_digest else answer.body
 
-    async def fetch_digest(self, tag_or_digest: str, known: str) -> str:
-        """Resolve a name. If its digest is still `known`, that takes a HEAD request, which rate limits do not count."""
+    async def fetch_digest(self, tag_or_digest: str, known: str, on_moved: Callable[[], None]) -> str:
+        """Resolve a name. If its digest is still `known`, that takes a HEAD request, which rate limits do not count.
+
+        Call `on_moved` as soon as the registry has reported another digest.
+        """
         try:
             head = await self._fetch(f"manifests/{tag_or_digest}", _Request(method="HEAD", accepted=_MANIFESTS))
-            if head.headers.get("Docker-Content-Digest") == known:
+            if (digest := head.headers.get("Docker-Content-Digest")) == known:
                 return known
+            if digest:
+                on_moved()
         except RegistryError as error:
             if error.status not in {400, 401, 403, 404, 405, 501}:  # GET may be supported, or explain the refusal
                 raise

@@ -8,12 +8,14 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Container
+from contextlib import suppress
 from http import HTTPStatus
 from typing import Final, Protocol, runtime_checkable
 
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.registry.documents import RegistryError
 from pistage.agent.runtimes.common.registry.logins import mask_password
+from pistage.background import begin_in
 from pistage.core.plans.plan import FailureClass, RegistryAuth
 from pistage.core.plans.registries import digest_in, registry_of
 from pistage.core.runtimes import PullPolicy
@@ -21,6 +23,7 @@ from pistage.value import Frozen
 
 _ANSWER_S: Final = 1.9  # with the request's cancellation, an outage costs a task at most two seconds
 _OUTAGE_S: Final = 60.0
+_SLOW_ANSWER_S: Final = 30.0  # how long a lookup continues after its task has stopped waiting
 
 #: Finds credentials when a registry is asked; None if there are none.
 FindAuth = Callable[[], Awaitable[RegistryAuth | None]]
@@ -40,7 +43,7 @@ class ImageSource(Protocol):
     async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
         """Return the pin that the registry has for `name`. Raise RegistryError if it gives none.
 
-        A source that goes on to download the image calls `on_answer` first, which lifts the deadline.
+        A source calls `on_answer` before it downloads anything for a tag that has moved, which lifts the deadline.
         """
 
 
@@ -52,12 +55,15 @@ class ResolvedTag(Frozen):
 
 
 class TagResolver:
-    """The resolver of one agent. `default` is the agent's pull policy."""
+    """The resolver of one agent. `default` is the agent's pull policy. Set `background` before use."""
+
+    background: asyncio.TaskGroup
 
     def __init__(self, source: ImageSource, default: str | None = None) -> None:
         self.source = source
         self.default = None if default is None else PullPolicy(default)
         self._outages: dict[str, tuple[float, str]] = {}  # by registry: the monotonic end time and the reason
+        self._slow_answers: dict[str, tuple[str, str]] = {}  # by name: the local pin at that time, and the new one
 
     async def resolve(
         self, name: str, policy: PullPolicy | None, find_auth: FindAuth, *, looks_up_missing: bool
@@ -83,22 +89,48 @@ class TagResolver:
 
     async def _look_up(self, name: str, find_auth: FindAuth, local: str, *, fallback: str) -> ResolvedTag:
         registry = registry_of(name)
+        outdated, newer = self._slow_answers.get(name, ("", ""))
+        fallback = newer if fallback and fallback == outdated else fallback
         self._outages = {host: outage for host, outage in self._outages.items() if outage[0] > time.monotonic()}
         if registry in self._outages:
             return ResolvedTag(pin=fallback, problem=self._outages[registry][1])
-        auth = await find_auth()
+        auth, answered = await find_auth(), asyncio.Event()
         started = time.monotonic()
-        try:
-            async with asyncio.timeout(_ANSWER_S) as deadline:
-                return ResolvedTag(pin=await self.source.look_up(name, auth, local, lambda: _lift(deadline)))
-        except TimeoutError:
+        lookup = begin_in(self.background, self._ask(name, auth, local, answered))
+        with suppress(TimeoutError):
+            await asyncio.wait_for(answered.wait(), _ANSWER_S)
+        outcome = await lookup if answered.is_set() else TimeoutError()
+        if isinstance(outcome, str):
+            self._slow_answers.pop(name, None)
+            return ResolvedTag(pin=outcome)
+        if isinstance(outcome, TimeoutError):
             problem, pause_s = f"{registry} did not answer within 2 s", _OUTAGE_S
-        except RegistryError as error:
-            problem = mask_password(str(error), auth)
-            pause_s = _pause_after(error.status, time.monotonic() - started)
+        elif isinstance(outcome, RegistryError):
+            problem = mask_password(str(outcome), auth)
+            pause_s = _pause_after(outcome.status, time.monotonic() - started)
+        else:
+            raise outcome
         if pause_s:  # the full message may name another project's image
             self._outages[registry] = (time.monotonic() + pause_s, f"{registry} was just unavailable or rate-limited")
         return ResolvedTag(pin=fallback, problem=problem)
+
+    async def _ask(self, name: str, auth: RegistryAuth | None, local: str, answered: asyncio.Event) -> str | Exception:
+        """Return the pin or the error. Keep the pin for later tasks, or a slow registry would never be followed."""
+
+        def on_answer() -> None:
+            if not deadline.expired():
+                deadline.reschedule(None)
+            answered.set()
+
+        try:
+            async with asyncio.timeout(_SLOW_ANSWER_S) as deadline:
+                pin = await self.source.look_up(name, auth, local, on_answer)
+        except Exception as error:  # it must not end the agent's task group
+            return error
+        finally:
+            answered.set()
+        self._slow_answers[name] = (local, pin)
+        return pin
 
 
 @runtime_checkable
@@ -107,11 +139,6 @@ class ResolvingRuntime(Protocol):
 
     def tag_resolver(self) -> TagResolver:
         """Return its resolver. Raise ExecutionError if the runtime is not open yet."""
-
-
-def _lift(deadline: asyncio.Timeout) -> None:
-    if not deadline.expired():
-        deadline.reschedule(None)
 
 
 def _pause_after(status: int, spent_s: float) -> float:

@@ -107,6 +107,7 @@ class ImageStore:
             reason = f"cannot keep images in {self._root}: {error.strerror}"
             raise PistageError(Code.USAGE, reason, hint="set images_dir") from None
         if background is not None:
+            self.tags.background = background
             background.create_task(self._keep_tidy())
 
     async def close(self) -> None:
@@ -173,7 +174,9 @@ class ImageStore:
         """See `ImageSource`. No registry's image replaces that of an archive."""
         if local and await self._archives.find(parse_reference(name)) is not None:
             return local
-        digest = await self._registries.fetch_digest(reference := parse_reference(name), auth, digest_in(local))
+        digest = await self._registries.fetch_digest(
+            reference := parse_reference(name), auth, digest_in(local), on_answer
+        )
         self._latest.put(str(reference), digest)
         return with_digest(name, digest)
 

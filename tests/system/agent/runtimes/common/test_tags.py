@@ -139,6 +139,25 @@ async def test_the_local_copy_is_used_with_a_note_if_the_registry_fails(
             assert "(pull: always)" in (await smoke(api, tag.name, pull="always")).tasks["main"]["reason"]
 
 
+async def test_a_registry_that_always_answers_too_slowly_is_followed_by_later_tasks(
+    api: Api, tag: MovingTag, tmp_path: Path, settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def delay(_: web.BaseRequest) -> None:
+        await released.wait()
+
+    released = asyncio.Event()
+    tag.push("one")
+    async with working(api, tmp_path, settings):
+        await smoke(api, tag.name)
+        tag.push("two")
+        tag.registry.instead["latest"] = delay
+        monkeypatch.setattr(tags, "_ANSWER_S", 0.0)
+        first = await smoke(api, tag.name)
+        released.set()
+        assert (await first.get("logs"), len(warnings_in(first))) == ("one", 1)
+        await until(lambda: version_in(api, tag.name), 50, is_there=lambda version: version == "two")
+
+
 async def test_a_local_image_is_not_looked_up_and_never_replaced(
     *, api: Api, tag: MovingTag, tmp_path: Path, settings: dict[str, Any], runtime: str, engine: str
 ) -> None:

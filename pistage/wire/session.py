@@ -302,7 +302,7 @@ class AskImages(Tagged, tag="ask_images"):
     names: tuple[str, ...]
     policies: Mapping[str, PullPolicy] = field(default_factory=dict)  # those that the task sets, by name
     tags: tuple[str, ...] = ()  # the names that are known to be in a registry, even if the agent lacks them
-    logins: Hidden[Mapping[str, RegistryLogin]] = field(default_factory=dict)  # by registry, for this question only
+    logins: Hidden[Mapping[str, RegistryLogin]] = field(default_factory=dict)  # by name, for this question only
 
 
 class ImageIds(Tagged, tag="image_ids"):
@@ -311,6 +311,7 @@ class ImageIds(Tagged, tag="image_ids"):
     question: str
     runtime: str
     ids: Mapping[str, str] | None
+    problems: Mapping[str, str] = field(default_factory=dict)  # by name: why its registry gave no digest
 
 
 class Goodbye(Tagged, tag="goodbye"):

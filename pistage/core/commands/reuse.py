@@ -27,6 +27,7 @@ class ReuseDecision(Frozen):
     files_key: Annotated[str, Since(6)] = ""
     patterns: Annotated[tuple[str, ...], Since(6)] = ()  # those of `reuse.paths` that select files in a working tree
     failure: Annotated[str, Since(6)] = ""
+    notes: Annotated[tuple[str, ...], Since(6)] = ()  # for the run, if the hit is taken
 
 
 class DecideReuse(Tagged, tag="decide_reuse", since=5):

@@ -27,6 +27,7 @@ from pistage.value import replace
 from pistage.wire.secrets import RegistryLogin
 
 _ANSWER_S: Final = 5.0
+_NOTE_CHARS_MAX: Final = 1_000
 _POLL_S: Final = 0.02
 #: How long after an election an agent may take to connect; the agent of a personal master starts with it.
 _CONNECT_S, _OWN_CONNECT_S = 3.0, 15.0
@@ -38,10 +39,12 @@ class ImageCheck:
     def __init__(self, sessions: Sessions, *, is_personal: bool, lookups: TagLookups | None = None) -> None:
         self._sessions, self._is_personal, self._lookups = sessions, is_personal, lookups
         self._answers: dict[object, wire.ImageIds | None] = {}
+        #: For the last task of `change_for`: the tags that were taken for unchanged without their registry.
+        self.notes: tuple[str, ...] = ()
 
     async def change_for(self, run: Row, task: Task, source: Row) -> str:
         """Describe what has or may have changed since the attempt `source`. Return "" if nothing has."""
-        old = json.loads(source["images"])
+        old, self.notes = json.loads(source["images"]), ()
         policies = {name: policy for name, policy in policies_of(task).items() if policy is not None}
         tags = {
             name: pin
@@ -75,8 +78,8 @@ class ImageCheck:
     ) -> str:
         unknown = f"no agent could resolve the tag of the image {min(tags)}, which may have changed"
         await self._can_be_asked(source)  # after an election, this waits for the agents to connect
-        # The credentials of a definition are given only to its attempts.
-        if self._lookups is None or any(one.auth and one.auth.username for one in task.containers if one.image in tags):
+        # Only an attempt can show that its code is as approved, which the credentials of its definition require.
+        if self._lookups is None or (task.approval and any(task.credentials())):
             return unknown
         agents = [one for one in await self._lookups.load_agents(run, task) if self._sessions.takes_work(one.id)]
         if not agents:
@@ -90,6 +93,11 @@ class ImageCheck:
             return f"the runtime has changed from {source['runtime']} to {answer.runtime}"
         if changed := [name for name, pin in tags.items() if answer.ids.get(name, pin) != pin]:
             return f"the image {changed[0]} has changed"
+        self.notes = tuple(
+            f"{task.name}: image {name} may be outdated: its local copy was checked, because {why}"[:_NOTE_CHARS_MAX]
+            for name, why in answer.problems.items()
+            if name in tags
+        )
         return "" if tags.keys() <= answer.ids.keys() else unknown
 
     async def _can_be_asked(self, source: Row) -> bool:

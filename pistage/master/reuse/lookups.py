@@ -11,7 +11,7 @@ from pistage.core.demand import is_met
 from pistage.core.model import AgentInfo, Feature
 from pistage.core.plans.plan import Task
 from pistage.core.plans.registries import registry_of
-from pistage.core.plans.secrets import SECRET_OF_REGISTRY
+from pistage.core.plans.secrets import KEPT_PASSWORD, SECRET_OF_REGISTRY
 from pistage.core.runtimes import WITH_IMAGES
 from pistage.master.audit.texts import SECRET_GIVEN_ACTION, printable, target_of_secret
 from pistage.master.audit.trail import AuditTrail
@@ -44,16 +44,25 @@ class TagLookups:
         ]
 
     async def hand_out(self, run: Row, task: Task, names: Iterable[str], agent: AgentInfo) -> dict[str, RegistryLogin]:
-        """Return the run's logins for these images by registry, once the audit log has them. May raise PistageError."""
+        """Return the run's logins for these images by name, once the audit log has them. May raise PistageError."""
         logins: dict[str, RegistryLogin] = {}
+        secrets: set[str] = set()
+        own = {one.image: one.auth for one in task.containers if one.auth and one.auth.username}
         async with self._replica.reader.single() as snapshot:
-            for registry in sorted(set(map(registry_of, names))):
-                found = await self._secrets.read(snapshot, run["project"], SECRET_OF_REGISTRY + registry)
-                if found is not None and (found.rule.allows_untrusted or not run["is_untrusted"]):
-                    logins[registry] = codec.from_json(RegistryLogin, found.value)
+            for name in names:
+                if (auth := own.get(name)) is None:
+                    found = await self._secrets.read(snapshot, run["project"], SECRET_OF_REGISTRY + registry_of(name))
+                    if found is not None and (found.rule.allows_untrusted or not run["is_untrusted"]):
+                        logins[name] = codec.from_json(RegistryLogin, found.value)
+                        secrets.add(SECRET_OF_REGISTRY + registry_of(name))
+                elif not auth.password.startswith(KEPT_PASSWORD):
+                    logins[name] = RegistryLogin(username=auth.username, password=auth.password)
+                elif (found := await self._secrets.read(snapshot, run["project"], auth.password)) is not None:
+                    logins[name] = RegistryLogin(username=auth.username, password=found.value.decode())
+                    secrets.add(auth.password)
         details = {"run": run["id"], "pipeline": printable(run["name"]), "task": printable(task.name)}
         entry = AuditEntry(
             user=printable(f"agent:{agent.name}"), project=run["project"], action=SECRET_GIVEN_ACTION, details=details
         )
-        await self._audit.write([replace(entry, target=target_of_secret(SECRET_OF_REGISTRY + one)) for one in logins])
+        await self._audit.write([replace(entry, target=target_of_secret(one)) for one in sorted(secrets)])
         return logins

@@ -95,6 +95,8 @@ class _Round:
             if made.failure:
                 return replace(made, reason="a pattern of reuse.paths is stale")
             source_id, reason = await self._look_up(keyed)
+            if source_id and self._replica.command_version >= versions.DIGESTS_SINCE:
+                made = replace(made, notes=self._images.notes)
         except PistageError as problem:
             return replace(made, reason=problem.message)
         except Exception as bug:

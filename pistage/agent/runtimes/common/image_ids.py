@@ -9,18 +9,20 @@ from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError, Runtime
 from pistage.agent.runtimes.common.registry.logins import auth_of
-from pistage.agent.runtimes.common.registry.tags import ResolvingRuntime, TagResolver
+from pistage.agent.runtimes.common.registry.tags import ResolvedTag, ResolvingRuntime, TagResolver
 from pistage.background import together
 from pistage.core.plans.plan import RegistryAuth
 from pistage.core.plans.registries import registry_of
+from pistage.value import replace
 from pistage.wire import AskImages, ImageIds
 
 _WAITING_MAX: Final = 1_000  # further questions get no answer, and their tasks run
+_AT_ONCE: Final = 16  # as many runs as the leader decides at once, so that no question waits for a registry twice
 _RESOLVE_S: Final = 4.0  # less than the leader waits; an engine that takes longer is downloading a new image
 
 
 class ImageAnswers:
-    """Answers in the order of the questions, while `pump` runs."""
+    """Answers several questions at a time, while `pump` runs."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
@@ -33,32 +35,35 @@ class ImageAnswers:
 
     async def pump(self, send: Callable[[ImageIds], Awaitable[None]]) -> None:
         """Send answers, until cancelled."""
-        while True:
-            asked = await self._asked.get()
-            ids = await self._resolve(asked)
-            await send(ImageIds(question=asked.question, runtime=self._runtime.name, ids=ids))
 
-    async def _resolve(self, asked: AskImages) -> dict[str, str] | None:
-        """Return the pins that a task would get now, by name; None if that is unknown."""
-        pins: dict[str, str] = {}
+        async def answer() -> None:
+            while True:
+                await send(await self._resolve(await self._asked.get()))
+
+        await together(*(answer() for _ in range(_AT_ONCE)))
+
+    async def _resolve(self, asked: AskImages) -> ImageIds:
+        """Find the pins that a task would get now."""
+        found: dict[str, ResolvedTag] = {}
+        answer = ImageIds(question=asked.question, runtime=self._runtime.name, ids=None)
         try:
             if isinstance(self._runtime, ResolvingRuntime):
                 resolver = self._runtime.tag_resolver()
                 async with asyncio.timeout(_RESOLVE_S):
-                    await together(*(_add_pin(pins, resolver, asked, name) for name in asked.names))
+                    await together(*(_add_tag(found, resolver, asked, name) for name in asked.names))
         except (ExecutionError, TimeoutError):
-            return None
-        return pins
+            return answer
+        ids = {name: one.pin for name, one in found.items() if one.pin}
+        return replace(answer, ids=ids, problems={name: one.problem for name, one in found.items() if one.problem})
 
 
-async def _add_pin(pins: dict[str, str], resolver: TagResolver, asked: AskImages, name: str) -> None:
+async def _add_tag(found: dict[str, ResolvedTag], resolver: TagResolver, asked: AskImages, name: str) -> None:
     async def find_auth() -> RegistryAuth | None:
-        login = asked.logins.get(registry_of(name))
+        login = asked.logins.get(name)
         return None if login is None else auth_of(registry_of(name), login)
 
     policy = asked.policies.get(name) or resolver.default
-    if pin := (await resolver.resolve(name, policy, find_auth, looks_up_missing=name in asked.tags)).pin:
-        pins[name] = pin
+    found[name] = await resolver.resolve(name, policy, find_auth, looks_up_missing=name in asked.tags)
 
 
 async def fetch_image_ids(runtime: Runtime, names: Iterable[str]) -> dict[str, str] | None:

@@ -66,7 +66,7 @@ def _take_result(tx: Transaction, task: TaskKey, decision: c.ReuseDecision) -> b
             for sql in (_HIT, _COPY_OUTPUTS, _KEEP_LONGER):
                 tx.db.execute(sql, about)
             _keep_key(tx, decision, "")
-            notes = tuple(note for (note,) in tx.db.execute(_NOTES, (source_id, f"{task.name}: ")))
+            notes = tuple(note for (note,) in tx.db.execute(_NOTES, (source_id, f"{task.name}: "))) + decision.notes
             attempts.add_notes(tx, task.run_id, notes)
             tx.record(task.run_id, "task_reused", task=task.name, run=source_id, notes=list(notes))
             states.end_task(tx, task, State.PENDING, State.SUCCEEDED, f"reused from {title}")

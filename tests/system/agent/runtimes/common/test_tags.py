@@ -3,6 +3,7 @@
 import asyncio
 import json
 import subprocess
+from base64 import b64decode
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -26,7 +27,7 @@ from tests.support.chaos.group import until
 from tests.support.image_archives import CONFIG, LAYER, Pusher
 from tests.support.master.fakes import Api, a_master
 from tests.support.master.reuse import Ended, a_real_agent, put, run
-from tests.support.oci_images import Layer, a_layer_with_a_shell, entry, write_archive
+from tests.support.oci_images import BASIC, Layer, a_layer_with_a_shell, entry, write_archive
 
 pytestmark = [pytest.mark.engine, pytest.mark.parametrize("runtime", ["docker", "oci"])]
 INDEX = "application/vnd.oci.image.index.v1+json"
@@ -240,6 +241,28 @@ async def test_an_attempt_keeps_its_image_after_a_restart_although_another_task_
         if "engine" in settings:
             await nothing_left(settings["engine"], agent.agent_id)
     assert (master.stdout(other.attempt_id), master.stdout(slow.attempt_id, "2")) == (b"two", b"one")
+
+
+async def test_reuse_resolves_a_tag_with_the_credentials_of_its_step_and_notes_an_outage(
+    api: Api, tmp_path: Path, settings: dict[str, Any], engine: str, runtime: str
+) -> None:
+    async def reused() -> Ended:
+        step = {"name": "cat", "image": tag.name, "command": ["cat", "/version"], "authConfig": auth}
+        return await run(
+            api, json.dumps({"name": "Private", "pipelineTasks": [{"name": "main", "reuse": True, "steps": [step]}]})
+        )
+
+    auth = dict(zip(("username", "password"), b64decode(BASIC.split()[1]).decode().split(":"), strict=True))
+    is_private = runtime == "oci"  # Docker sends a login only if `/v2/` asks for one
+    async with a_moving_tag(engine, is_private=is_private) as tag, working(api, tmp_path, settings):
+        tag.push("one")
+        first, second = await reused(), await reused()
+        assert (first.hits, len(second.hits), warnings_in(second)) == ([], 1, [])
+        tag.push("two")
+        assert await (await reused()).get("logs") == "two"
+        tag.fail(429)
+        limited = await reused()
+        assert (len(limited.hits), len(warnings_in(limited))) == (1, 1)
 
 
 async def test_reuse_resolves_a_private_tag_even_without_the_agent_of_the_result(

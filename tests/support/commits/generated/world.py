@@ -155,7 +155,7 @@ class GeneratingWorld(World):
         rounds = (reuser.decide_due, self.leader.decide_deployments, self._triggers.start_due_runs)
         has_decided = [await one() for one in rounds if self._is_calm or self._rng.random() < 0.8]
         if self._is_calm:
-            self.decide()  # a run that waits for that may block its concurrency group
+            has_decided.append(self.decide())  # a run that waits for that may block its concurrency group
         has_worked = await super().work()
         for run_id in list(self._open):
             for (state,) in self.leader.rows("SELECT state FROM run WHERE id = ? AND finished_at NOT NULL", run_id):

@@ -44,7 +44,7 @@ class BackfillBody(Body):
     first_day: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] = field(name="from")
     last_day: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] = field(name="to")
     only: Literal["missing", "failed"] | None = None
-    parallel: Annotated[int, Meta(ge=1, le=limits.BACKFILL_PARALLEL_MAX)] | None = None
+    parallel: Annotated[int, Meta(ge=1, le=limits.BACKFILL_PARALLEL_MAX)] = 1
     dry_run: bool = False
     stop_on_failure: bool = False
     resume: bool = False

@@ -66,6 +66,7 @@ def backfill_verb(
         if more["resume"]:
             latest = await _latest(client, name)
             body.update({"from": first or latest["from"], "to": last or latest["to"]})
+            body.setdefault("parallel", latest["parallel"])
         found = await client.start_backfill(name, body) if body else await _latest(client, name)
         return await _follow(client, name, found) if is_followed else found
 

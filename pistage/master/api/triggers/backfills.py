@@ -98,7 +98,7 @@ class BackfillHandlers(ClientHandlers, kw_only=False):
         return replace(
             last.resumed(),
             until=last_past_time(row),
-            parallel=sent.parallel or last.parallel,
+            parallel=sent.parallel,
             stops_on_failure=sent.stop_on_failure or last.stops_on_failure,
         )
 
@@ -156,7 +156,7 @@ def _record_of(sent: BackfillBody, row: Row, schedule: Schedule, owner: str, bac
         first_day=sent.first_day,
         last_day=sent.last_day,
         only=sent.only,
-        parallel=sent.parallel or 1,
+        parallel=sent.parallel,
         stops_on_failure=sent.stop_on_failure,
         cursor=0,
         until=last_past_time(row),

@@ -475,14 +475,6 @@ async def test_a_resumed_backfill_waits_for_the_retry_of_its_failed_day(tmp_path
         assert [script_of(await work(agent)) for _ in "12"] == ["load 2025-03-01 none", "load 2025-03-02 none"]
 
 
-async def test_a_resumed_backfill_keeps_its_parallel_limit_unless_one_is_given(tmp_path: Path) -> None:
-    async with a_master(tmp_path) as api:
-        await api.call("POST", "/api/v1/runs", data=ORDERS)
-        await backfill(api, 1, 2, parallel=2)
-        answers = [await backfill(api, 1, 2, resume=True, dry_run=True, **more) for more in ({}, {"parallel": 1})]
-        assert [found["parallel"] for _, found in answers] == [2, 1]
-
-
 async def test_a_retry_of_the_regular_run_waits_for_the_followers_of_a_backfill(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
         await api.call("POST", "/api/v1/runs", data=LOAD)

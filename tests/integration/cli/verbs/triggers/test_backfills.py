@@ -22,13 +22,15 @@ def test_a_backfill_is_previewed_followed_shown_and_cancelled(served: Served, ve
     assert verb(f"{RANGE} 2025-03-30 --dry-run").out == "2025-03-29T02:30:00+01:00\n2025-03-30T03:00:00+02:00\n"
     code, _, err = verb(f"{RANGE} 2025-03-30")
     assert (code, "finished (2 of 2 succeeded, 0 failed, 0 running)" in err) == (0, True)
-    assert json.loads(verb(f"{RANGE} 2025-03-31 --only missing --detach --json").out)["total"] == 1
+    assert json.loads(verb(f"{RANGE} 2025-03-31 --only missing --parallel 2 --detach --json").out)["total"] == 1
     assert "backfill  by cluster, 2025-03-29 to 2025-03-31 running (0 of 1" in verb("cron show Orders").out
     assert "its backfill continues" in verb("cron pause Orders").err
     assert "cluster cancelled the backfill" in verb("cron backfill Orders --cancel").err
     code, _, err = verb("cron backfill Orders")
     assert (code, "to continue: pistage schedule backfill Orders --resume" in err) == (1, True)
     assert verb("cron backfill Orders --resume --dry-run").out == "2025-03-31T02:30:00+02:00\n"
+    for option, parallel in (("", 2), (" --parallel 1", 1)):
+        assert json.loads(verb(f"cron backfill Orders --resume --dry-run --json{option}").out)["parallel"] == parallel
     assert "gaps      2025-03-30T03:00:00+02:00 to 2025-03-31T02:30:00+02:00 cancelled" in verb("cron show Orders").out
     advice = "to run the failed times: pistage schedule backfill Orders --from 2025-03-31 --to 2025-03-31 --only failed"
     assert advice in verb("cron show Orders").err

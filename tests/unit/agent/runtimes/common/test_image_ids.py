@@ -1,0 +1,33 @@
+"""An agent answers the leader's questions about images."""
+
+import asyncio
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+from pistage.agent.runtimes.common.image_ids import ImageAnswers
+from pistage.agent.runtimes.common.registry.tags import TagResolver
+from pistage.background import running
+from pistage.wire import AskImages, ImageIds
+
+
+async def test_a_slow_lookup_does_not_delay_the_next_question() -> None:
+    async def find_local(name: str) -> str:
+        return f"{name}@old"
+
+    async def look_up(name: str, auth: None, local: str, on_answer: Callable[[], None]) -> str:
+        if name == "slow":
+            await released.wait()
+        return f"{name}@new"
+
+    released, sent = asyncio.Event(), asyncio.Queue[ImageIds]()
+    source: Any = SimpleNamespace(is_remote=False, untraced=(), find_local=find_local, look_up=look_up)
+    resolver = TagResolver(source)
+    runtime: Any = SimpleNamespace(name="oci", tag_resolver=lambda: resolver)
+    answers = ImageAnswers(runtime)
+    async with asyncio.TaskGroup() as resolver.background, running(answers.pump(sent.put)):
+        for name in ("slow", "fast"):
+            answers.take(AskImages(question=name, names=(name,)))
+        first = await sent.get()
+        released.set()
+    assert first.ids == {"fast": "fast@new"}

@@ -30,6 +30,7 @@ SAMPLES = {
     "JoinBody.digest": HEX,
     "AcceptanceBody.sha256": HEX,
     "BlobDescriptor.digest": f"sha256:{HEX}",
+    "ImageResolved.digest": f"sha256:{HEX}",
     "MountBody.source": "/a",
     "MountBody.target": "/a",
     "WorkingTreeBody.directory": "/a",

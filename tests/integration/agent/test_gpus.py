@@ -224,6 +224,13 @@ async def test_a_job_cannot_choose_the_gpus_of_its_container(tmp_path: Path) -> 
             made.append(body)
             return name
 
+    class PinnedImages:
+        async def ensure(self, name: str, auth: object) -> dict[str, str]:
+            return {"Id": "x"}
+
+        def reference_of(self, name: str) -> str:
+            return f"{name}@sha256:{'0' * 64}"
+
     runtime = DockerRuntime(AgentConfig(data_dir=tmp_path), new_id)
     runtime.engine = Recorder()  # type: ignore[assignment]
     pool, journal = GpuPool(cards(2)), Journal(tmp_path)
@@ -233,6 +240,7 @@ async def test_a_job_cannot_choose_the_gpus_of_its_container(tmp_path: Path) -> 
         for body in (wants_gpus(task(script("true"))), wants_gpus(task(script("true"))), served):
             entry = await journal.begin(an_assign(body))
             place = runtime.executor(entry.assign, entry, pool)
+            place._images = PinnedImages()
             await place._create_step(body.contexts[0], ContainerSpec(image="x", env=greedy))  # type: ignore[attr-defined]
         await place._create_service("s0", ContainerSpec(image="x", env=greedy))  # type: ignore[attr-defined]
     journal.close()

@@ -172,7 +172,7 @@ async def test_what_only_an_engine_has_is_refused(master: FakeMaster) -> None:
         (
             mounting("true", "../v", kind="volume"),
             {"volumes": (Volume(name="../v", is_external=True),)},
-            "the name",
+            "'../v' is not allowed",
         ),
     ]
     for work, fields, word in cases:

@@ -81,6 +81,9 @@ UPDATE deployment SET state = IIF(state = 'planned', 'skipped', ?), reason = ?, 
 WHERE run_id = ? AND position = ? AND (state IN {WAITING} OR state IN ('planned', 'running'))
 RETURNING project, environment, begun
 """
+_FAIL: Final = """
+UPDATE deployment SET state = 'failed', reason = ? WHERE run_id = ? AND position = ? AND state = 'succeeded'
+"""
 _FAILED_JOB: Final = """
 SELECT name FROM task WHERE run_id = ? AND leg_of = ? AND state IN ('failed', 'lost') ORDER BY position LIMIT 1
 """
@@ -200,10 +203,11 @@ def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reas
     A holder that never ran has changed nothing, so it leaves the history, and verdicts that relied on it are void.
     A matrix that succeeds only because of `may_fail` is a failed deployment.
     """
-    is_judged_by_jobs = state is State.SUCCEEDED and command_version(tx.db) >= versions.PARTIAL_DEPLOYMENTS_SINCE
-    if is_judged_by_jobs and (job := tx.db.execute(_FAILED_JOB, key.id).fetchone()) is not None:
-        state, reason = State.FAILED, f"the matrix job {job[0]!r} failed"
     for project, environment, begun in tx.db.execute(_END, (state, reason, tx.at, *key.id)).fetchall():
+        is_judged_by_jobs = state is State.SUCCEEDED and command_version(tx.db) >= versions.PARTIAL_DEPLOYMENTS_SINCE
+        if is_judged_by_jobs and (job := tx.db.execute(_FAILED_JOB, key.id).fetchone()) is not None:
+            state = State.FAILED
+            tx.db.execute(_FAIL, (f"the matrix job {job[0]!r} failed", *key.id))
         if begun is not None:
             tx.has_due_tasks = True
             if state is State.SUCCEEDED:

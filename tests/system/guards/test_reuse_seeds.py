@@ -1,4 +1,4 @@
-"""The explorer of guards on tasks with `reuse`: one seed in every run of the tests, and many by night."""
+"""The explorer of guards on tasks with `reuse`: two seeds in every run of the tests, and many by night."""
 
 import pytest
 
@@ -8,7 +8,8 @@ from tests.support.guards.reuse.world import ReuseWorld
 
 pytestmark = pytest.mark.usefixtures("in_background")
 
-SEEDS = range(40, 40 + nightly.seeds(1, 63))  # by night each rival comes first three times
+#: By night each rival comes first three times. In seed 44, a pull request comes first.
+SEEDS = range(40, 103) if nightly.IS_NIGHTLY else (40, 44)
 #: What a seed must reach on average, about half of what it does. A miss counts if only the named guard explains it.
 REACHED_BY_ONE = {
     "a hit": 6,

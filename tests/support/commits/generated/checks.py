@@ -214,13 +214,18 @@ class PipelineOracle(Oracle):
     # --- deployments -------------------------------------------------------------------------------------------------
 
     def check_deployed(self, request: RunRequest, run: ObservedRun | None) -> None:
-        """Check the environments after a push to main has succeeded, or after `paths` has skipped its file."""
-        fresh = run.reference(has_skips=False) if run else _interpret(request)
+        """Check the environments after a push to main has succeeded, or after `paths` has skipped its file.
+
+        A skipped deployment must have what a run without flakiness deploys, even if its supplier was flaky here.
+        """
+        steady = _interpret(run.request if run else request)
+        fresh = run.reference(has_skips=False) if run else steady
         actual = run.reference().jobs if run else {}
         for task in (one for one in request.pipeline.tasks if one.deploys):
             for name, job in fresh.jobs_of(task.name).items():
                 deployed = self._environments.get(task.deploys, {}).get(name)
-                wanted = actual.get(name, job)  # a deployment that runs gets the default outputs of skipped tasks
+                # A deployment that runs gets the default outputs of skipped tasks.
+                wanted = actual.get(name) or steady.jobs.get(name, job)
                 if wanted.state == "succeeded" and deployed != wanted.steps:
                     raise Violation("deployed", f"after {run}, {task.deploys} has {deployed}, not {wanted.steps}")
                 self.reached["environment compared" + " after a skip" * (name not in actual)] += 1

@@ -9,7 +9,6 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable
 from functools import cache
-from importlib import import_module
 from inspect import get_annotations
 from typing import (
     TYPE_CHECKING,
@@ -97,7 +96,7 @@ class _DataclassFields:
     """Released classes were dataclasses, so programs may still pass them to the functions of `dataclasses`."""
 
     def __get__(self, instance: object, kind: type[Struct]) -> Any:
-        return import_module("pistage.former.dataclass_fields").fields_of(kind)
+        return dataclass_fields_of(kind)
 
 
 class _Shown:
@@ -148,3 +147,21 @@ def shown_fields(kind: Any) -> tuple[str, ...]:
 def _is_hidden(hint: object) -> bool:
     """Annotations are not evaluated: some name what only mypy imports, and `repr` must not fail."""
     return hint.startswith("Hidden[") if isinstance(hint, str) else _HIDDEN in getattr(hint, "__metadata__", ())
+
+
+@cache
+def dataclass_fields_of(kind: type[Struct]) -> dict[str, Any]:
+    """Return the `__dataclass_fields__` of a dataclass with the same fields, and with the tag as the field `kind`."""
+    import dataclasses  # noqa: PLC0415  # slow to import, and most commands do not need it
+
+    tag = kind.__struct_config__.tag
+    described: list[Any] = [("kind", str, dataclasses.field(default=tag))] if tag is not None else []
+    try:
+        for one in fields(kind):
+            given = {"default": one.default, "default_factory": one.default_factory}
+            defaults: Any = {key: value for key, value in given.items() if value is not NODEFAULT}
+            described.append((one.name, one.type, dataclasses.field(repr=one.name in shown_fields(kind), **defaults)))
+    except NameError:  # a type that only mypy imports
+        described += kind.__struct_fields__
+    like = dataclasses.make_dataclass(kind.__name__, described, kw_only=True)
+    return {one.name: one for one in dataclasses.fields(like)}

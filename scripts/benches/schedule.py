@@ -68,7 +68,7 @@ class Crowd:
             constraints.append(Constraint(key="zone", operator="in", values=tuple(rng.sample("abcd", 2))))
         if rng.random() < 0.2:
             constraints.append(Constraint(key="spot", operator="absent"))
-        return demands.written(Demand(resources=want, whole=want, needs_images=True, constraints=tuple(constraints)))
+        return demands.to_json(Demand(resources=want, whole=want, needs_images=True, constraints=tuple(constraints)))
 
     def _task(self, number: int) -> ch.WaitingTask:
         rng = self.rng
@@ -96,7 +96,7 @@ class Crowd:
         """All of it is taken."""
         for one in decision.placements:
             task = self.tasks[one.run_id, one.position]
-            want = demands.read(task.demand).resources
+            want = demands.from_json(task.demand).resources
             attempt_id = f"t{len(self.live)}.{one.run_id}"
             begun = ch.AttemptBegun(
                 attempt_id=attempt_id,

@@ -4,16 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from pistage.config import (
-    AgentConfig,
-    ClientConfig,
-    MasterConfig,
-    is_loopback,
-    load,
-    read_authority,
-    read_token,
-    split_address,
-)
+from pistage.config.addresses import is_loopback, split_address
+from pistage.config.client import ClientConfig
+from pistage.config.layers import load, read_authority, read_token
+from pistage.config.services import AgentConfig, MasterConfig
 from pistage.core.plans.languages import DEFAULTS, Language
 from pistage.errors import PistageError
 from pistage.master.api.runs.scripts import languages_of

@@ -12,7 +12,8 @@ import pytest
 from pistage.cli.root import CLOSED_PIPE, INTERRUPTED, VERBS, cli
 from pistage.cli.run_follower import EXIT_CODES
 from pistage.cli.verbs.runs.script import TIMED_OUT
-from pistage.config import AgentConfig, ClientConfig, MasterConfig
+from pistage.config.client import ClientConfig
+from pistage.config.services import AgentConfig, MasterConfig
 from pistage.errors import TABLE
 from pistage.master.api.routes import declared_routes
 from pistage.validation import Model

@@ -15,7 +15,10 @@ import yaml
 
 from pistage.agent.health import AGENT_METRICS
 from pistage.cli.root import declared, execute
-from pistage.config import DEFAULT_PORT, AgentConfig, ClientConfig, MasterConfig, load
+from pistage.config.addresses import DEFAULT_PORT
+from pistage.config.client import ClientConfig
+from pistage.config.layers import load
+from pistage.config.services import AgentConfig, MasterConfig
 from pistage.core import limits
 from pistage.errors import PistageError
 from pistage.master.api.cluster.fleet_metrics import FLEET_METRICS

@@ -62,7 +62,6 @@ MAY_IMPORT: dict[str, set[str]] = {
         "errors",
         "background",
         "predefined",
-        "former",
     },
     "__main__": {"cli"},
     "__init__": {"former"},
@@ -240,8 +239,8 @@ def test_the_room_table_is_the_one_that_is_kept() -> None:
         said = documented[room]
         if said == "all":
             assert allowed >= set(MAY_IMPORT) - {room}
-        elif said == "all but raft":
-            assert allowed >= set(MAY_IMPORT) - {"raft", "value", "validation", "cli", "__main__", "__init__"}
+        elif said == "all but raft and former":
+            assert allowed >= set(MAY_IMPORT) - {"raft", "former", "value", "validation", "cli", "__main__", "__init__"}
         else:
             assert set(said.split(", ")) - {"nothing"} == allowed, room
 

@@ -9,7 +9,7 @@ import pytest
 
 from pistage.agent.capacity import capacity_of, labels_of
 from pistage.agent.gpus import Gpu
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.runtimes import RuntimeName
 from tests.support.agent.fake_root import a_root
 

@@ -20,7 +20,7 @@ from pistage.agent.runtimes.common.packages import Packages
 from pistage.agent.runtimes.docker import own_images
 from pistage.agent.runtimes.docker.runtime import DockerRuntime
 from pistage.background import running
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.approvals import variables_of
 from pistage.core.attempt_events import Finished, StepFinished
 from pistage.core.limits import GIB, MIB

@@ -9,7 +9,7 @@ from aiohttp.test_utils import RawTestServer
 from pistage import wire
 from pistage.agent import idleness, service
 from pistage.agent.session.credential import joined
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.errors import PistageError
 from pistage.wire.invitations import Invitation
 from tests.support.agent.fake_master import script, task

@@ -14,7 +14,7 @@ from pistage.agent.runtimes.common import devices
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.docker.policy import ContainerSpec, refuse_unless_allowed
 from pistage.agent.runtimes.docker.runtime import DockerRuntime
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.model import State
 from pistage.core.plans.plan import Block, Context, Resources, Service, Task
 from pistage.wire import Cancel, new_id

@@ -9,7 +9,9 @@ from click import UsageError
 
 from pistage.cli.root import execute
 from pistage.cli.verbs.cluster.first_files import write_configuration
-from pistage.config import ClientConfig, MasterConfig, load, read_authority
+from pistage.config.client import ClientConfig
+from pistage.config.layers import load, read_authority
+from pistage.config.services import MasterConfig
 from pistage.errors import PistageError
 from pistage.master.group.bootstrap import founder_of
 from pistage.master.tls.certificates import read_authorities

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from pistage.agent.service import AgentService
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from tests.support.agent.fake_master import TOKEN, FakeMaster, fake_master
 from tests.support.engine import leftovers, require_engine
 

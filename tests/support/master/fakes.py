@@ -11,7 +11,7 @@ from typing import Any
 import aiohttp
 
 from pistage import raft, wire
-from pistage.config import MasterConfig
+from pistage.config.services import MasterConfig
 from pistage.core import commands as c
 from pistage.core.model import AgentInfo, Capacity, Result, State, StreamEnd
 from pistage.core.plans.plan import FailureClass

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from pistage.agent.service import AgentService
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.repositories.settings import Forge, ForgeKind
 from pistage.master.secrets.cluster_key import make_key_file
 from tests.support.chaos.group import until

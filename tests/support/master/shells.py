@@ -7,7 +7,7 @@ from pathlib import Path
 from pistage.agent.service import AgentService
 from pistage.background import running
 from pistage.client import Client
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from tests.support.master.fakes import TOKEN, Api
 
 WAITS = "name: Waits\nrun: sleep 1000\nretry: 0\n"

@@ -9,7 +9,7 @@ from typing import Any
 import aiohttp
 
 from pistage.background import running
-from pistage.config import MasterConfig
+from pistage.config.services import MasterConfig
 from pistage.master.service import Master
 from tests.support.master.fakes import TOKEN, Api
 from tests.support.ports import free_ports

@@ -11,7 +11,7 @@ from playwright.async_api import Error, Page, Route, expect
 from pistage import __version__
 from pistage.agent.service import AgentService
 from pistage.agent.session.credential import joined
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from tests.support.console.pages import Served
 
 pytestmark = [pytest.mark.browser]

@@ -4,7 +4,7 @@ import pytest
 from playwright.async_api import Page, expect
 
 from pistage.cli.local import embedded
-from pistage.config import MasterConfig
+from pistage.config.services import MasterConfig
 from tests.support.console.pages import Served
 
 pytestmark = [pytest.mark.browser]

@@ -10,7 +10,7 @@ import pytest
 from pistage.agent.directory import renew_id
 from pistage.agent.service import AgentService
 from pistage.background import running, together
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.limits import MIB
 from tests.support import nightly
 from tests.support.e2e.own_engine import OwnEngine

@@ -23,7 +23,8 @@ from pistage.client.aio import AioNetwork
 from pistage.client.backup import BackupCalls
 from pistage.client.trust import MASTERS_NAME
 from pistage.client.values import Selection
-from pistage.config import AgentConfig, MasterConfig, load
+from pistage.config.layers import load
+from pistage.config.services import AgentConfig, MasterConfig
 from pistage.master.tls.certificates import read_authorities
 from tests.support.e2e.processes import until
 from tests.support.kubernetes.cluster import WAIT_S, Cluster, Namespace

@@ -6,6 +6,13 @@ import pytest
 
 from pistage import raft, wire
 from pistage.errors import PistageError
+from pistage.wire.peers import (
+    pack_clock_answer,
+    pack_clock_question,
+    pack_peer_message,
+    unpack_clock_answer,
+    unpack_peer_message,
+)
 
 ENTRIES = (
     raft.Entry(index=8, term=2, payload=b"x"),
@@ -13,7 +20,7 @@ ENTRIES = (
     raft.Entry(index=10, term=3, kind=raft.EntryKind.CONFIG, payload=raft.Membership(voters=("a", "b")).encode()),
 )
 APPEND = raft.Append(src="a", dst="b", term=3, prev_index=7, prev_term=2, entries=ENTRIES, commit=7)
-PLAIN: list[Any] = wire.unpack_value(wire.pack_peer_message(APPEND))
+PLAIN: list[Any] = wire.unpack_value(pack_peer_message(APPEND))
 
 
 @pytest.mark.parametrize("kind", raft.MESSAGE_KINDS)
@@ -21,19 +28,19 @@ def test_a_message_of_every_kind_arrives_as_it_was_sent(kind: type[Any]) -> None
     made = {"int": 1, "str": "a", "bool": True, "bytes": b"d", "tuple[Entry, ...]": ()}
     types = {name: one for base in reversed(kind.__mro__) for name, one in getattr(base, "__annotations__", {}).items()}
     message = kind(**{name: made[types[name]] for name in kind.__struct_fields__})
-    assert wire.unpack_peer_message(wire.pack_peer_message(message)) == message
+    assert unpack_peer_message(pack_peer_message(message)) == message
 
 
 def test_a_question_about_the_clock_comes_back_with_its_answer_and_is_no_other_message() -> None:
-    question = wire.pack_clock_question(1 << 40)
-    answer = wire.pack_clock_answer(question, 7, 8)
-    assert answer is not None and wire.unpack_clock_answer(answer) == (1 << 40, 7, 8)
-    other = wire.pack_peer_message(APPEND)
-    assert wire.pack_clock_answer(other, 7, 8) is wire.unpack_clock_answer(other) is None
+    question = pack_clock_question(1 << 40)
+    answer = pack_clock_answer(question, 7, 8)
+    assert answer is not None and unpack_clock_answer(answer) == (1 << 40, 7, 8)
+    other = pack_peer_message(APPEND)
+    assert pack_clock_answer(other, 7, 8) is unpack_clock_answer(other) is None
 
 
 def test_entries_arrive_as_they_were_sent() -> None:
-    assert wire.unpack_peer_message(wire.pack_peer_message(APPEND)) == APPEND
+    assert unpack_peer_message(pack_peer_message(APPEND)) == APPEND
 
 
 @pytest.mark.parametrize(
@@ -59,7 +66,7 @@ def test_entries_arrive_as_they_were_sent() -> None:
 )
 def test_what_is_no_message_is_refused(garbage: object) -> None:
     with pytest.raises(PistageError, match="not a message"):
-        wire.unpack_peer_message(wire.pack_value(garbage))
+        unpack_peer_message(wire.pack_value(garbage))
 
 
 @pytest.mark.parametrize(
@@ -82,4 +89,4 @@ def test_entries_that_no_log_could_hold_are_refused(entries: object) -> None:
     plain = [entries if one == PLAIN[6] else one for one in PLAIN]
     assert plain != PLAIN
     with pytest.raises(PistageError, match="not a message"):
-        wire.unpack_peer_message(wire.pack_value(plain))
+        unpack_peer_message(wire.pack_value(plain))

@@ -11,6 +11,7 @@ from yarl import URL
 from pistage.agent.session.access import MasterAccess, url_at
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.web import http as checks
+from pistage.master.web.authentication import require_token
 from pistage.master.web.server import PortTls, listening
 from tests.support.fake_proxy import a_proxy
 from tests.support.master.tls.certificates import certificates
@@ -43,7 +44,7 @@ async def test_an_agent_without_tls_or_of_another_cluster_is_told_what_to_do(
     make_key_file(tmp_path / "key")
     own = certificates(tmp_path / "key")
     access = MasterAccess(token="of-another-cluster", tls=own.to_masters)
-    middlewares = [checks.explain_errors, checks.require_token("of-this-cluster")]
+    middlewares = [checks.explain_errors, require_token("of-this-cluster")]
     tls = PortTls(context=own.server, takes_plain=False)
     async with listening([], middlewares, "127.0.0.1", 0, tls) as port, access.http() as http:
         with pytest.raises(aiohttp.ClientError) as caught:

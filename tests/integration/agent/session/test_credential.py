@@ -9,7 +9,7 @@ import pytest
 from aiohttp import web
 
 from pistage.agent.session.credential import joined
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.errors import PistageError
 from pistage.wire.invitations import JOIN_PATH, Invitation, invitation_in
 from tests.support.master.fakes import a_master

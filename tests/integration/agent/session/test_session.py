@@ -12,7 +12,7 @@ import pytest
 
 from pistage.agent.service import AgentService
 from pistage.agent.session import connection as session_module
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.model import State
 from pistage.errors import PistageError
 from tests.support.agent.fake_master import TOKEN, FakeMaster, fake_master, script, task

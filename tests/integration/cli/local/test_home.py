@@ -9,7 +9,8 @@ import pytest
 from pistage.cli.connection import connect, find
 from pistage.cli.local.home import Endpoint, Home
 from pistage.cli.root import execute
-from pistage.config import ClientConfig, load
+from pistage.config.client import ClientConfig
+from pistage.config.layers import load
 from pistage.errors import PistageError
 from tests.support.cli.fake_master import FakeMaster
 

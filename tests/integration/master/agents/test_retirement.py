@@ -8,7 +8,7 @@ from pistage import wire
 from pistage.agent import idleness
 from pistage.agent.service import AgentService
 from pistage.agent.session.credential import joined
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from tests.support.e2e.fleets import agents_of, attempts_of
 from tests.support.master.backup.clusters import restore, save_snapshot
 from tests.support.master.fakes import TOKEN, a_master, an_agent

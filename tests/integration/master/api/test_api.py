@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from pistage import wire
-from pistage.config import MasterConfig
+from pistage.config.services import MasterConfig
 from pistage.core.definition.keys.json_schema import definition_schema
 from pistage.errors import Code, PistageError
 from pistage.master.group.replica import Replica

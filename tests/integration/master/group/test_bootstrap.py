@@ -10,7 +10,7 @@ import pytest
 
 from pistage import raft
 from pistage.background import running
-from pistage.config import MasterConfig
+from pistage.config.services import MasterConfig
 from pistage.errors import Code, PistageError
 from pistage.master.group import bootstrap
 from pistage.master.group.raft_log import RaftLog

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from pistage import raft, wire
-from pistage.config import MasterConfig
+from pistage.config.services import MasterConfig
 from pistage.core import commands as c
 from pistage.core import machine
 from pistage.errors import Code, PistageError

@@ -10,15 +10,15 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from pistage import wire
 from pistage.background import running
-from pistage.config import MasterConfig
+from pistage.config.services import MasterConfig
 from pistage.errors import PistageError
 from pistage.master import recovery
 from pistage.master.group.hello import HELLO_PATH
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.service import Master
 from pistage.master.web.server import listening
+from pistage.wire.peers import PeerHello, pack_hello
 from tests.support.master.fakes import a_master
 from tests.support.master.group.replicas import eventually
 from tests.support.ports import free_ports
@@ -61,11 +61,11 @@ async def test_a_copied_master_stops_with_the_reason_and_a_moved_one_goes_on(tmp
 
 
 @asynccontextmanager
-async def one_that_says(hello: wire.PeerHello, port: int) -> AsyncIterator[None]:
+async def one_that_says(hello: PeerHello, port: int) -> AsyncIterator[None]:
     """Stands for another master, as far as it introduces itself."""
 
     async def introduce(request: web.Request) -> web.Response:
-        return web.Response(body=wire.pack_hello(hello))
+        return web.Response(body=pack_hello(hello))
 
     async with listening([("GET", HELLO_PATH, introduce)], [], "127.0.0.1", port):
         yield
@@ -74,7 +74,7 @@ async def one_that_says(hello: wire.PeerHello, port: int) -> AsyncIterator[None]
 async def test_a_master_with_another_cluster_key_stops_before_it_joins(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     url = f"http://127.0.0.1:{port}"
-    hello = wire.PeerHello(
+    hello = PeerHello(
         node_id="m1", group_id="g", url=url, version="1", command_version=1, founders={}, cluster_keys=("theirs",)
     )
     own = make_key_file(tmp_path / "key").fingerprint

@@ -20,14 +20,15 @@ from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.tls.certificates import read_authorities
 from pistage.raft.messages import Vote
 from pistage.wire import clock
+from pistage.wire.peers import PeerHello, pack_hello, pack_peer_message, unpack_hello
 from tests.support.master.fakes import a_master
 from tests.support.master.group.replicas import eventually
 
 NO_HOSTS = ["http://host..lan:8470", f"http://{'a' * 64}.lan:8470", "http://[::", "http://h:99999", "nothing", ""]
 
 
-def a_hello(node_id: str = "m1", url: str = "http://127.0.0.1:1") -> wire.PeerHello:
-    return wire.PeerHello(node_id=node_id, group_id="g", url=url, version="1", command_version=1, founders={})
+def a_hello(node_id: str = "m1", url: str = "http://127.0.0.1:1") -> PeerHello:
+    return PeerHello(node_id=node_id, group_id="g", url=url, version="1", command_version=1, founders={})
 
 
 @pytest.mark.parametrize("url", NO_HOSTS)
@@ -69,10 +70,10 @@ async def test_garbage_on_a_link_closes_only_that_link(tmp_path: Path) -> None:
     async with a_master(tmp_path, token=None) as api:
         replica = api.master.context.replica  # type: ignore[attr-defined]
         vote = Vote(src="m2", dst=replica.node_id, term=99, last_index=1, last_term=1)
-        code, src, dst, _, *rest = wire.unpack_value(wire.pack_peer_message(vote))
-        for message in (b"\xc1", wire.pack_value([code, src, dst, "99", *rest]), wire.pack_peer_message(vote)[:-1]):
+        code, src, dst, _, *rest = wire.unpack_value(pack_peer_message(vote))
+        for message in (b"\xc1", wire.pack_value([code, src, dst, "99", *rest]), pack_peer_message(vote)[:-1]):
             async with aiohttp.ClientSession() as session, session.ws_connect(api.url + STREAM_PATH) as stream:
-                hello = wire.PeerHello(
+                hello = PeerHello(
                     node_id="m2",
                     group_id=replica.identity.group_id,
                     url="http://127.0.0.1:1",
@@ -80,7 +81,7 @@ async def test_garbage_on_a_link_closes_only_that_link(tmp_path: Path) -> None:
                     command_version=1,
                     founders={},
                 )
-                await stream.send_bytes(wire.pack_hello(hello))
+                await stream.send_bytes(pack_hello(hello))
                 await stream.receive_bytes()
                 await stream.send_bytes(message)
                 assert (await stream.receive()).type is not aiohttp.WSMsgType.BINARY
@@ -94,7 +95,7 @@ async def test_a_second_process_with_a_members_id_is_told_the_url_of_the_first(t
     living = ["i1"]
 
     async def introduce(request: web.Request) -> web.Response:
-        return web.Response(body=wire.pack_hello(replace(a_hello("m2"), incarnation=living[0])))
+        return web.Response(body=pack_hello(replace(a_hello("m2"), incarnation=living[0])))
 
     app = web.Application()
     app.router.add_get(HELLO_PATH, introduce)
@@ -109,8 +110,8 @@ async def test_a_second_process_with_a_members_id_is_told_the_url_of_the_first(t
             async def told(incarnation: str) -> str:
                 async with session.ws_connect(api.url + STREAM_PATH) as stream:
                     hello = replace(a_hello("m2", url), group_id=group_id, incarnation=incarnation)
-                    await stream.send_bytes(wire.pack_hello(hello))
-                    return wire.unpack_hello(await stream.receive_bytes()).taken_by
+                    await stream.send_bytes(pack_hello(hello))
+                    return unpack_hello(await stream.receive_bytes()).taken_by
 
             assert [await told("i1"), await told("i2"), await told("i1")] == ["", url, ""]
             living[0] = "i2"
@@ -135,7 +136,7 @@ async def test_masters_read_the_clocks_of_those_that_support_it(
             await eventually(lambda: len(heard) > 3)
             assert all(abs(one.base_ms - clock.own_base_ms()) <= one.error_ms + 5 for one in heard)
             # One of an earlier version says nothing of a clock, and would hang up on such a question.
-            real = wire.unpack_hello
+            real = unpack_hello
             monkeypatch.setattr(
                 "pistage.master.group.peers.unpack_hello", lambda raw: replace(real(raw), clock_ms=None)
             )

@@ -23,6 +23,7 @@ from pistage.master.output.run_index import RECORD_BYTES
 from pistage.master.output.sealed_file import SealedFile, StreamFile, write
 from pistage.master.output.sealer import Sealer
 from pistage.wire import Codec
+from pistage.wire.copies import Copy, pack_copy_question, unpack_copy_question
 from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent
 from tests.support.master.output.retained import keep
 from tests.support.master.stored_output import a_store, bytes_in
@@ -128,8 +129,8 @@ async def test_a_master_that_joins_later_gets_stubs_of_archived_output(tmp_path:
         batch = await store.read_batch(run["id"], 0, 1_000, 1 << 22)
         fetched = await store.fetch(run["id"], 0, b"", 1 << 22)
     assert batch.data == fetched.data == b"" and batch.stubs == fetched.stubs
-    [question] = [wire.unpack_copy_question(wire.pack_copy_question("g", wire.Copy(1, (batch,))))[1]]
-    assert isinstance(question, wire.Copy)
+    [question] = [unpack_copy_question(pack_copy_question("g", Copy(1, (batch,))))[1]]
+    assert isinstance(question, Copy)
     attempt_id = batch.stubs[0][0]
     async with a_store(tmp_path / "m2") as store:
         half = replace(

@@ -21,7 +21,7 @@ from pistage.master.output.follower_feed import FollowerFeed, FollowerPosition, 
 from pistage.master.output.run_index import RECORD_BYTES
 from pistage.master.output.store import OutputStore
 from pistage.master.output.writer import OutputLimits
-from pistage.wire import CopyAnswer
+from pistage.wire.copies import Copy, CopyAnswer, Extent, Fit, RecordBatch
 from tests.support.master.fakes import a_replica
 from tests.support.master.output.replicas import (
     ATTEMPT,
@@ -140,7 +140,7 @@ async def test_a_new_leader_replicates_what_it_found_before_it_acknowledges_it(t
         leader = await group.elect("m1")
         await put(leader, b"hello")
         await group.until_alike()
-        group.lost = (wire.Copy,)
+        group.lost = (Copy,)
         leader = await group.elect("m2")
         with pytest.raises(PistageError, match="2 masters must have it"):
             await put_once(leader, b"")
@@ -203,7 +203,7 @@ async def test_a_master_that_was_away_catches_up_in_batches(tmp_path: Path, monk
             whole += data
         group.away = set()
         assert hashlib.sha256(await group.until_alike()).digest() == hashlib.sha256(whole).digest()
-        sizes = [sum(len(batch.data) for batch in one.batches) for one in group.asked if isinstance(one, wire.Copy)]
+        sizes = [sum(len(batch.data) for batch in one.batches) for one in group.asked if isinstance(one, Copy)]
         assert max(sizes) < 13_000
 
 
@@ -277,7 +277,7 @@ async def test_output_that_comes_while_a_feed_reads_is_sent_as_well(
 ) -> None:
     read = OutputStore.read_batch
 
-    async def read_slowly(*asked: Any) -> wire.RecordBatch:
+    async def read_slowly(*asked: Any) -> RecordBatch:
         batch = await read(*asked)
         await asyncio.sleep(0.05)
         return batch
@@ -298,12 +298,12 @@ async def test_a_batch_that_does_not_follow_the_index_is_refused(tmp_path: Path,
         given = {"run_id": other, "start": 0, "before": b"", "records": batch.records, "data": batch.data} | spoil
         store = group.up["m2"].store
         if "start" in spoil:
-            assert await store.extend(1, (wire.RecordBatch(**given),)) == (wire.Fit(False, 0),)
+            assert await store.extend(1, (RecordBatch(**given),)) == (Fit(False, 0),)
         else:
             with pytest.raises(PistageError) as caught:
-                await store.extend(1, (wire.RecordBatch(**given),))
+                await store.extend(1, (RecordBatch(**given),))
             assert caught.value.code is Code.INVALID
-        assert await store.survey(1, (other,)) in {(wire.Extent(other, 0, 0),)}
+        assert await store.survey(1, (other,)) in {(Extent(other, 0, 0),)}
 
 
 async def test_a_damaged_run_does_not_delay_the_replication_of_others(tmp_path: Path) -> None:
@@ -369,11 +369,11 @@ async def test_a_recovered_group_starts_in_a_later_term_than_its_output(tmp_path
 @pytest.mark.parametrize("is_another_due", [False, True])
 async def test_a_run_that_is_forgotten_while_its_batch_is_refused_skips_no_other_run(is_another_due: bool) -> None:
     class Store:
-        async def read_batch(self, run_id: str, start: int, end: int, most: int) -> wire.RecordBatch:
-            return wire.RecordBatch(run_id, start, b"", b"x" * RECORD_BYTES, b"")
+        async def read_batch(self, run_id: str, start: int, end: int, most: int) -> RecordBatch:
+            return RecordBatch(run_id, start, b"", b"x" * RECORD_BYTES, b"")
 
     class Transport:
-        async def ask(self, node_id: str, question: wire.Copy, timeout_s: float) -> CopyAnswer:
+        async def ask(self, node_id: str, question: Copy, timeout_s: float) -> CopyAnswer:
             asked.append([batch.run_id for batch in question.batches])
             if asked[-1] == ["gone"] and len(asked) > 1:
                 feed.forget("gone")

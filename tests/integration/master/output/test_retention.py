@@ -13,6 +13,7 @@ from pistage.core.retention import ALL_PIPELINES, EndedRun
 from pistage.master.output.follower_feed import ReplicationTiming
 from pistage.master.service import Master
 from pistage.master.state.queries import output_queries, retention_queries
+from pistage.wire.copies import Copy
 from tests.support.master.api.chains import failed_chain, retry, work
 from tests.support.master.fakes import TOKEN, Api, a_master, an_agent
 from tests.support.master.output.replicas import SHORT_WAITS, a_group, put
@@ -292,7 +293,7 @@ async def test_dropped_output_does_not_come_back_from_a_master_that_has_not_remo
 async def test_dropping_a_run_stops_its_replication(tmp_path: Path) -> None:
     async with a_group(tmp_path, ("m1", "m2"), replicas=1) as group:
         leader = await group.elect("m1")
-        group.lost = (wire.Copy,)
+        group.lost = (Copy,)
         run_id, after = wire.new_id(), wire.new_id()
         await put(leader, b"hello", run_id=run_id)
         await leader.store.remove(run_id)  # before the feed knows that it is dropped

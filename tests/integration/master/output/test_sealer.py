@@ -32,6 +32,7 @@ from pistage.master.output.writer import Appended, IncomingFrame, OutputLimits, 
 from pistage.master.state.database import Reader
 from pistage.wire import GapReason
 from pistage.wire.codecs import Codec
+from pistage.wire.copies import CopyAnswer, CopyQuestion, Fetch, Fit, RecordBatch
 from tests.support.databases import open_database
 from tests.support.master.fakes import FakeAgent, a_master, an_agent
 from tests.support.master.output import replicas
@@ -86,10 +87,10 @@ class LocalTransport:
     def __init__(self, stores: dict[str, OutputStore]) -> None:
         self._stores = stores
 
-    async def ask(self, node_id: str, question: wire.CopyQuestion, timeout_s: float) -> wire.CopyAnswer:
+    async def ask(self, node_id: str, question: CopyQuestion, timeout_s: float) -> CopyAnswer:
         if node_id not in self._stores:
             raise PistageError(Code.UNAVAILABLE, "it is away")
-        assert isinstance(question, wire.Fetch)
+        assert isinstance(question, Fetch)
         return await self._stores[node_id].fetch(question.run_id, question.start, question.before, 4_000)
 
 
@@ -486,7 +487,7 @@ async def test_late_output_of_a_damaged_attempt_is_refused_and_other_frames_are_
         assert "steps wait" not in caplog.text  # which would mean a full disk
 
 
-async def a_batch_of_another_leader(directory: Path, text: bytes) -> wire.RecordBatch:
+async def a_batch_of_another_leader(directory: Path, text: bytes) -> RecordBatch:
     async with a_store(directory) as other:
         await other.promise(2)
         frame = wire.OutputFrame(attempt_id=ATTEMPT, step="1", stream=1, offset=0, at=7, data=text)
@@ -500,7 +501,7 @@ async def test_a_leader_replaces_the_output_of_a_sealed_attempt(tmp_path: Path) 
         await place.put(b"another")
         place.tables.attempt(ATTEMPT, state="lost")
         assert await place.seal() is SealOutcome.SEALED
-        assert await place.store.extend(2, [batch]) == (wire.Fit(True, 1),)
+        assert await place.store.extend(2, [batch]) == (Fit(True, 1),)
         assert await place.read() == b"what was printed"
         assert not place.sealed.exists()
 
@@ -512,14 +513,14 @@ async def test_a_damaged_sealed_file_that_the_leader_writes_to_is_set_aside_and_
             frame = wire.OutputFrame(attempt_id=attempt, step="1", stream=1, offset=0, at=7, data=data)
             await (await leader.append(RUN, frame, term=0))
         async with a_place(tmp_path) as place:
-            assert await place.store.extend(0, [await leader.read_batch(RUN, 0, 3, 1 << 20)]) == (wire.Fit(True, 3),)
+            assert await place.store.extend(0, [await leader.read_batch(RUN, 0, 3, 1 << 20)]) == (Fit(True, 3),)
             place.tables.attempt(ATTEMPT, state="lost")
             assert await place.seal() is SealOutcome.SEALED
             spoil(place.sealed, 10)
             late = await leader.read_batch(RUN, 3, 4, 1 << 20)
-            assert await place.store.extend(0, [late]) == (wire.Fit(False, 1),)
+            assert await place.store.extend(0, [late]) == (Fit(False, 1),)
             assert place.sealed.with_suffix(".aside").exists()
-            assert await place.store.extend(0, [await leader.read_batch(RUN, 1, 4, 1 << 20)]) == (wire.Fit(True, 4),)
+            assert await place.store.extend(0, [await leader.read_batch(RUN, 1, 4, 1 << 20)]) == (Fit(True, 4),)
             assert await place.read() == b"hello world"
             assert bytes_in(place.store, RUN, (second, "1", 1), 0, 9) == b"2"
 

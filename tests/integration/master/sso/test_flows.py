@@ -7,7 +7,8 @@ import pytest
 from yarl import URL
 
 from pistage.client import Client
-from pistage.config import MasterConfig, load
+from pistage.config.layers import load
+from pistage.config.services import MasterConfig
 from pistage.core.commands import LogIn, SyncSsoUser
 from pistage.errors import PistageError
 from pistage.master import service

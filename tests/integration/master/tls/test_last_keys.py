@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from pistage.config import MasterConfig
+from pistage.config.services import MasterConfig
 from pistage.errors import PistageError
 from pistage.master import recovery
 from pistage.master.secrets.cluster_key import make_key_file, replace_key

@@ -7,25 +7,25 @@ from pathlib import Path
 
 import pytest
 
-from pistage import wire
 from pistage.background import running
 from pistage.core import limits
 from pistage.errors import Code, PistageError
 from pistage.master import service
 from pistage.master.api.triggers import webhook_runs
 from pistage.master.triggers.inbox import Inbox
+from pistage.wire.deliveries import AcceptedDelivery, pack_accepted, unpack_accepted
 from tests.support.master.fakes import a_master
 from tests.support.master.triggers.deliveries import PUSH, put, runs, send
 
 
-def a_delivery(number: int) -> wire.AcceptedDelivery:
-    return wire.AcceptedDelivery(
+def a_delivery(number: int) -> AcceptedDelivery:
+    return AcceptedDelivery(
         id=f"{number:026}", at=number, webhook_id="w", event=None, keys=("k",), payload='{"a": "\\ud800"}'
     ).proven("secret")
 
 
 def test_a_forwarded_delivery_needs_the_proof_of_the_secret() -> None:
-    accepted = wire.unpack_accepted(wire.pack_accepted(a_delivery(1)))
+    accepted = unpack_accepted(pack_accepted(a_delivery(1)))
     assert accepted == a_delivery(1)
     assert accepted.is_proven("secret") and not accepted.is_proven("another")
 
@@ -38,7 +38,7 @@ async def test_the_inbox_forwards_deliveries_in_order_even_after_a_restart(tmp_p
     inbox = Inbox(tmp_path / "inbox")
     taken: list[int] = []
 
-    async def hand_on(accepted: wire.AcceptedDelivery) -> None:
+    async def hand_on(accepted: AcceptedDelivery) -> None:
         taken.append(accepted.at)
 
     async with running(inbox.serve(hand_on)):
@@ -63,7 +63,7 @@ async def test_the_inbox_removes_refused_deliveries_and_keeps_those_that_hit_a_b
     ]
     taken: list[int] = []
 
-    async def hand_on(accepted: wire.AcceptedDelivery) -> None:
+    async def hand_on(accepted: AcceptedDelivery) -> None:
         taken.append(accepted.at)
         if (outcome := outcomes.pop(0)) is not None:
             raise outcome
@@ -98,7 +98,7 @@ async def test_the_inbox_refuses_what_it_cannot_store(tmp_path: Path, monkeypatc
 async def test_a_project_that_fills_the_inbox_leaves_room_for_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "DELIVERIES_KEPT_BYTES_MAX", 8 * len(wire.pack_accepted(a_delivery(1))))
+    monkeypatch.setattr(limits, "DELIVERIES_KEPT_BYTES_MAX", 8 * len(pack_accepted(a_delivery(1))))
     inbox = Inbox(tmp_path)
     for number in range(6):
         await inbox.keep(a_delivery(number), "busy")

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from pistage.config import MasterConfig
+from pistage.config.services import MasterConfig
 from pistage.core import limits
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.tls.certificates import MasterCertificates

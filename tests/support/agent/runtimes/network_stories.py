@@ -17,7 +17,7 @@ from pistage.agent.runtimes.oci.network.networks import ContainerEndpoint, Netwo
 from pistage.agent.runtimes.oci.network.router import TABLE_OUT, Router
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.tools import ToolError, call_tool
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from tests.support.own_machine import OUTSIDE, RESOLVER
 
 PORT = 8000

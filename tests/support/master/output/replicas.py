@@ -13,7 +13,14 @@ from pistage.master.output.follower_feed import ReplicationTiming
 from pistage.master.output.replication import OutputReplication
 from pistage.master.output.store import OutputStore
 from pistage.master.output.writer import OutputLimits
-from pistage.wire import CopyAnswer, CopyQuestion
+from pistage.wire.copies import (
+    CopyAnswer,
+    CopyQuestion,
+    pack_copy_answer,
+    pack_copy_question,
+    unpack_copy_answer,
+    unpack_copy_question,
+)
 from tests.support.waiting import until
 
 RUN, ATTEMPT = wire.new_id(), wire.new_id()
@@ -59,11 +66,11 @@ class OutputMaster:
         if other is None or self.group.up.get(self.node_id) is not self or self.group.loses(self, node_id, question):
             raise PistageError(Code.UNAVAILABLE, "it does not answer")
         self.group.asked.append(question)
-        _, question = wire.unpack_copy_question(wire.pack_copy_question("g", question))
-        answer = wire.pack_copy_answer(await other.replication.answer(question))
+        _, question = unpack_copy_question(pack_copy_question("g", question))
+        answer = pack_copy_answer(await other.replication.answer(question))
         if self.group.loses(self, node_id, question):
             raise PistageError(Code.UNAVAILABLE, "the answer was lost")
-        return wire.unpack_copy_answer(question, answer)
+        return unpack_copy_answer(question, answer)
 
 
 class Group:

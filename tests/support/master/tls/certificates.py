@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from pistage.config import MasterConfig
+from pistage.config.services import MasterConfig
 from pistage.master.tls.certificates import MasterCertificates
 
 

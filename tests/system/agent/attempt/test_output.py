@@ -13,7 +13,8 @@ from pistage.agent.attempt.output import StepOutput
 from pistage.agent.output.masking import Masks
 from pistage.agent.output.outbox import Outbox, OutputRefusedError
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError
-from pistage.config import AgentConfig, load
+from pistage.config.layers import load
+from pistage.config.services import AgentConfig
 from pistage.core import limits
 from pistage.core.commands import StepFinished
 from pistage.core.model import Result, State, StreamEnd

@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 from pistage.cli.root import execute
-from pistage.config import DEFAULT_PORT
+from pistage.config.addresses import DEFAULT_PORT
 from tests.support.ports import no_registry
 
 DEMO = """

@@ -17,7 +17,7 @@ from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.executor import DockerExecutor
 from pistage.agent.runtimes.docker.policy import ContainerSpec
 from pistage.agent.runtimes.docker.runtime import DockerRuntime
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.plans.languages import Installer
 from pistage.core.plans.plan import Attachment, FailureClass, Network, Program, Service, Step, Task
 from pistage.wire import Assign

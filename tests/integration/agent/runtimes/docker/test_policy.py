@@ -18,7 +18,7 @@ from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.executor import DockerExecutor
 from pistage.agent.runtimes.docker.policy import ContainerSpec, VolumeMount, refuse_unless_allowed
 from pistage.agent.runtimes.docker.runtime import DockerRuntime
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import (
     Attachment,
     Context,

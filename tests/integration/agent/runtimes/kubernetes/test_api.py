@@ -20,7 +20,7 @@ from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, Kubern
 from pistage.agent.runtimes.kubernetes.api.kubeconfig import ApiAccess, ServerEntry, UserEntry, find_access
 from pistage.agent.runtimes.kubernetes.api.watch import PodWatch
 from pistage.background import running
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.errors import PistageError
 from pistage.master.secrets.cluster_key import ClusterKey
 from pistage.master.tls.authority import ClusterAuthority

@@ -13,7 +13,7 @@ from pistage.agent.runtimes.kubernetes.api.kubeconfig import ApiAccess, ServerEn
 from pistage.agent.runtimes.kubernetes.api.pod_states import ContainerState, PodState, state_of
 from pistage.agent.runtimes.kubernetes.placement import PodPlacement
 from pistage.agent.runtimes.kubernetes.site import PodSite
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import FailureClass
 from tests.support.agent.fake_master import an_assign, script, task
 from tests.support.agent.fake_notes import NoNotes

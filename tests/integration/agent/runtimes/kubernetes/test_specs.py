@@ -13,7 +13,7 @@ from pistage.agent.runtimes.kubernetes.api.pod_states import state_of
 from pistage.agent.runtimes.kubernetes.images import as_pulled
 from pistage.agent.runtimes.kubernetes.quotas import amount_of, capacity_in
 from pistage.agent.runtimes.kubernetes.template import template_in
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.model import Capacity
 from pistage.core.plans.plan import (
     Constraint,

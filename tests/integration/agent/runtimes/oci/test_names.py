@@ -12,7 +12,7 @@ from pistage.agent.runtimes.oci.network.members import NetworkMember, NetworkMem
 from pistage.agent.runtimes.oci.network.names import container_resolver_settings, resolver_settings
 from pistage.agent.runtimes.oci.network.networks import Networks
 from pistage.agent.runtimes.oci.privileges import Privileges
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.validation import InvalidValueError
 
 

@@ -17,8 +17,8 @@ from pistage.cli.arguments import options
 from pistage.cli.process.background import beside
 from pistage.cli.root import execute
 from pistage.cli.verbs.access import login
-from pistage.config import read_token
 from pistage.config.kept_logins import KeptLogin, read_logins, write_logins
+from pistage.config.layers import read_token
 from pistage.core import limits
 from pistage.errors import PistageError
 from pistage.master.secrets.cluster_key import make_key_file

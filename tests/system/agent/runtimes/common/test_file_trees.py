@@ -15,7 +15,7 @@ from pistage.agent.runtimes.common.file_trees import FileTree, Piece
 from pistage.agent.runtimes.process.directory_files import DirectoryTree
 from pistage.agent.runtimes.process.open_directories import Place
 from pistage.background import running
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.paths.selection import Selection
 from pistage.core.plans.kept_files import Cache
 from pistage.core.plans.plan import Task

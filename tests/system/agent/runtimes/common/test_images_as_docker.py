@@ -20,7 +20,7 @@ from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.registry.documents import digest_of
 from pistage.agent.runtimes.oci.images.store import ImageStore
 from pistage.agent.runtimes.oci.privileges import Privileges
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from tests.support import nightly
 from tests.support.image_archives import CONFIG, LAYER, MANIFEST
 from tests.support.oci_images import FakeRegistry, entry, tar_of

@@ -19,7 +19,7 @@ from pistage.agent.runtimes.process.interpreters import Interpreters
 from pistage.agent.runtimes.process.scripts import ProcessPrograms
 from pistage.agent.runtimes.process.trees import remove_tree
 from pistage.agent.service import AgentService
-from pistage.config import AgentConfig, Interpreter
+from pistage.config.services import AgentConfig, Interpreter
 from pistage.core import limits
 from pistage.core.model import State
 from pistage.core.plans.languages import Installer

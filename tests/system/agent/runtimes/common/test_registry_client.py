@@ -16,7 +16,8 @@ from aiohttp.test_utils import RawTestServer
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.registry.client import RegistryClient
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration, ImageHealthCheck, ImagePlatform
-from pistage.config import AgentConfig, load
+from pistage.config.layers import load
+from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import FailureClass, RegistryAuth
 from pistage.errors import PistageError
 from tests.support.agent.runtimes.registries import BASIC, PASSWORD, USER, TokenService, a_registry, with_passwords

@@ -17,7 +17,7 @@ from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError
 from pistage.agent.runtimes.kubernetes.api.kubeconfig import find_access
 from pistage.agent.runtimes.kubernetes.checks import RIGHTS, examine_cluster
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.model import State
 from pistage.core.plans.plan import FailureClass, HealthCheck, Mount, RegistryAuth, Resources, Service, Task, Volume
 from tests.support.agent.fake_master import FakeMaster, an_assign, script, task

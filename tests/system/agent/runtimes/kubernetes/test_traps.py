@@ -19,7 +19,7 @@ from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError
 from pistage.agent.runtimes.kubernetes.api.kubeconfig import find_access
 from pistage.agent.runtimes.kubernetes.specs import pod_name
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.model import State
 from pistage.core.plans.plan import Constraint, FailureClass, Mount, Resources, Service, Volume, When
 from pistage.wire import Cancel, new_id

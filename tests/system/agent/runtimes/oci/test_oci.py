@@ -14,7 +14,7 @@ from pistage.agent.runtimes.oci import runc
 from pistage.agent.runtimes.oci.runtime import OciRuntime
 from pistage.agent.runtimes.oci.tools import call_tool, find_programs
 from pistage.agent.service import AgentService
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.commands import StepStarted
 from pistage.core.model import State, Trait
 from pistage.core.plans.languages import Installer

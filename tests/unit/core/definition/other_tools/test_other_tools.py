@@ -3,7 +3,7 @@
 import pytest
 
 from pistage.core.definition import lint
-from pistage.core.definition.other_tools import file_of_another_tool
+from pistage.core.definition.other_tools.documents import file_of_another_tool
 from tests.support.core.definition.documents import plan_of, refused
 
 GITHUB = """

@@ -22,7 +22,7 @@ from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.registry.documents import digest_of
 from pistage.agent.runtimes.oci.images.store import ImageStore, StoredImage
 from pistage.agent.runtimes.oci.privileges import Privileges
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import FailureClass, RegistryAuth
 from tests.support.agent.runtimes.registries import PASSWORD, USER
 from tests.support.oci_images import FakeRegistry, Layer, entry, tar_of, write_archive

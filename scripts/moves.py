@@ -204,11 +204,12 @@ def write_table(moves: Moves) -> None:
     released = {line.split()[0] for record in RELEASED.glob("names-*.txt") for line in record.read_text().splitlines()}
     table: dict[str, list[str]] = {}
     for former, *words in map(str.split, TABLE.read_text().splitlines()):
+        table.setdefault(former, [])  # a removed package has a line without words
         for word in words:
             # A released module stays importable, and only by that name does it have its own former names.
             place = word.rpartition("=")[2].partition(":")[0]
             is_moved_back = place != former and moves.modules.get(place) == former  # two lines would form a circle
-            table.setdefault(former, []).append(word if place in released and not is_moved_back else moves.text(word))
+            table[former].append(word if place in released and not is_moved_back else moves.text(word))
     for module in released:
         if moves.modules.get(module, module) != module:
             table.setdefault(module, []).insert(0, moves.modules[module])

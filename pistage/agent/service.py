@@ -23,20 +23,20 @@ from pistage.agent.housekeeping import log_errors
 from pistage.agent.idleness import Idleness
 from pistage.agent.journal.entries import Journal, JournalEntry, JournalError, journal_error_in
 from pistage.agent.journal.pending_assignments import PendingAssignment, PendingAssignments
+from pistage.agent.logs.outbox import Outbox
 from pistage.agent.orphans import OrphanSweeper
-from pistage.agent.output.outbox import Outbox
 from pistage.agent.runs import RunsHere
 from pistage.agent.runtimes.common import devices
 from pistage.agent.runtimes.common.contract import Runtime
 from pistage.agent.runtimes.common.disk_caches import CachingRuntime, DiskCache
 from pistage.agent.runtimes.common.image_ids import ImageAnswers
-from pistage.agent.session.access import MasterAccess
+from pistage.agent.session.authentication import MasterAccess
 from pistage.agent.session.connection import MasterSession, Send
 from pistage.agent.session.lease import Expiry, Lease
 from pistage.agent.session.reports import Reports
 from pistage.agent.session.shell_sockets import serve_shell
 from pistage.background import begin_in
-from pistage.client.shells.line import ShellLine
+from pistage.client.shells.connection import ShellLine
 from pistage.config.services import AgentConfig
 from pistage.core import ids
 from pistage.core.attempt_events import Finished

@@ -20,7 +20,7 @@ from pistage.client import Client
 from pistage.client.blocking import pause
 from pistage.client.sockets import SocketNetwork
 from pistage.config.layers import read_authority, read_token
-from pistage.config.opened import open_paths as open_to_agent
+from pistage.config.local_mounts import open_paths as open_to_agent
 from pistage.errors import Code, PistageError
 from pistage.files import read_token_file
 

@@ -15,7 +15,7 @@ import click
 from pistage import __version__
 from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.screen import terminal
-from pistage.cli.screen.endings import INTERRUPTED, expected_error
+from pistage.cli.screen.exit_errors import INTERRUPTED, expected_error
 from pistage.errors import Code, PistageError
 
 CLOSED_PIPE: Final = 141  # the shell's exit code for a program that SIGPIPE ended
@@ -79,7 +79,7 @@ VERBS: Final[dict[str, Verb]] = {
     "cancel": Verb("runs.control", "Cancel a run or one of its tasks.", _CONTROL),
     "retry": Verb("runs.retry", "Rerun a finished run, or only its failed tasks.", _CONTROL),
     "resume": Verb("runs.resume", "Rerun the failed step of a paused task and continue.", _CONTROL),
-    "approve": Verb("runs.approve", "Approve or reject a task that needs manual approval.", _CONTROL),
+    "approve": Verb("runs.approvals", "Approve or reject a task that needs manual approval.", _CONTROL),
     "priority": Verb("runs.control", "Change the priority of a waiting run.", _CONTROL),
     "rm": Verb("runs.retention", "Delete finished runs and their logs.", _CONTROL),
     "forge": Verb("repositories.forges", "Connect a Git provider: GitHub, GitLab, Gitea or Forgejo.", _AUTOMATE),
@@ -186,7 +186,7 @@ def cli() -> None:
 
 def declared(name: str) -> click.Command:
     """The command of a verb; imports its module."""
-    module = importlib.import_module(f"pistage.cli.verbs.{VERBS[name].module}")
+    module = importlib.import_module(f"pistage.cli.commands.{VERBS[name].module}")
     command: click.Command = getattr(module, f"{VERBS[name].first_name or name}_verb")
     command.short_help = VERBS[name].summary  # shells show it beside the verb
     return command

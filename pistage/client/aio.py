@@ -12,7 +12,7 @@ from yarl import URL
 
 from pistage.client.network import CONNECT_S, BrokenError, untrusted
 from pistage.client.proxies import proxy_for
-from pistage.client.trust import trusting
+from pistage.client.tls import trusting
 
 T = TypeVar("T")
 _FAILURES = (aiohttp.ClientError, ConnectionError)

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from pistage.client.network import BROKEN
-from pistage.client.placing import PlacedFiles
+from pistage.client.safe_extraction import PlacedFiles
 from pistage.client.transport import Request, Transport
 from pistage.client.value_base import ClientValue
 from pistage.errors import Code, PistageError

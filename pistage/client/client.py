@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from pistage.api_types.common import Page
     from pistage.api_types.runs import Retention, Run, Why
     from pistage.client.artifacts import SavedArtifact
-    from pistage.client.output import Output
+    from pistage.client.logs import Output
     from pistage.client.values import Chunk, Event, Gap, Line, Pattern, Selection, Triggers
 
 
@@ -203,7 +203,7 @@ class Client(
 
     def output(self, run: str) -> Output:
         """The run's output, as bytes, or as pieces and lines in the master's JSON."""
-        from pistage.client.output import Output
+        from pistage.client.logs import Output
 
         return Output(self._transport, API + _run_path(run))
 
@@ -211,7 +211,7 @@ class Client(
         self, run: str, selection: Selection | None = None, *, start: int = 0, is_followed: bool = True
     ) -> AsyncGenerator[Chunk | Gap, None]:
         """Follow output as chunks with their step and stream, from chunk number `start` on, and gaps."""
-        from pistage.client.output import piece_of
+        from pistage.client.logs import piece_of
         from pistage.client.values import Selection
 
         pieces = self.output(run).follow_pieces(selection or Selection(), start=start, is_followed=is_followed)
@@ -230,7 +230,7 @@ class Client(
         is_followed: bool = True,
     ) -> AsyncGenerator[Line | Gap, None]:
         """Follow output as lines; see `Output.follow_lines`."""
-        from pistage.client.output import line_of
+        from pistage.client.logs import line_of
         from pistage.client.values import Selection
 
         lines = self.output(run).follow_lines(
@@ -256,7 +256,7 @@ class Client(
         At most `limit` lines, by default limits.FOUND_DEFAULT. `filters` are those of the route: name, state, task,
         stream, since, until.
         """
-        from pistage.client.output import search
+        from pistage.client.logs import search
 
         given = {key: value for key, value in filters.items() if value is not None}
         most = limits.FOUND_DEFAULT if limit is None else limit

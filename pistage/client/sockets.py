@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 from pistage.client.network import CONNECT_S, BrokenError, untrusted
 from pistage.client.proxies import Proxy, proxy_for
 from pistage.client.responses import read_body, read_head
-from pistage.client.trust import trusting
+from pistage.client.tls import trusting
 
 T = TypeVar("T")
 #: Time given to one address of a host before the next is tried as well (RFC 8305).

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar, Self
 
-from pistage.config.texts import absolute_path, as_list, expand_home
+from pistage.config.converters import absolute_path, as_list, expand_home
 from pistage.errors import Code, PistageError
 
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
-from pistage.config.texts import expand_home
+from pistage.config.converters import expand_home
 from pistage.core.values.pem import certificates_in
 from pistage.core.values.text import strip_invisible
 from pistage.errors import Code, PistageError, closest_match

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 from msgspec import Meta
 
 from pistage.config.addresses import DEFAULT_PORT, DEFAULT_SERVER, is_loopback
-from pistage.config.texts import absolute_path, as_list, expand_home, labels_in
+from pistage.config.converters import absolute_path, as_list, expand_home, labels_in
 from pistage.core.access import Role
 from pistage.core.limits import LEASE_MAX_S
 from pistage.core.plans.registries import registry_host

@@ -11,10 +11,10 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from pistage.core.field_versions import Since
 from pistage.core.limits import HOLDS_MAX
 from pistage.core.model import Count, HoldOutcome, Instant, Result, State, StreamEnd
 from pistage.core.plans.reuse import ObservedInputs
-from pistage.core.since import Since
 from pistage.core.usage import StepUsage
 from pistage.value import Tagged
 

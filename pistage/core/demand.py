@@ -9,16 +9,16 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from pistage.core import codec
+from pistage.core.field_versions import versions_in
 from pistage.core.limits import CLEANUP_S, GIB
 from pistage.core.model import AgentInfo, Capacity, Feature, Trait
+from pistage.core.plans.env_files import names_schedule
 from pistage.core.plans.git import GitEvent
-from pistage.core.plans.late_values import has_newer_type
-from pistage.core.plans.left_files import names_schedule
 from pistage.core.plans.plan import RETRIED_DEFAULT, Constraint, Plan, Resources, Task
+from pistage.core.plans.runtime_expressions import has_newer_type
 from pistage.core.plans.secrets import kept_passwords
 from pistage.core.plans.users import is_root, numbers_of
 from pistage.core.runtimes import WITH_IMAGES
-from pistage.core.since import versions_in
 from pistage.core.values.structures import INSIDE
 from pistage.value import Frozen, replace
 

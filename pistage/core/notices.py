@@ -9,8 +9,8 @@ from typing import Annotated, Final, Literal
 from urllib.parse import SplitResult, urlsplit
 
 from pistage.core import limits
-from pistage.core.addresses import literal_in
-from pistage.core.since import Since
+from pistage.core.field_versions import Since
+from pistage.core.ssrf import literal_in
 from pistage.value import Frozen, Hidden, field, replace
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Annotated, Final
 
 from pistage.core import limits
-from pistage.core.since import Since
+from pistage.core.field_versions import Since
 from pistage.value import Frozen
 
 #: The name for the retention of all pipelines of a project that have none of their own.

@@ -8,8 +8,8 @@ from math import isfinite
 from typing import Annotated, Any, Final
 
 from pistage.core import limits
+from pistage.core.field_versions import Since
 from pistage.core.model import State
-from pistage.core.since import Since
 from pistage.value import Frozen, field
 
 WINDOW_DEFAULT_MS: Final = 24 * 3_600_000

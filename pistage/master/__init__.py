@@ -26,7 +26,7 @@ How things travel, file by file (=> crosses the network):
                        -> agents/dispatch -> agents/sessions => agent
     a line of output   agent => agents/sessions -> output/replication -> output/replication_leader -> output/store
                        -> output/writer, and output/follower_feed => api/peers -> output/replication of other masters;
-                       a reader gets it from api/output/routes -> api/output/response -> output/reading/walk
+                       a reader gets it from api/logs/routes -> api/logs/response -> output/reading/walk
     a Raft message     group/driver -> group/peers => group/peers -> group/replica -> group/driver
     a schedule fires   triggers/cron -> planning/planner -> group/replica, and on as a submitted run
 """

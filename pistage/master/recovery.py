@@ -20,8 +20,8 @@ from pistage import raft, wire
 from pistage.core import limits, machine
 from pistage.core.machine.cluster import restores
 from pistage.errors import Code, PistageError
-from pistage.master.group.raft_log import Identity, RaftLog
-from pistage.master.output.promised_term import promised_term
+from pistage.master.consensus.raft_log import Identity, RaftLog
+from pistage.master.logs.promised_term import promised_term
 from pistage.master.state.checksums import damaged, open_read_only
 from pistage.master.state.database import StateDatabase, offline_transaction
 from pistage.master.state.directories import locked, sync_directory

@@ -19,17 +19,17 @@ from pistage import wire
 from pistage.background import running
 from pistage.config.addresses import is_loopback, split_address
 from pistage.config.services import MasterConfig
-from pistage.core.addresses import AddressRules
 from pistage.core.commands import versions
 from pistage.core.machine import Outcome
+from pistage.core.ssrf import AddressRules
 from pistage.errors import Code, PistageError
+from pistage.master.access.authorization import ClientGate
 from pistage.master.access.directory import Directory
-from pistage.master.access.gate import ClientGate
 from pistage.master.agents.cleanup import Cleanup
 from pistage.master.agents.credentials import AgentCredentials
 from pistage.master.agents.dispatch import Dispatcher
 from pistage.master.agents.failure_detector import FailureDetector
-from pistage.master.agents.own_files import OwnFiles
+from pistage.master.agents.file_access import OwnFiles
 from pistage.master.agents.retirement import Retirement
 from pistage.master.agents.sessions import Sessions
 from pistage.master.agents.shells import ShellRelay
@@ -37,35 +37,35 @@ from pistage.master.api.access.audit import audited_routes
 from pistage.master.api.context import ApiContext
 from pistage.master.api.declaration import Route
 from pistage.master.api.feed.cluster_feed import ClusterFeed
-from pistage.master.api.files.tickets import FileTickets
-from pistage.master.api.output.response import ReaderResources
+from pistage.master.api.files.signed_urls import FileTickets
+from pistage.master.api.logs.response import ReaderResources
 from pistage.master.api.routes import routes_of, served
 from pistage.master.api.runs.scripts import languages_of
-from pistage.master.api.trial import refuse_in_trial
+from pistage.master.api.trial_restore import refuse_in_trial
+from pistage.master.audit.recorder import AuditTrail
 from pistage.master.audit.requests import record_requests
 from pistage.master.audit.retention import AuditRetention
-from pistage.master.audit.trail import AuditTrail
+from pistage.master.consensus import bootstrap
+from pistage.master.consensus.clock import MasterClock
+from pistage.master.consensus.driver import RaftTiming
+from pistage.master.consensus.handshake import duplicate_id_error, hello_of
+from pistage.master.consensus.members import Members
+from pistage.master.consensus.peers import Peers
+from pistage.master.consensus.raft_log import RaftLog
+from pistage.master.consensus.replica import Replica
 from pistage.master.files.storage import FileStorage
-from pistage.master.group import bootstrap
-from pistage.master.group.clock import MasterClock
-from pistage.master.group.driver import RaftTiming
-from pistage.master.group.hello import duplicate_id_error, hello_of
-from pistage.master.group.members import Members
-from pistage.master.group.peers import Peers
-from pistage.master.group.raft_log import RaftLog
-from pistage.master.group.replica import Replica
-from pistage.master.logins.known import Logins
-from pistage.master.output.archiver import Archiver
-from pistage.master.output.repair import OutputRepair
-from pistage.master.output.replication import HttpReplicationTransport, OutputReplication
-from pistage.master.output.retention import OutputRemover, OutputRetention, dropped_runs_by
-from pistage.master.output.sealer import Sealer
-from pistage.master.output.store import OutputStore
-from pistage.master.output.writer import OutputLimits
+from pistage.master.logins.sessions import Logins
+from pistage.master.logs.archiver import Archiver
+from pistage.master.logs.compactor import Sealer
+from pistage.master.logs.repair import OutputRepair
+from pistage.master.logs.replication import HttpReplicationTransport, OutputReplication
+from pistage.master.logs.retention import OutputRemover, OutputRetention, dropped_runs_by
+from pistage.master.logs.store import OutputStore
+from pistage.master.logs.writer import OutputLimits
 from pistage.master.planning.planner import Planner
-from pistage.master.planning.resolver import Resolver
+from pistage.master.planning.runtime_expressions import Resolver
 from pistage.master.repositories.deployer import Deployer
-from pistage.master.repositories.looks import LookParts
+from pistage.master.repositories.polling import LookParts
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.repositories.status_poster import StatusPoster
 from pistage.master.repositories.unfiltered_runs import check_paths
@@ -76,9 +76,9 @@ from pistage.master.reuse.lookups import TagLookups
 from pistage.master.reuse.reuser import Reuser
 from pistage.master.secrets.cluster_key import ClusterKey, read_cluster_keys
 from pistage.master.secrets.credentials import Credentials
-from pistage.master.secrets.given import GivenValues
 from pistage.master.secrets.id_tokens import IdTokenSigner
 from pistage.master.secrets.rsa_keys import RsaKeys
+from pistage.master.secrets.secret_inputs import GivenValues
 from pistage.master.secrets.store import SecretStore
 from pistage.master.secrets.stored_passwords import StoredPasswords
 from pistage.master.secrets.vault import VaultReader
@@ -89,15 +89,15 @@ from pistage.master.state.queries.restore_queries import CONFIRM, unconfirmed_re
 from pistage.master.state.queries.run_list_queries import newest_id
 from pistage.master.state.signals import Signals
 from pistage.master.state.snapshots import Snapshots
-from pistage.master.triggers.after_runs import AfterRunsTrigger
+from pistage.master.traces.exporter import TraceExporter
+from pistage.master.traces.otlp import OtlpEndpoint
+from pistage.master.triggers.afters import AfterRunsTrigger
 from pistage.master.triggers.approval_timeouts import ApprovalTimeouts
 from pistage.master.triggers.backfills import BackfillTrigger
-from pistage.master.triggers.cron import CronTrigger
-from pistage.master.triggers.inbox import Inbox
 from pistage.master.triggers.notifier import Notifier
-from pistage.master.triggers.traces.exporter import TraceExporter
-from pistage.master.triggers.traces.otlp import OtlpEndpoint
-from pistage.master.web import browser, http
+from pistage.master.triggers.schedules import CronTrigger
+from pistage.master.triggers.webhook_inbox import Inbox
+from pistage.master.web import csrf, http
 from pistage.master.web.authentication import require_cluster_key, require_token
 from pistage.master.web.client_address import trust_proxies
 from pistage.master.web.console import answer_mistyped, console_routes
@@ -297,7 +297,7 @@ class Master:
         names = {urlsplit(self._settings.advertise).hostname or ""}
         public_url = "" if is_trial else self._settings.public_url  # that leads to the real cluster
         checks = [
-            *([browser.name_cluster(public_url), explain_to_people] if public_url else []),
+            *([csrf.name_cluster(public_url), explain_to_people] if public_url else []),
             record_requests(context.audit, context.directory, audited_routes(self.routes)),
             trust_proxies(self._token, self._settings.trusted_proxies),
             require_token(

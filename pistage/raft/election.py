@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pistage.raft import leading
+from pistage.raft import leader
 from pistage.raft import messages as m
 from pistage.raft.actions import RoleName
 from pistage.raft.state import NodeState, restart_timer
@@ -65,7 +65,7 @@ def count(node: NodeState, voter: str) -> None:
     """Count a vote for us; a majority of the voters makes a leader. Counted by name: a repeated answer is one vote."""
     node.votes.add(voter)
     if node.log.config.is_quorum(node.votes):
-        leading.begin(node)
+        leader.begin(node)
 
 
 def on_pre_vote(node: NodeState, message: m.PreVote) -> None:

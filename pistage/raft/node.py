@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import assert_never
 
 from pistage.raft import actions as a
-from pistage.raft import election, leading, membership, reads, replication, snapshots, transfer
+from pistage.raft import election, leader, membership, reads, replication, snapshots, transfer
 from pistage.raft import events as e
 from pistage.raft import messages as m
 from pistage.raft.actions import RoleName
@@ -61,7 +61,7 @@ class Node(NodeState):
         self.now += 1
         reads.expire(self)
         if self.leadership is not None:
-            leading.tick(self, self.leadership)
+            leader.tick(self, self.leadership)
         else:
             election.tick(self)
 
@@ -123,7 +123,7 @@ class Node(NodeState):
                 self._receive_from_leader(message)
             case m.AppendResp() | m.AppendReject() | m.HeartbeatResp() | m.ReadIndex():
                 if self.leadership is not None:
-                    leading.receive(self, self.leadership, message)
+                    leader.receive(self, self.leadership, message)
             case m.PreVote() | m.Vote():
                 raise AssertionError("questions of candidates are answered before the term is looked at")
             case _:

@@ -19,12 +19,12 @@ import aiohttp
 from yarl import URL
 
 from benches.groups import TOKEN, Pistage, free_ports
-from pistage.agent.files.kept_blocks import KeptBlocks
+from pistage.agent.files.block_cache import KeptBlocks
 from pistage.agent.files.requests import FileRequests
 from pistage.agent.files.transfers import FileTransfers, StoredBundle
 from pistage.agent.runtimes.process.directory_files import DirectoryTree
 from pistage.agent.runtimes.process.open_directories import Place
-from pistage.agent.session.access import MasterAccess
+from pistage.agent.session.authentication import MasterAccess
 from pistage.agent.session.master_calls import MasterCalls
 from pistage.core.paths.selection import Selection
 

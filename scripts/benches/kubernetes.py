@@ -26,7 +26,7 @@ from benches.load import spread
 from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi
 from pistage.agent.runtimes.kubernetes.api.kubeconfig import find_access
 from pistage.agent.runtimes.kubernetes.specs import RESTRICTED
-from pistage.cli.verbs.cluster.serve import allow_many_open_files
+from pistage.cli.commands.cluster.serve import allow_many_open_files
 from pistage.client import Client
 from pistage.client.aio import AioNetwork
 from pistage.config.services import AgentConfig

@@ -13,7 +13,7 @@ import sys
 from typing import Any
 from urllib.parse import urlsplit
 
-from pistage.client.trust import trusting
+from pistage.client.tls import trusting
 
 _AT_ONCE = 50  # connections that are being made
 _TRIES = 40

@@ -22,8 +22,8 @@ import aiohttp
 from benches.groups import NODES, TOKEN, Pistage, free_ports, running
 from benches.working_agent import WorkingAgent
 from pistage import wire
-from pistage.agent.session.access import MasterAccess
-from pistage.client.trust import trusting
+from pistage.agent.session.authentication import MasterAccess
+from pistage.client.tls import trusting
 
 _BATCH = 25  # runs
 _AT_ONCE = 8  # batches

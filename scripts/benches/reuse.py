@@ -23,7 +23,7 @@ from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.repositories.settings import Repository
 from pistage.errors import Code, PistageError
 from pistage.master.repositories.history import CommitHistory
-from pistage.master.repositories.looks import LookParts
+from pistage.master.repositories.polling import LookParts
 from pistage.master.reuse.contents import ContentDigests, Patterns
 
 _PARTS = ("hits", "keys", "artifacts")

@@ -19,7 +19,7 @@ from yarl import URL
 
 from pistage import wire
 from pistage.agent.files.requests import FileRequests
-from pistage.agent.session.access import MasterAccess
+from pistage.agent.session.authentication import MasterAccess
 from pistage.agent.session.connection import Send
 from pistage.agent.session.master_calls import MasterCalls
 from pistage.agent.session.reports import Reports

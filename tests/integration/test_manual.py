@@ -9,9 +9,9 @@ from pathlib import Path
 import click
 import pytest
 
+from pistage.cli.commands.runs.script import TIMED_OUT
 from pistage.cli.root import CLOSED_PIPE, INTERRUPTED, VERBS, cli
 from pistage.cli.run_follower import EXIT_CODES
-from pistage.cli.verbs.runs.script import TIMED_OUT
 from pistage.config.client import ClientConfig
 from pistage.config.services import AgentConfig, MasterConfig
 from pistage.errors import TABLE

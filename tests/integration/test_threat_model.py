@@ -4,8 +4,8 @@ import re
 
 from pistage.core.definition.keys.table import KEYS
 from pistage.master.api.routes import declared_routes
-from tests.support.guards import table
-from tests.support.guards.oracle import Conditions
+from tests.support.access_simulator import table
+from tests.support.access_simulator.oracle import Conditions
 
 
 def test_every_condition_is_explained_evaluated_and_needed_by_a_grant() -> None:

@@ -95,9 +95,8 @@ def test_a_former_name_is_found_by_a_program_that_imports_nothing_else(program: 
 
 
 def test_a_former_class_is_the_one_of_today() -> None:
-    from pistage.master.store import DurableLog  # type: ignore[import-not-found]
-
     from pistage.master.group.raft_log import RaftLog
+    from pistage.master.store import DurableLog  # type: ignore[import-not-found]
 
     assert DurableLog is RaftLog
 

@@ -10,14 +10,14 @@ from tests.support.changed import Suite, changed_files
 from tests.support.paths import ROOT
 
 FILES = {
-    "tests/support/fakes.py": "from pistage.master.output import store",
+    "tests/support/fakes.py": "from pistage.master.logs import store",
     "tests/support/fixtures.py": "from tests.support import fakes",
     "tests/unit/test_errors.py": "",
     "tests/unit/test_manual.py": 'PAGES = ROOT / "docs"',
-    "tests/unit/master/output/test_store.py": "",
-    "tests/integration/master/output/test_archive.py": "",
-    "tests/integration/master/output/reading/test_reading.py": "",
-    "tests/integration/cli/test_logs.py": "def test_it():\n    from pistage.master.output.store import Store",
+    "tests/unit/master/logs/test_store.py": "",
+    "tests/integration/master/logs/test_archive.py": "",
+    "tests/integration/master/logs/reading/test_reading.py": "",
+    "tests/integration/cli/test_logs.py": "def test_it():\n    from pistage.master.logs.store import Store",
     "tests/system/e2e/conftest.py": "import tests.support.fixtures",
     "tests/system/e2e/test_group.py": "",
 }
@@ -32,8 +32,8 @@ def write(root: Path, files: dict[str, str]) -> None:
 @pytest.mark.parametrize(
     ("changed", "expected"),
     [
-        ("pistage/master/output/store.py", {"store": "mirrors", "archive": "mirrors", "logs": "imports"}),
-        ("pistage/master/output/untested/schema.sql", {"store": "mirrors", "archive": "mirrors"}),
+        ("pistage/master/logs/store.py", {"store": "mirrors", "archive": "mirrors", "logs": "imports"}),
+        ("pistage/master/logs/untested/schema.sql", {"store": "mirrors", "archive": "mirrors"}),
         ("pistage/errors.py", {"errors": "mirrors"}),
         ("tests/integration/cli/test_logs.py", {"logs": "has"}),
         ("tests/integration/cli/test_removed.py", {}),

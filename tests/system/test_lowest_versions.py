@@ -24,7 +24,7 @@ TELLING = {
     "aiohttp": ["tests/integration/master/api/test_api.py", HOSTILE + "a_connection_without_a_whole_request_is_closed"],
     "aiosqlite": ["tests/integration/master/api/test_api.py"],
     "click": ["tests/integration/cli/test_root.py"],
-    "cryptography": ["tests/unit/master/secrets/test_sealing.py", "tests/integration/master/tls/test_authority.py"],
+    "cryptography": ["tests/unit/master/secrets/test_encryption.py", "tests/integration/master/tls/test_authority.py"],
     "google-re2": ["tests/integration/cli/test_logs_search.py"],
     "jinja2": ["tests/unit/core/definition/templates/test_templates.py"],
     "msgpack": ["tests/unit/wire/test_peers.py"],
@@ -39,7 +39,7 @@ TELLING = {
     "pyyaml": ["tests/integration/cli/test_cluster.py::test_status_is_data_too"],
     "rich": ["tests/integration/cli/test_follow.py"],
     "tzdata": ["tests/unit/core/cron/test_zones.py"],
-    "obstore": ["tests/integration/master/output/test_archive.py"],
+    "obstore": ["tests/integration/master/logs/test_archive.py"],
     "zstandard": [
         "tests/unit/wire/test_codecs.py",
         "tests/integration/agent/runtimes/oci/images/test_image_store.py::test_layers_may_be_plain_or_compressed_in_several_frames",

@@ -56,7 +56,7 @@ def test_folders_take_turns_with_their_largest_files_first_and_short_tests_come_
         "tests/integration/cli/test_large.py",
         "tests/system/console/test_alone.py",
         "tests/system/e2e/test_a_small_one.py",
-        "tests/integration/cli/verbs/test_a_small_one.py",
+        "tests/integration/cli/commands/test_a_small_one.py",
         "tests/unit/test_large.py",
     ]
     places = places_of({file: 9_000 if "large" in file else 100 for file in sorted(order)})

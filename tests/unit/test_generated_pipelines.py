@@ -4,7 +4,7 @@ import pytest
 
 from pistage.core.definition.document.declaration import KeySpec, Where
 from pistage.core.definition.keys.table import KEYS
-from tests.support.commits.generated.key_coverage import KeyCoverage
+from tests.support.ci_simulator.generated.key_coverage import KeyCoverage
 
 
 @pytest.fixture(scope="module")
@@ -13,7 +13,7 @@ def coverage() -> KeyCoverage:
 
 
 def test_every_key_is_generated_or_left_out_with_a_reason(coverage: KeyCoverage) -> None:
-    assert coverage.unlisted(KEYS) == [], "generate these keys in tests/support/commits/generated"
+    assert coverage.unlisted(KEYS) == [], "generate these keys in tests/support/ci_simulator/generated"
     assert coverage.stale_entries(KEYS) == []
 
 

@@ -10,9 +10,9 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, Final
 
-from pistage.agent.attempt.remarks import Remarks, some_of
-from pistage.agent.attempt.restless_files import store_at_rest
-from pistage.agent.files.cutting import block_lengths
+from pistage.agent.attempt.changing_files import store_at_rest
+from pistage.agent.attempt.warnings import Remarks, some_of
+from pistage.agent.files.chunking import block_lengths
 from pistage.agent.files.transfers import FileTransfers, StoredBundle
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
@@ -20,7 +20,7 @@ from pistage.agent.runtimes.common.file_trees import FileTree, Piece
 from pistage.agent.runtimes.common.linked_paths import LinkedTree, named_by
 from pistage.core.attempt_events import AttemptEvent, CacheStored
 from pistage.core.paths.selection import Selection
-from pistage.core.plans.kept_files import Cache
+from pistage.core.plans.artifacts_and_caches import Cache
 from pistage.core.plans.plan import Step
 from pistage.core.values.sizes import size_text
 from pistage.value import Frozen, replace

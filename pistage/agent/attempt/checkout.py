@@ -10,7 +10,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
-from pistage.agent.attempt.remarks import Remarks, some_of
+from pistage.agent.attempt.warnings import Remarks, some_of
 from pistage.agent.checkout.checkouts import Checkouts, mounted_directories, takes_edits
 from pistage.agent.checkout.files import DIRECTORY_DIGEST
 from pistage.agent.journal.entries import JournalEntry

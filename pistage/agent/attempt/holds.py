@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 
-from pistage.agent.attempt.output import OutputPlace
-from pistage.agent.attempt.stop import Brake, StoppedError
+from pistage.agent.attempt.cancellation import Brake, StoppedError
+from pistage.agent.attempt.step_logs import OutputPlace
 from pistage.agent.journal.entries import JournalEntry
 from pistage.core import codec, limits
 from pistage.core.attempt_events import AttemptEvent, HoldEnded, StepFinished, StepHeld

@@ -6,7 +6,7 @@ import json
 from typing import Any, assert_never
 
 from pistage.agent.attempt import results
-from pistage.agent.output.masking import Masks
+from pistage.agent.logs.masking import Masks
 from pistage.core import attempt_events as events
 from pistage.core import limits
 from pistage.core.attempt_events import AttemptEvent

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 
 from pistage.agent.attempt import results
 from pistage.agent.journal.entries import JournalEntry
-from pistage.agent.output.masking import Masks
+from pistage.agent.logs.masking import Masks
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
 from pistage.core import limits
 from pistage.core.model import Result, State

@@ -7,9 +7,9 @@ from collections.abc import Iterator, Sequence
 from typing import Final, Protocol
 
 from pistage.agent.attempt.masked_events import masked_summary
-from pistage.agent.attempt.remarks import Remarks, some_of
+from pistage.agent.attempt.warnings import Remarks, some_of
 from pistage.agent.journal.entries import JournalEntry
-from pistage.agent.output.masking import Masks
+from pistage.agent.logs.masking import Masks
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
 from pistage.agent.runtimes.common.file_trees import FileTree, shown
 from pistage.agent.runtimes.common.linked_paths import LinkedTree

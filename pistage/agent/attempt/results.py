@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Iterable
 
-from pistage.agent.output.masking import Masks
+from pistage.agent.logs.masking import Masks
 from pistage.agent.runtimes.common.contract import Exit
 from pistage.core import limits
 from pistage.core.model import Result, State

@@ -9,29 +9,29 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
-from pistage.agent.attempt import environment, hints, results
+from pistage.agent.attempt import env_vars, hints, results
 from pistage.agent.attempt.caches import StepCaches
+from pistage.agent.attempt.cancellation import NO_CASES, Brake, Stop, StoppedError
 from pistage.agent.attempt.checkout import AttemptCheckout
 from pistage.agent.attempt.holds import AttemptHolds
 from pistage.agent.attempt.image_reports import ImageReports
 from pistage.agent.attempt.masked_events import masked
-from pistage.agent.attempt.observed_inputs import InputObserver
 from pistage.agent.attempt.outputs import AttemptOutputs
-from pistage.agent.attempt.remarks import Remarks
 from pistage.agent.attempt.report_files import ReportFiles
+from pistage.agent.attempt.reuse_inputs import InputObserver
 from pistage.agent.attempt.secrets import AttemptSecrets, FetchSecrets, no_secrets
 from pistage.agent.attempt.services import AttemptServices
 from pistage.agent.attempt.step import StepRunner
-from pistage.agent.attempt.stop import NO_CASES, Brake, Stop, StoppedError
-from pistage.agent.attempt.walk import AttemptWalk
+from pistage.agent.attempt.step_tree import AttemptWalk
+from pistage.agent.attempt.warnings import Remarks
 from pistage.agent.attempt.workspace_files import WorkspaceFiles
 from pistage.agent.checkout.checkouts import Checkouts
 from pistage.agent.files.transfers import FileTransfers
 from pistage.agent.gpus import GpuPool
 from pistage.agent.journal.entries import JournalEntry, JournalError
-from pistage.agent.output import masked_log
-from pistage.agent.output.masking import Masks
-from pistage.agent.output.outbox import Outbox
+from pistage.agent.logs import masked_log
+from pistage.agent.logs.masking import Masks
+from pistage.agent.logs.outbox import Outbox
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, FetchLogin, Runtime, no_login, refused
 from pistage.background import running
 from pistage.core import limits
@@ -226,7 +226,7 @@ class Runner:
                         attempt_id=self.attempt_id,
                         fence=self.fence,
                         runtime=self._runtime.name,
-                        notes=(*self._runtime.notes(self._assign), *environment.notes_of(self._assign.task)),
+                        notes=(*self._runtime.notes(self._assign), *env_vars.notes_of(self._assign.task)),
                     )
                 )
             async with self._services.followed():

@@ -9,11 +9,11 @@ from functools import partial
 from typing import Final
 
 from pistage.agent.attempt import results
-from pistage.agent.attempt.output import StepOutput
 from pistage.agent.attempt.secrets import AttemptSecrets
+from pistage.agent.attempt.step_logs import StepOutput
 from pistage.agent.journal.entries import JournalEntry
-from pistage.agent.output.masking import Masks
-from pistage.agent.output.outbox import Outbox, OutputRefusedError, StreamKey
+from pistage.agent.logs.masking import Masks
+from pistage.agent.logs.outbox import Outbox, OutputRefusedError, StreamKey
 from pistage.agent.runtimes.common.containers import WORKSPACE, service_command
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, Exit, Running
 from pistage.agent.runtimes.common.output_tail import OutputTail

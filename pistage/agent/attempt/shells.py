@@ -10,7 +10,7 @@ from typing import Final
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, StepCommand
 from pistage.agent.runtimes.supervisor.shell import ShellGoneError, SupervisedShell
 from pistage.background import running
-from pistage.client.shells.line import ShellLine
+from pistage.client.shells.connection import ShellLine
 from pistage.core.plans.plan import Context
 from pistage.errors import Code, PistageError
 from pistage.value import Mutable, field

@@ -7,25 +7,25 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 
-from pistage.agent.attempt import checkout, environment, hints, results
+from pistage.agent.attempt import checkout, env_vars, hints, results
 from pistage.agent.attempt.caches import StepCaches
+from pistage.agent.attempt.cancellation import NO_CASES, Brake, Cases, Stop, StopConditions, StoppedError
+from pistage.agent.attempt.env_files import HandedVariables
 from pistage.agent.attempt.holds import AttemptHolds, StepHold
-from pistage.agent.attempt.observed_inputs import note_failed_try
-from pistage.agent.attempt.output import StepOutput
 from pistage.agent.attempt.outputs import AttemptOutputs
+from pistage.agent.attempt.reuse_inputs import note_failed_try
 from pistage.agent.attempt.secrets import AttemptSecrets
 from pistage.agent.attempt.shells import AttemptShells
-from pistage.agent.attempt.stop import NO_CASES, Brake, Cases, Stop, StopConditions, StoppedError
-from pistage.agent.attempt.variables import HandedVariables
+from pistage.agent.attempt.step_logs import StepOutput
 from pistage.agent.journal.entries import JournalEntry
-from pistage.agent.output.masking import Masks
-from pistage.agent.output.outbox import Outbox, OutputRefusedError, StreamKey
+from pistage.agent.logs.masking import Masks
+from pistage.agent.logs.outbox import Outbox, OutputRefusedError, StreamKey
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, Exit, Running, StepCommand
 from pistage.agent.runtimes.common.step_users import StepUsers
 from pistage.core import codec
 from pistage.core.attempt_events import AttemptEvent, StepFinished, StepStarted
-from pistage.core.inner_secrets import with_inner_secrets
 from pistage.core.model import HoldOutcome, Result, State, StreamEnd
+from pistage.core.nested_secrets import with_inner_secrets
 from pistage.core.plans.compat import script_of
 from pistage.core.plans.plan import Block, Context, FailureClass, Node, Step, When
 from pistage.core.usage import StepUsage
@@ -348,7 +348,7 @@ class StepRunner:
         return Exit(code=0)
 
     def _command_of(self, step: Step, key: str, *, script: str | None = None) -> StepCommand:
-        env = environment.step_environment(
+        env = env_vars.step_environment(
             self._assign,
             step,
             self._agent_name,

@@ -12,9 +12,9 @@ from itertools import pairwise
 from typing import Any, Final
 
 from pistage.agent.attempt import results
-from pistage.agent.attempt.remarks import Remarks, some_of
-from pistage.agent.attempt.restless_files import store_at_rest
-from pistage.agent.attempt.stop import Brake, StoppedError
+from pistage.agent.attempt.cancellation import Brake, StoppedError
+from pistage.agent.attempt.changing_files import store_at_rest
+from pistage.agent.attempt.warnings import Remarks, some_of
 from pistage.agent.files.transfers import FileTransfers
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
@@ -26,7 +26,7 @@ from pistage.core.attempt_events import ArtifactStored, AttemptEvent, StepStarte
 from pistage.core.model import Result, State
 from pistage.core.paths.containment import stays_inside
 from pistage.core.paths.selection import Selection, root_of
-from pistage.core.plans.kept_files import Artifact, KeepWhen
+from pistage.core.plans.artifacts_and_caches import Artifact, KeepWhen
 from pistage.core.plans.plan import FailureClass
 from pistage.value import replace
 from pistage.wire import now_ms

@@ -11,19 +11,19 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from pistage.agent.checkout.files import CheckoutFiles, refusal
+from pistage.agent.checkout.git_config import ANY_OWNER, ANY_OWNER_FILE
 from pistage.agent.checkout.index import refresh_indexes
 from pistage.agent.checkout.mirror import MirrorLimits
 from pistage.agent.checkout.mirrors import Mirrors
 from pistage.agent.checkout.server_source import FetchAccess, ServerSource
-from pistage.agent.checkout.step_settings import ANY_OWNER, ANY_OWNER_FILE
 from pistage.agent.checkout.working_tree import WorkingTreeSource
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.common.step_users import StepUsers
-from pistage.agent.runtimes.process.trees import remove_tree
+from pistage.agent.runtimes.process.tree_removal import remove_tree
 from pistage.agent.session.master_calls import MasterCalls
 from pistage.background import run_in_thread, together
-from pistage.config.opened import opened_trees
+from pistage.config.local_mounts import opened_trees
 from pistage.config.services import AgentConfig
 from pistage.core.plans.git import Checkout, GitEvent, GitFacts
 from pistage.core.plans.plan import FailureClass, Task

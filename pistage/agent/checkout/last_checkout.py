@@ -15,7 +15,7 @@ from pistage.agent.checkout.history import History, write_history
 from pistage.agent.checkout.listing import TreeEntry
 from pistage.agent.checkout.mirror import Mirror
 from pistage.agent.runtimes.common.file_trees import shown
-from pistage.agent.runtimes.process.trees import remove_tree
+from pistage.agent.runtimes.process.tree_removal import remove_tree
 from pistage.background import run_in_thread, together
 from pistage.wire.clock import boot_id
 from pistage.wire.git import GitRemote

@@ -14,7 +14,7 @@ from typing import Any, Final
 from pistage.agent.checkout.history import REMOTE_BRANCHES, History, cut_commits, history_of, object_format
 from pistage.agent.checkout.listing import Submodule, submodules_in
 from pistage.agent.checkout.named_refs import NamedRefs
-from pistage.agent.runtimes.process.trees import remove_tree
+from pistage.agent.runtimes.process.tree_removal import remove_tree
 from pistage.background import run_in_thread, running
 from pistage.core import limits
 from pistage.core.plans.git import BRANCHES, TAGS

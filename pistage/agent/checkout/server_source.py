@@ -15,7 +15,7 @@ from pistage.agent.checkout.listing import Submodule, TreeEntry
 from pistage.agent.checkout.mirror import Mirror, RedirectError, UnreachableError
 from pistage.agent.checkout.mirrors import Mirrors
 from pistage.agent.checkout.named_refs import NamedRefs
-from pistage.agent.output.masking import Masks
+from pistage.agent.logs.masking import Masks
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.file_trees import shown
 from pistage.background import run_in_thread

@@ -26,7 +26,7 @@ from pistage.agent.runtimes.common.file_trees import shown
 from pistage.background import run_in_thread
 from pistage.core.plans.git import BRANCHES, TAGS, Checkout, GitFacts
 from pistage.core.repositories.submodule_urls import public_url, submodule_url
-from pistage.git.personal import run_git_in_tree
+from pistage.git.user_git import run_git_in_tree
 from pistage.git.working_files import TreeListing, list_tree, working_files
 from pistage.value import replace
 from pistage.wire import Assign

@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import aclosing, asynccontextmanager
 from typing import Final
 
-from pistage.agent.files.cutting import block_lengths
-from pistage.agent.files.kept_blocks import KeptBlocks
+from pistage.agent.files.block_cache import KeptBlocks
+from pistage.agent.files.chunking import block_lengths
 from pistage.agent.files.requests import FileRequests
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.disk_caches import DiskCache

@@ -16,7 +16,7 @@ from typing import Protocol
 import aiohttp
 from yarl import URL
 
-from pistage.agent.session.access import MasterAccess, url_at
+from pistage.agent.session.authentication import MasterAccess, url_at
 from pistage.agent.session.clock import AgentClock
 from pistage.agent.session.lease import boottime_s
 from pistage.agent.session.master_calls import MasterCalls

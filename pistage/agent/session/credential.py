@@ -14,9 +14,9 @@ import aiohttp
 
 from pistage.agent.directory import lock_directory, renew_id, replace_file
 from pistage.agent.idleness import alone_max_s
-from pistage.agent.session.access import MasterAccess
+from pistage.agent.session.authentication import MasterAccess
 from pistage.agent.session.master_calls import refusal_in
-from pistage.client.trust import trusting
+from pistage.client.tls import trusting
 from pistage.config.services import AgentConfig
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
 from pistage.wire.invitations import JOIN_PATH, PROOF, Invitation, digest_of, invitation_in, proof_of

@@ -12,7 +12,7 @@ from typing import Final
 import aiohttp
 from yarl import URL
 
-from pistage.agent.session.access import MasterAccess, url_at
+from pistage.agent.session.authentication import MasterAccess, url_at
 from pistage.core import limits
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
 

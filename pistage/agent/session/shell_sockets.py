@@ -10,8 +10,8 @@ from typing import Final
 import aiohttp
 from yarl import URL
 
-from pistage.agent.session.access import MasterAccess, url_at
-from pistage.client.shells.line import ShellLine
+from pistage.agent.session.authentication import MasterAccess, url_at
+from pistage.client.shells.connection import ShellLine
 from pistage.core import ids, limits
 from pistage.errors import Code, PistageError
 from pistage.wire import OpenShell

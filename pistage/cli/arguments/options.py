@@ -103,7 +103,7 @@ def load_client(file: Path | None, flags: Mapping[str, object], *, has_login: bo
     config = load(ClientConfig, flags=flags, file=file)
     if not (has_login and os.access(logins_file(), os.F_OK)):
         return config
-    from pistage.config.kept_logins import with_login
+    from pistage.config.saved_tokens import with_login
 
     return with_login(config, logins_file(), weaker_origin=f"file {user_config_file()}")
 

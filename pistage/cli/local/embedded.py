@@ -14,7 +14,7 @@ from pistage.cli.local.home import Endpoint
 from pistage.cli.local.system import refuse_unless_linux
 from pistage.cli.process import signals
 from pistage.config.layers import load
-from pistage.config.opened import opened_trees
+from pistage.config.local_mounts import opened_trees
 from pistage.config.services import AgentConfig, MasterConfig
 from pistage.core.plans.languages import DEFAULTS, SHELL
 from pistage.core.runtimes import RUNTIMES, WITH_IMAGES

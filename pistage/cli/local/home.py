@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from pistage.client.blocking import pause
-from pistage.config.opened import close_paths
+from pistage.config.local_mounts import close_paths
 from pistage.errors import Code, PistageError
 from pistage.files import read_token_file
 

@@ -8,15 +8,15 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from pistage.config.opened import tree_name
+from pistage.config.local_mounts import tree_name
 from pistage.core import limits
-from pistage.core.definition.source.starts import reason_for_no_run
+from pistage.core.definition.source.event_matching import reason_for_no_run
 from pistage.core.plans.git import GitEvent, GitFacts, PullRequest
 from pistage.core.repositories.commits import DIRECTORY, ENDINGS, IS_A_LINK, Commit, refuse_unless_few, unreadable
 from pistage.core.values.text import NoTextError, decode_text
 from pistage.errors import Code, PistageError
 from pistage.files import decoded, read_bytes
-from pistage.git.personal import run_git_in_tree
+from pistage.git.user_git import run_git_in_tree
 from pistage.value import replace
 
 _GIT_S = 60.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import re
 
-from pistage.agent.output import masked_log
+from pistage.agent.logs import masked_log
 from pistage.cli.process.json_log import JsonFormatter
 
 _FULL = "%(asctime)s %(levelname)s %(name)s %(message)s"

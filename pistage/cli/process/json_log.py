@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Final
 
-from pistage.agent.output.masked_log import masked
+from pistage.agent.logs.masked_log import masked
 
 _PLACEHOLDER: Final = re.compile(r"(?:(?<!\S)(\w+)=)?(%[-+#\d.]*[a-zA-Z])")
 _LEADING_PAIRS: Final = re.compile(r"(?:[a-z_]+=[\w.-]+(?::? |$))+")

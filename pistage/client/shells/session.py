@@ -14,8 +14,8 @@ from pistage.background import running
 from pistage.client.aio import through_proxy
 from pistage.client.network import CONNECT_S
 from pistage.client.proxies import proxy_for
-from pistage.client.shells.line import ShellLine
-from pistage.client.trust import trusting
+from pistage.client.shells.connection import ShellLine
+from pistage.client.tls import trusting
 from pistage.core import limits
 from pistage.errors import Code, PistageError
 from pistage.wire.shells import (

@@ -34,16 +34,6 @@ from pistage.core.commands.accounts import (
     SetOperator,
 )
 from pistage.core.commands.actions import AcceptAction, ActionCommand, DeleteAction, PutAction
-from pistage.core.commands.admissions import (
-    AdmissionCommand,
-    AdmitAgent,
-    AdoptAdmissions,
-    InviteAgents,
-    NameAgent,
-    RefreshCredentials,
-    RevokeAgent,
-    RevokeInvitation,
-)
 from pistage.core.commands.agents import (
     AgentCommand,
     AssignAgent,
@@ -72,6 +62,16 @@ from pistage.core.commands.files import (
     UseCaches,
 )
 from pistage.core.commands.holds import ResumeTask
+from pistage.core.commands.invitations import (
+    AdmissionCommand,
+    AdmitAgent,
+    AdoptAdmissions,
+    InviteAgents,
+    NameAgent,
+    RefreshCredentials,
+    RevokeAgent,
+    RevokeInvitation,
+)
 from pistage.core.commands.logins import (
     LogIn,
     LoginCommand,
@@ -91,7 +91,6 @@ from pistage.core.commands.masters import (
     TurnBack,
 )
 from pistage.core.commands.notices import DeleteReceiver, NoticeCommand, PutReceiver, RecordTraced, RecordTry
-from pistage.core.commands.people import LapseGroups, LinkAccount, PersonCommand, RenameUser, UnlinkAccount
 from pistage.core.commands.projects import ProjectCommand, PutProject, RemoveProject
 from pistage.core.commands.queues import DeleteQueue, PutQueue, QueueCommand
 from pistage.core.commands.repositories import (
@@ -175,7 +174,8 @@ from pistage.core.commands.triggers import (
     TriggerCommand,
     WebhookCommand,
 )
-from pistage.core.repositories.moves import FileRun, HeadMove
+from pistage.core.commands.user_identities import LapseGroups, LinkAccount, PersonCommand, RenameUser, UnlinkAccount
+from pistage.core.repositories.ref_updates import FileRun, HeadMove
 
 Command = (
     MasterCommand

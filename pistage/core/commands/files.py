@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from pistage.core.since import Since
+from pistage.core.field_versions import Since
 from pistage.value import Frozen, Tagged
 
 

@@ -6,10 +6,10 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from pistage.core.field_versions import Since
 from pistage.core.model import Instant
 from pistage.core.notices import NoticeState, Receiver
 from pistage.core.plans.secrets import DataKey, SealedSecret
-from pistage.core.since import Since
 from pistage.value import Tagged
 
 

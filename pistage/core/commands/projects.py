@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Annotated
 
+from pistage.core.field_versions import Since
 from pistage.core.quotas import Quota
-from pistage.core.since import Since
 from pistage.value import Tagged, field
 
 

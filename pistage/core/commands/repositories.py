@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Annotated
 
 from pistage.core.cron.schedules import Schedule
+from pistage.core.field_versions import Since
 from pistage.core.plans.secrets import DataKey, SealedSecret
 from pistage.core.repositories.commits import StoredCommit
-from pistage.core.repositories.moves import HeadMove
 from pistage.core.repositories.pushes import Push
+from pistage.core.repositories.ref_updates import HeadMove
 from pistage.core.repositories.settings import Forge, Repository
-from pistage.core.since import Since
 from pistage.value import Frozen, Tagged
 
 

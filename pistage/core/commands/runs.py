@@ -6,8 +6,8 @@ from typing import Annotated
 
 from pistage.core.commands.holds import ResumeTask
 from pistage.core.commands.reuse import DecideReuse
+from pistage.core.field_versions import Since
 from pistage.core.plans.plan import Constraint, Plan
-from pistage.core.since import Since
 from pistage.value import Frozen, Tagged
 
 

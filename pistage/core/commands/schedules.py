@@ -6,10 +6,10 @@ from typing import Annotated, Literal
 
 from pistage.core.cron.backfills import Backfill
 from pistage.core.cron.schedules import Schedule
+from pistage.core.field_versions import Since
 from pistage.core.notices import Notify
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.scheduled_time import ScheduledTime
-from pistage.core.since import Since
 from pistage.value import Frozen, Tagged
 
 

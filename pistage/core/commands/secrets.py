@@ -5,8 +5,8 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Annotated
 
+from pistage.core.field_versions import Since
 from pistage.core.plans.secrets import DataKey, SealedSecret, SecretRule
-from pistage.core.since import Since
 from pistage.value import Frozen, Tagged
 
 

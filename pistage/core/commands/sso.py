@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Annotated
 
 from pistage.core.access import Role
-from pistage.core.since import Since
+from pistage.core.field_versions import Since
 from pistage.value import Tagged
 
 

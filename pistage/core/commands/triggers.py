@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated
 
+from pistage.core.field_versions import Since
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.secrets import DataKey, SealedSecret
-from pistage.core.since import Since
 from pistage.core.trigger_settings import AfterRule, Webhook
 from pistage.value import Frozen, Hidden, Tagged
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import Final, get_args
 
 from pistage.core.commands import Command
-from pistage.core.since import versions_in
+from pistage.core.field_versions import versions_in
 
 #: The version of the first release. A cluster stays at it as long as one of its masters does.
 FIRST: Final = 1

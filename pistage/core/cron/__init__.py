@@ -8,5 +8,5 @@ from pistage.core.cron.expressions import Cron, CronError, Dialect
 from pistage.core.cron.fire_times import last_between, next_after, times_between
 from pistage.core.cron.parsing import parse_cron
 from pistage.core.cron.schedules import CatchUp, Due, Missed, Overlap, Schedule, Timer
-from pistage.core.cron.steps import CronRemark, remarks_on
+from pistage.core.cron.step_warnings import CronRemark, remarks_on
 from pistage.core.cron.zones import zone_named

@@ -24,7 +24,7 @@ from __future__ import annotations
 from zoneinfo import ZoneInfo
 
 from pistage.core.cron.expressions import YEAR_LAST, Cron
-from pistage.core.cron.nominal import at_or_after
+from pistage.core.cron.local_times import at_or_after
 from pistage.core.cron.zones import change_between, first_shown, furthest_shown, offset_at
 
 #: The span searched for a clock change: larger than any change, smaller than the distance between two.

@@ -6,8 +6,8 @@ import re
 from datetime import date
 
 from pistage.core.cron.expressions import YEAR_FIRST, YEAR_LAST, Cron, CronError, DayRule, Dialect, Field, WeekdayRule
-from pistage.core.cron.nominal import days_in, month_length
-from pistage.core.cron.steps import instead_of
+from pistage.core.cron.local_times import days_in, month_length
+from pistage.core.cron.step_warnings import instead_of
 from pistage.value import Frozen
 
 _MACROS = {

@@ -12,7 +12,7 @@ from pistage.core.cron.expressions import Cron
 from pistage.core.cron.fire_times import last_between, next_after, times_between
 from pistage.core.cron.parsing import parse_cron
 from pistage.core.cron.zones import zone_named
-from pistage.core.since import Since
+from pistage.core.field_versions import Since
 from pistage.value import Frozen, field
 
 #: A time this recent fires even without catching up: the masters may have been electing a leader.

@@ -16,7 +16,7 @@ from typing import Final
 from pistage.core.cron import days
 from pistage.core.cron.backfills import TimeState
 from pistage.core.cron.fire_times import last_between, next_after
-from pistage.core.cron.nominal import at_or_after
+from pistage.core.cron.local_times import at_or_after
 from pistage.core.cron.parsing import parse_cron
 from pistage.core.cron.schedules import Schedule
 from pistage.core.cron.zones import furthest_shown, zone_named

@@ -25,7 +25,8 @@ from pistage.core.definition.document.findings import Finding
 from pistage.core.definition.inputs import Checked, InputFault, Inputs, check_inputs
 from pistage.core.definition.planner.planning import Lint, Planned, document_name, lint, make_plan
 from pistage.core.definition.readers.scripts import script_document
-from pistage.core.definition.source.facts import (
+from pistage.core.definition.source.library import Actions, ActionText, Catalogue, meant_action
+from pistage.core.definition.source.metadata import (
     about,
     declared_inputs,
     form_schema,
@@ -33,5 +34,4 @@ from pistage.core.definition.source.facts import (
     name_and_notify,
     parse_schedule,
 )
-from pistage.core.definition.source.library import Actions, ActionText, Catalogue, meant_action
 from pistage.core.definition.templates.scope import GIVEN_TO_RUN

@@ -9,6 +9,7 @@ the texts in this package must stay the same for as long as masters of both vers
 """
 
 from pistage.core.machine.apply import apply
+from pistage.core.machine.changed_subjects import Subject
 from pistage.core.machine.masters import command_version, forget_all_but
 from pistage.core.machine.meta import Position, applied_index, position, set_position
 from pistage.core.machine.outcome import (
@@ -21,6 +22,5 @@ from pistage.core.machine.outcome import (
     SendAssignment,
     SendHoldOutcome,
 )
-from pistage.core.machine.stored_texts import TEXTS, log_forgotten_to
-from pistage.core.machine.subjects import Subject
+from pistage.core.machine.source_redaction import TEXTS, log_forgotten_to
 from pistage.core.machine.tables import SCHEMA, create_tables

@@ -7,29 +7,39 @@ from typing import assert_never
 
 from pistage.core import commands as c
 from pistage.core.commands import ScheduleCommand, TurnBack
-from pistage.core.machine import actions, audit, departures, masters, notices, projects, queues, secrets, stored_texts
-from pistage.core.machine.access import accounts, people
-from pistage.core.machine.cluster import admissions, agents, clock_correction, logins
+from pistage.core.machine import (
+    actions,
+    audit,
+    masters,
+    notices,
+    offboarding,
+    projects,
+    queues,
+    reuse_decisions,
+    secrets,
+    source_redaction,
+)
+from pistage.core.machine.access import accounts, user_identities
+from pistage.core.machine.changed_subjects import subjects_of
+from pistage.core.machine.cluster import agents, clock_correction, invitations, logins
 from pistage.core.machine.outcome import Outcome, Transaction
 from pistage.core.machine.repositories import commands as repositories
 from pistage.core.machine.repositories import environments
-from pistage.core.machine.reuse import decisions
 from pistage.core.machine.runs import (
     approvals,
+    artifacts_and_caches,
     assignments,
     attempts,
     cancellation,
     debug_marks,
     holds,
-    kept_files,
-    late_tasks,
-    outputs,
+    logs,
     removals,
     retries,
+    runtime_expressions,
     states,
     submissions,
 )
-from pistage.core.machine.subjects import subjects_of
 from pistage.core.machine.triggers import afters, schedules, webhooks
 from pistage.errors import Code, PistageError
 
@@ -45,7 +55,7 @@ def apply(db: sqlite3.Connection, index: int, command: c.Command, audited: c.Aud
     try:
         projects.refuse_if_removed(tx, command)
         before = None if audited is None else audit.settings_before(tx, command)
-        value = departures.around(tx, command, _carry_out)
+        value = offboarding.around(tx, command, _carry_out)
         tx.write_events()
         audit.record_decisions(tx)
         if audited is not None:
@@ -80,7 +90,7 @@ def _carry_out(tx: Transaction, command: c.Command) -> dict[str, object]:  # noq
     if isinstance(command, c.RetentionCommand):
         return _carry_out_retention(tx, command)
     if isinstance(command, c.PersonCommand | c.SyncSsoUser):
-        return people.carry_out(tx, command)
+        return user_identities.carry_out(tx, command)
     match command:
         case c.FoundCluster() | c.RegisterMaster() | c.RaiseVersion() | c.ConfirmRestore() | c.RecordBackup():
             return masters.carry_out(tx, command)
@@ -113,7 +123,7 @@ def _carry_out(tx: Transaction, command: c.Command) -> dict[str, object]:  # noq
         case c.DecideApproval() | c.ExpireApprovals():
             return approvals.carry_out(tx, command)
         case c.ResolveTasks():
-            return late_tasks.resolve(tx, command)
+            return runtime_expressions.resolve(tx, command)
         case c.PutQueue() | c.DeleteQueue():
             return queues.carry_out(tx, command)
         case c.RegisterAgent():
@@ -141,17 +151,17 @@ def _carry_out(tx: Transaction, command: c.Command) -> dict[str, object]:  # noq
 def _carry_out_retention(tx: Transaction, command: c.RetentionCommand) -> dict[str, object]:  # noqa: PLR0911 - one arm a command
     match command:
         case c.PinRun():
-            return outputs.pin(tx, command)
+            return logs.pin(tx, command)
         case c.PutRetention():
-            return outputs.put_retention(tx, command)
+            return logs.put_retention(tx, command)
         case c.DeleteRetention():
-            return outputs.delete_retention(tx, command)
+            return logs.delete_retention(tx, command)
         case c.DropOutput():
-            return outputs.drop(tx, command)
+            return logs.drop(tx, command)
         case c.ArchiveOutput():
-            return outputs.archive(tx, command)
+            return logs.archive(tx, command)
         case c.ForgetArchive():
-            return outputs.forget_archive(tx, command)
+            return logs.forget_archive(tx, command)
         case c.RemoveRuns():
             return removals.remove(tx, command)
         case _:
@@ -187,17 +197,17 @@ def _carry_out_other(  # noqa: PLR0911, PLR0912 - one arm a family
         case c.LogIn() | c.MakeLoginLink() | c.UseLoginLink() | c.RefreshLogins() | c.LogOut() | c.SetPassword():
             return logins.carry_out(tx, command)
         case c.RemoveArtifacts() | c.UseCaches() | c.RemoveCaches():
-            return kept_files.carry_out(tx, command)
+            return artifacts_and_caches.carry_out(tx, command)
         case c.DecideReuse():
-            return decisions.decide(tx, command)
+            return reuse_decisions.decide(tx, command)
         case c.InviteAgents() | c.AdmitAgent() | c.RevokeAgent() | c.RefreshCredentials():
-            return admissions.carry_out(tx, command)
+            return invitations.carry_out(tx, command)
         case c.RevokeInvitation() | c.NameAgent() | c.AdoptAdmissions():
-            return admissions.carry_out(tx, command)
+            return invitations.carry_out(tx, command)
         case c.PutSecret() | c.DeleteSecret() | c.SealAnew() | c.KeepGiven() | c.ForgetGiven():
             return secrets.carry_out(tx, command)
         case c.ReplaceTexts() | c.ForgetLog():
-            return stored_texts.carry_out(tx, command)
+            return source_redaction.carry_out(tx, command)
         case c.PutWebhook() | c.DeleteWebhook() | c.DeliverWebhook():
             return webhooks.carry_out(tx, command)
         case c.PutAfter() | c.DeleteAfter() | c.FireAfters():

@@ -11,8 +11,8 @@ from pistage.core import commands as c
 from pistage.core.commands import versions
 from pistage.core.machine import audited_settings
 from pistage.core.machine.audited_settings import Settings
-from pistage.core.machine.departures import LOST, names_of
 from pistage.core.machine.masters import command_version
+from pistage.core.machine.offboarding import LOST, names_of
 from pistage.core.machine.outcome import Transaction
 from pistage.value import replace
 

@@ -8,12 +8,12 @@ from typing import Final
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.commands import versions
+from pistage.core.machine.changed_subjects import Subject
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
-from pistage.core.machine.subjects import Subject
 from pistage.core.model import State
 from pistage.core.plans.git import GitEvent, GitFacts
-from pistage.core.repositories import gates
+from pistage.core.repositories import approval_gates
 from pistage.core.repositories.statuses import context_of, rank_of, source_ref_of
 
 #: Whether the ref of a row is still at its commit, as an expression of SQL.
@@ -73,11 +73,11 @@ USING (project, git_commit, git_file, repository_id, git_ref, git_event)
 WHERE new.id = ?1 AND run.id != ?1 AND EXISTS (SELECT 1 FROM deployment WHERE deployment.project = new.project)
 """
 _NEVER_PASSED: Final = f"""
-UPDATE run SET failed_before = '["{gates.ANY_TASK}"]' WHERE id = ?1
+UPDATE run SET failed_before = '["{approval_gates.ANY_TASK}"]' WHERE id = ?1
 AND NOT EXISTS ({_RUNS_BEFORE} AND (run.state = 'succeeded' OR run.is_undeployed) AND run.debugged IS NULL)
 """
 _FOLLOWS_REMOVED: Final = f"""
-UPDATE run SET failed_before = '["{gates.ANY_TASK}"]' WHERE id = :run_id AND EXISTS (
+UPDATE run SET failed_before = '["{approval_gates.ANY_TASK}"]' WHERE id = :run_id AND EXISTS (
   SELECT 1 FROM commit_status WHERE {_OF_STATUS} AND ref = :ref AND event = :event AND NOT {_HAS_RUN})
 """
 _TRY_AGAIN: Final = f"UPDATE commit_status SET is_final = 0 WHERE repository_id = ? AND problem != '' AND {IS_AT_HEAD}"
@@ -109,7 +109,7 @@ def note_rollback(tx: Transaction, run_id: str) -> None:
 
 def note_cancelled(tx: Transaction, run_id: str) -> None:
     """A run has ended as cancelled. Note if its check has passed, so that lists need not read its tasks."""
-    if (found := _checked_tasks(tx, run_id)) and gates.check_without_gates(*found) == (State.SUCCEEDED, ""):
+    if (found := _checked_tasks(tx, run_id)) and approval_gates.check_without_gates(*found) == (State.SUCCEEDED, ""):
         tx.db.execute("UPDATE run SET is_undeployed = 1 WHERE id = ?", (run_id,))
 
 
@@ -142,14 +142,18 @@ def try_again(tx: Transaction, repository_id: str) -> bool:
 def _inherit_failures(tx: Transaction, run_id: str) -> None:
     before = tx.db.execute(f"{_RUNS_BEFORE} ORDER BY run.id DESC LIMIT 1", (run_id,)).fetchone()
     if before is not None and (found := _checked_tasks(tx, before[0])):
-        tx.db.execute("UPDATE run SET failed_before = ? WHERE id = ?", (json.dumps(gates.failed_after(*found)), run_id))
+        tx.db.execute(
+            "UPDATE run SET failed_before = ? WHERE id = ?", (json.dumps(approval_gates.failed_after(*found)), run_id)
+        )
 
 
-def _checked_tasks(tx: Transaction, run_id: str) -> tuple[list[gates.CheckedTask], set[str]] | None:
+def _checked_tasks(tx: Transaction, run_id: str) -> tuple[list[approval_gates.CheckedTask], set[str]] | None:
     """The tasks of a run and its `failed_before`; None if it has no deployments."""
     if (row := tx.db.execute(_WITH_DEPLOYMENTS, (run_id,)).fetchone()) is None:
         return None
-    return [gates.CheckedTask(*one) for one in tx.db.execute(CHECKED_TASKS, (run_id,))], set(json.loads(row[0]))
+    return [approval_gates.CheckedTask(*one) for one in tx.db.execute(CHECKED_TASKS, (run_id,))], set(
+        json.loads(row[0])
+    )
 
 
 def _is_by_ref(tx: Transaction) -> bool:

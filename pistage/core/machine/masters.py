@@ -10,7 +10,7 @@ from pistage.core import commands as c
 from pistage.core.commands import versions
 from pistage.core.machine import idle_time, last_passes, meta, status_scopes
 from pistage.core.machine.outcome import Transaction
-from pistage.core.machine.times import results
+from pistage.core.machine.schedule_history import schedule_results
 from pistage.errors import Code, PistageError
 
 
@@ -82,10 +82,10 @@ def raise_version(tx: Transaction, command: c.RaiseVersion) -> dict[str, object]
     if before < versions.IDLE_TIME_SINCE <= version:
         idle_time.begin_all(tx.db)
     if before < versions.DATES_SINCE <= version:
-        results.adopt_earlier(tx)
+        schedule_results.adopt_earlier(tx)
     if before < versions.FAILED_ATTEMPTS_SINCE <= version:
         last_passes.replace_earlier_results(tx.db)
     if before < versions.INTERVALS_SINCE <= version:
-        results.adopt_intervals(tx)
+        schedule_results.adopt_intervals(tx)
     meta.put(tx.db, {"command_version": str(version)})
     return {"command_version": version}

@@ -9,9 +9,8 @@ from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.access import Role
 from pistage.core.commands import versions
-from pistage.core.machine import meta, secrets
+from pistage.core.machine import last_results, meta, secrets
 from pistage.core.machine.access import owners
-from pistage.core.machine.health import last_results
 from pistage.core.machine.masters import command_version, has_allow_list
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import (

@@ -10,7 +10,7 @@ from pistage.core import codec
 from pistage.core.access import Account, Project, Session, Token
 from pistage.core.changes import Change, TaskId
 from pistage.core.commands import AuditEntry
-from pistage.core.machine.subjects import Subject
+from pistage.core.machine.changed_subjects import Subject
 from pistage.core.model import HoldOutcome
 from pistage.errors import PistageError
 from pistage.value import Frozen, field

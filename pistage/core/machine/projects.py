@@ -15,12 +15,12 @@ from pistage.core import commands as c
 from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.changes import ProjectChanged
 from pistage.core.machine import actions, notices, secrets
-from pistage.core.machine.access import rows, walls
+from pistage.core.machine.access import project_isolation, rows
 from pistage.core.machine.cluster import agents
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories import setup as repositories
 from pistage.core.machine.runs import removals, stored_bytes
-from pistage.core.machine.times import former_schedules
+from pistage.core.machine.schedule_history import removed_schedules
 from pistage.core.machine.triggers import afters, schedules, webhooks
 from pistage.core.plans.secrets import (
     SECRET_GIVEN,
@@ -115,7 +115,7 @@ def _put(tx: Transaction, command: c.PutProject) -> dict[str, object]:
     tx.db.execute(_PUT, (name, *settings, command.owner, tx.at, command.is_strict))
     tx.db.execute("DELETE FROM removed_project WHERE name = ?", (name,))
     tx.changes.append(ProjectChanged(name=name, quota=quota, uses_shared_agents=command.uses_shared_agents))
-    walls.raise_walls(tx)
+    project_isolation.raise_walls(tx)
     rows.announce_project(tx, name)
     return {}
 
@@ -170,7 +170,7 @@ def _remove_definitions(tx: Transaction, project: str) -> None:
     """Remove triggers, receivers, actions and secrets, each as its own command does."""
     for schedule_id in _names(tx, "SELECT id FROM schedule", project):
         schedules.drop(tx, schedule_id)
-    former_schedules.prune(tx, project, 0)
+    removed_schedules.prune(tx, project, 0)
     for name in _names(tx, "SELECT name FROM webhook", project):
         webhooks.delete(tx, c.DeleteWebhook(project=project, name=name))
     for name in _names(tx, "SELECT definition FROM after_rule", project):

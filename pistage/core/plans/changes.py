@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Callable, Mapping, Sequence
 
 from pistage.core.notices import redacted_url
-from pistage.core.plans.left_files import names_schedule
+from pistage.core.plans.env_files import names_schedule
 from pistage.core.plans.plan import Block, Context, Mount, Plan, RegistryAuth, Resources, Step, StepSecret, Task, Volume
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.plans.secrets import SECRET_GIVEN

@@ -12,18 +12,18 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 from pistage.core import limits
+from pistage.core.field_versions import Since
 from pistage.core.notices import Notify
 from pistage.core.plans.approvals import Approval
+from pistage.core.plans.artifacts_and_caches import Artifact, Cache, FilesFrom, ReportPaths
 from pistage.core.plans.captions import Caption
 from pistage.core.plans.fingerprints import Fingerprint
 from pistage.core.plans.git import Checkout, GitFacts
-from pistage.core.plans.kept_files import Artifact, Cache, FilesFrom, ReportPaths
 from pistage.core.plans.languages import Installer
-from pistage.core.plans.late_values import LateKind, LateValue, Matrix, Output
 from pistage.core.plans.reuse import Reuse
+from pistage.core.plans.runtime_expressions import LateKind, LateValue, Matrix, Output
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.runtimes import PullPolicy
-from pistage.core.since import Since
 from pistage.core.values.structures import INSIDE
 from pistage.value import Frozen, Hidden, Tagged, field, replace
 

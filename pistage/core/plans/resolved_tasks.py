@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from pistage.core.plans.kept_files import Cache, ReportPaths
-from pistage.core.plans.late_values import LateKind
+from pistage.core.plans.artifacts_and_caches import Cache, ReportPaths
 from pistage.core.plans.plan import Block, Node, Parameter, Service, Step, Task
+from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.plans.service_steps import service_step
 from pistage.value import replace
 

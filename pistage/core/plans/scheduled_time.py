@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Annotated, Final
 
-from pistage.core.since import Since
+from pistage.core.field_versions import Since
 from pistage.value import Frozen
 
 #: The names below `.schedule` in templates.

@@ -7,8 +7,8 @@ from collections.abc import Container, Iterator, Mapping
 from typing import Annotated, Any, Final
 
 from pistage.core import codec
+from pistage.core.field_versions import Since
 from pistage.core.plans.plan import Constraint, StepSecret, Task
-from pistage.core.since import Since
 from pistage.value import Frozen, Hidden
 
 #: The names that people can give to secrets.

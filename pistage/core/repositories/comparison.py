@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from pistage.core.plans.git import BRANCHES, TAGS, GitEvent, PullRequest
-from pistage.core.repositories.moves import HeadMove
+from pistage.core.repositories.ref_updates import HeadMove
 from pistage.value import Frozen, replace
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Annotated
 
-from pistage.core.since import Since
+from pistage.core.field_versions import Since
 from pistage.value import Frozen
 
 

@@ -12,7 +12,7 @@ from pistage.core import limits
 from pistage.core.approvals import ApprovalState
 from pistage.core.model import State
 from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts
-from pistage.core.repositories.gates import CheckedTask, check_without_gates
+from pistage.core.repositories.approval_gates import CheckedTask, check_without_gates
 from pistage.core.repositories.ref_rules import ref_text
 from pistage.core.values.lines import short_line
 from pistage.value import Frozen, replace

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from pistage.core.plans.env_files import texts_in
 from pistage.core.plans.git import GitEvent, GitFacts
-from pistage.core.plans.left_files import texts_in
 from pistage.core.plans.plan import Task
 from pistage.core.plans.scheduled_time import ScheduledTime
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from pistage.core.plans.compat import is_fact_of_run
-from pistage.core.plans.left_files import texts_in
+from pistage.core.plans.env_files import texts_in
 from pistage.core.plans.plan import Step, Task
 from pistage.core.plans.secrets import ID_TOKEN
 

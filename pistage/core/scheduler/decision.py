@@ -18,11 +18,11 @@ from typing import Final
 
 from pistage.core.changes import TaskId, TaskQueued
 from pistage.core.scheduler.agents import AgentLoad
-from pistage.core.scheduler.places import Place
 from pistage.core.scheduler.projects import amounts_of
+from pistage.core.scheduler.queue_order import Place
 from pistage.core.scheduler.shapes import Shape
+from pistage.core.scheduler.task_queues import Band, WaitingLine
 from pistage.core.scheduler.view import QueuedTask, View
-from pistage.core.scheduler.waiting_lines import Band, WaitingLine
 from pistage.value import Frozen, replace
 
 KEEP_AFTER_MS: Final = 5 * 60_000

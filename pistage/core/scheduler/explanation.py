@@ -11,11 +11,11 @@ from pistage.core import demand as demands
 from pistage.core.changes import TaskId, WaitingTask
 from pistage.core.plans.plan import Resources
 from pistage.core.scheduler.agents import AgentLoad
-from pistage.core.scheduler.places import place_of
 from pistage.core.scheduler.projects import ProjectLoad, amounts_of
+from pistage.core.scheduler.queue_order import place_of
 from pistage.core.scheduler.shapes import Shape
+from pistage.core.scheduler.task_queues import Band, WaitingLine
 from pistage.core.scheduler.view import QueuedTask, View
-from pistage.core.scheduler.waiting_lines import Band, WaitingLine
 from pistage.core.values.sizes import size_text
 from pistage.value import Frozen
 

@@ -12,8 +12,8 @@ from pistage.core.changes import Placing
 from pistage.core.demand import Demand
 from pistage.core.scheduler.agents import AgentLoad, Score
 from pistage.core.scheduler.fleet import AgentKind, Fleet
-from pistage.core.scheduler.places import OrderedPlaces
 from pistage.core.scheduler.projects import ProjectLoad
+from pistage.core.scheduler.queue_order import OrderedPlaces
 from pistage.value import Mutable, field, replace
 
 #: Queue, priority, owner, whether untrusted, whether of a backfill, and project.

@@ -14,11 +14,11 @@ from pistage.core import changes as ch
 from pistage.core.changes import QueueSettings, TaskId, WaitingTask
 from pistage.core.scheduler.agents import AgentLoad, Reservation, reservation_for
 from pistage.core.scheduler.fleet import Fleet
-from pistage.core.scheduler.held_shapes import HeldShapes
-from pistage.core.scheduler.places import place_of
 from pistage.core.scheduler.projects import ProjectLoad
+from pistage.core.scheduler.queue_order import place_of
+from pistage.core.scheduler.quota_waits import HeldShapes
 from pistage.core.scheduler.shapes import BandKey, Shape, Shapes
-from pistage.core.scheduler.waiting_lines import Band, Gate, Gates, WaitingLine
+from pistage.core.scheduler.task_queues import Band, Gate, Gates, WaitingLine
 from pistage.value import Mutable, replace
 
 _IDLE_BANDS_MAX = 1_000

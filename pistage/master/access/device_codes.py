@@ -12,7 +12,7 @@ from typing import Final
 
 from pistage.api_types.logins import TerminalToken
 from pistage.errors import Code, PistageError
-from pistage.master.access.guesses import origin_of
+from pistage.master.access.login_throttle import origin_of
 from pistage.value import Hidden, Mutable
 
 AGE_S: Final = 600

@@ -12,8 +12,8 @@ from pistage.core.access import Account, Project, Session, Token
 from pistage.core.machine import AccessChange, Outcome
 from pistage.core.machine.access import rows
 from pistage.errors import PistageError
-from pistage.master.group.freshness import until_fresh
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.freshness import until_fresh
+from pistage.master.consensus.replica import Replica
 from pistage.master.state.database import connect_reader
 
 

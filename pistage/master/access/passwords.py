@@ -14,7 +14,7 @@ from typing import Final
 from pistage.background import fail_future, run_in_thread
 from pistage.core import limits
 from pistage.errors import Code, PistageError
-from pistage.master.access.guesses import Guesses, origin_of
+from pistage.master.access.login_throttle import Guesses, origin_of
 from pistage.value import Frozen
 
 AT_ONCE: Final = 2

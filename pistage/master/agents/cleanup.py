@@ -11,8 +11,8 @@ from pistage.core.commands import RefreshCredentials, RemoveAgent, RemoveRuns, v
 from pistage.core.retention import REMOVALS_MAX, Kept, Retention, decide
 from pistage.errors import PistageError
 from pistage.master.agents.sessions import Sessions
-from pistage.master.group.replica import Replica
-from pistage.master.state.queries import admission_queries, agent_queries, retention_queries
+from pistage.master.consensus.replica import Replica
+from pistage.master.state.queries import agent_queries, invitation_queries, retention_queries
 from pistage.master.state.queries.restore_queries import unconfirmed_restore
 from pistage.master.state.queries.retention_queries import Pipeline
 
@@ -84,7 +84,7 @@ class Cleanup:
         while True:
             now = self._earliest_ms()
             async with self._replica.reader.single() as snapshot:
-                rows = await admission_queries.credentials_to_refresh(snapshot, now, seen_before=now - _SEEN_EVERY_MS)
+                rows = await invitation_queries.credentials_to_refresh(snapshot, now, seen_before=now - _SEEN_EVERY_MS)
             if not rows:
                 return
             known, gone = (tuple(row["digest"] for row in rows if row["is_known"] == which) for which in (1, 0))

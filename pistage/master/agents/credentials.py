@@ -13,9 +13,9 @@ from pistage.core.commands import AdoptAdmissions, versions
 from pistage.core.model import AgentInfo
 from pistage.errors import Code, PistageError
 from pistage.master.agents.grants import Grants, revoked_agent
-from pistage.master.group.freshness import until_fresh
-from pistage.master.group.replica import Replica
-from pistage.master.state.queries import admission_queries
+from pistage.master.consensus.freshness import until_fresh
+from pistage.master.consensus.replica import Replica
+from pistage.master.state.queries import invitation_queries
 from pistage.master.web.authentication import AGENT
 from pistage.value import Frozen
 from pistage.wire.invitations import digest_of, proof_of
@@ -54,7 +54,7 @@ class AgentCredentials:
         while True:
             try:
                 async with replica.reader.single() as snapshot:
-                    is_due = await admission_queries.is_adoption_due(snapshot, self.token_digest)
+                    is_due = await invitation_queries.is_adoption_due(snapshot, self.token_digest)
                 if is_due:
                     await replica.propose(AdoptAdmissions(token=self.token_digest))
             except PistageError as refusal:  # this master leads no longer, or its disk is full
@@ -71,8 +71,8 @@ class AgentCredentials:
         if (invited := invited_in(request)) is not None:
             return await self._grants.described(claimed, invited.credential)
         async with self._replica.reader.single() as snapshot:
-            credential = next(iter(await admission_queries.credentials_of(snapshot, claimed.id)), None)
-            is_shut_out = await admission_queries.is_shut_out(snapshot, claimed.id, self.token_digest)
+            credential = next(iter(await invitation_queries.credentials_of(snapshot, claimed.id)), None)
+            is_shut_out = await invitation_queries.is_shut_out(snapshot, claimed.id, self.token_digest)
         if credential is None and is_shut_out:
             hint = "join with a token from `pistage agent token`"
             raise PistageError(Code.FORBIDDEN, "the cluster's token was retired, and admits no new agent", hint=hint)
@@ -97,7 +97,7 @@ class AgentCredentials:
         None for the cluster's token, which may have any id.
         """
         async with self._replica.reader.single() as snapshot:
-            credentials = await admission_queries.credentials_of(snapshot, agent_id)
+            credentials = await invitation_queries.credentials_of(snapshot, agent_id)
         known = [digest for digest, is_valid in credentials.items() if is_valid]
         if self._token and _is_proof(proof, digest_of(self._token), invitation):
             return None
@@ -105,7 +105,7 @@ class AgentCredentials:
 
     async def _read(self, digest: str) -> str | None:
         async with self._replica.reader.single() as snapshot:
-            row = await admission_queries.credential(snapshot, digest)
+            row = await invitation_queries.credential(snapshot, digest)
         if row is not None and row["revoked_at"] is not None:
             raise revoked_agent(is_once=row["once"] is not None)
         return None if row is None else str(row["agent_id"])

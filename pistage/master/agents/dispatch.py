@@ -16,14 +16,13 @@ from pistage.core.changes import AgentChanged, TaskId
 from pistage.core.commands import Assignment, AssignTasks, ExpireTask, RecordEvents
 from pistage.core.machine import CancelAttempt, Effect, Outcome, ReleaseRun, SeekPlace, SendAssignment, SendHoldOutcome
 from pistage.core.scheduler import Explainer, Explanation, Placement, View
+from pistage.core.scheduler.demand import Shortage, shortages
 from pistage.core.scheduler.recalls import to_recall
-from pistage.core.scheduler.shortages import Shortage, shortages
 from pistage.errors import Code, PistageError
 from pistage.master.agents.sessions import Sessions
-from pistage.master.group.replica import Replica
-from pistage.master.output.store import OutputStore
-from pistage.master.state.queries import assignment_queries, attempt_queries, scheduler_queries
-from pistage.master.state.queries.fleet import placement_queries
+from pistage.master.consensus.replica import Replica
+from pistage.master.logs.store import OutputStore
+from pistage.master.state.queries import assignment_queries, attempt_queries, placement_queries, scheduler_queries
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from pistage.core.commands import CancelRun, LoseAgent, PauseLosses
 from pistage.errors import Code, PistageError
 from pistage.master.agents.retirement import Retirement
 from pistage.master.agents.sessions import Sessions
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.state.queries import agent_queries, attempt_queries, cluster_queries
 
 log = logging.getLogger(__name__)

@@ -10,8 +10,8 @@ from pistage.core.commands import NameAgent, versions
 from pistage.core.model import AgentInfo
 from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError
-from pistage.master.group.replica import Replica
-from pistage.master.state.queries import admission_queries
+from pistage.master.consensus.replica import Replica
+from pistage.master.state.queries import invitation_queries
 from pistage.value import replace
 
 #: Labels that need no grant: like its capacity, they say what a machine can run. `host` says who it is.
@@ -30,9 +30,9 @@ class Grants:
     async def described(self, claimed: AgentInfo, credential: str) -> AgentInfo:
         """The agent with this credential as it is granted. PistageError `forbidden` if it was revoked."""
         async with self._replica.reader.single() as snapshot:
-            grant = await admission_queries.grant(snapshot, credential)
+            grant = await invitation_queries.grant(snapshot, credential)
             if grant is None:
-                known = await admission_queries.credential(snapshot, credential)
+                known = await invitation_queries.credential(snapshot, credential)
                 raise revoked_agent(is_once=known is not None and known["once"] is not None)
         name = grant["name"] or await self._named(claimed, credential, grant["granted_name"])
         found = {key: value for key, value in claimed.labels.items() if key in FOUND_LABELS}
@@ -46,8 +46,12 @@ class Grants:
             now = self._replica.now_ms()
             async with self._replica.reader.single() as snapshot:
                 for name in (wanted, f"{wanted}-{claimed.id[-_ID_END_CHARS:]}", claimed.id):
-                    is_promised = name != granted and await admission_queries.is_promised(snapshot, name, now)
-                    if name and not is_promised and not await admission_queries.is_anothers(snapshot, name, claimed.id):
+                    is_promised = name != granted and await invitation_queries.is_promised(snapshot, name, now)
+                    if (
+                        name
+                        and not is_promised
+                        and not await invitation_queries.is_anothers(snapshot, name, claimed.id)
+                    ):
                         break
             if self._replica.command_version >= versions.SINCE[NameAgent]:
                 await self._replica.propose(NameAgent(digest=credential, name=name))

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Final
 
 from pistage.errors import PistageError
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 
 log = logging.getLogger(__name__)
 

@@ -12,8 +12,8 @@ import logging
 from pistage.core.commands import RemoveAgent, versions
 from pistage.errors import Code, PistageError
 from pistage.master.agents.sessions import Sessions
-from pistage.master.group.replica import Replica
-from pistage.master.state.queries.fleet import placement_queries
+from pistage.master.consensus.replica import Replica
+from pistage.master.state.queries import placement_queries
 from pistage.value import Mutable
 
 log = logging.getLogger(__name__)

@@ -18,13 +18,13 @@ from pistage.core.plans.plan import FailureClass
 from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError
 from pistage.master.agents.credentials import AgentCredentials, TakenIdError, invited_in
+from pistage.master.agents.file_access import OwnFiles
 from pistage.master.agents.grants import note_on
 from pistage.master.agents.heartbeats import Heartbeats
-from pistage.master.agents.own_files import OwnFiles
 from pistage.master.agents.traffic import AgentSession, SessionTraffic
 from pistage.master.audit.requests import row_of_agent
-from pistage.master.group.replica import Replica
-from pistage.master.output.replication import OutputReplication
+from pistage.master.consensus.replica import Replica
+from pistage.master.logs.replication import OutputReplication
 from pistage.master.state.queries import assignment_queries, attempt_queries, cluster_queries, hold_queries
 from pistage.value import replace
 

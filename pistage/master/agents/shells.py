@@ -12,13 +12,13 @@ from typing import Final
 
 from pistage import wire
 from pistage.background import running
-from pistage.client.shells.line import ShellLine
+from pistage.client.shells.connection import ShellLine
 from pistage.core import limits
 from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.shares import share_of
 from pistage.errors import Code, PistageError
 from pistage.master.agents.sessions import Sessions
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.value import Mutable, field
 from pistage.wire.shells import ShellFrame
 

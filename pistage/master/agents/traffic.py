@@ -16,14 +16,13 @@ from pistage.core.commands import AttemptEvent, Finished, RecordEvents, versions
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import Code, PistageError
 from pistage.master.agents.credentials import InvitedAgent
+from pistage.master.agents.file_access import OwnFiles
 from pistage.master.agents.heartbeats import Heartbeats
-from pistage.master.agents.own_files import OwnFiles
-from pistage.master.group.replica import Replica
-from pistage.master.output.replication import OutputReplication
-from pistage.master.output.run_index import StreamKey
-from pistage.master.output.writer import Appended
-from pistage.master.state.queries import attempt_queries
-from pistage.master.state.queries.fleet import placement_queries
+from pistage.master.consensus.replica import Replica
+from pistage.master.logs.replication import OutputReplication
+from pistage.master.logs.run_index import StreamKey
+from pistage.master.logs.writer import Appended
+from pistage.master.state.queries import attempt_queries, placement_queries
 from pistage.value import Mutable, field, replace
 
 log = logging.getLogger(__name__)

@@ -13,7 +13,7 @@ from aiohttp import web
 from pistage.api_types.common import Dependent, Removed
 from pistage.core.definition import lint, name_and_notify
 from pistage.errors import Code, PistageError
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.planning.planner import predefined_action
 from pistage.master.state.queries import action_queries
 from pistage.master.web import http

@@ -6,7 +6,7 @@ from aiohttp import web
 
 from pistage.master.api.callers import Callers
 from pistage.master.api.views.runs import WhyWaiting, show_run
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.web import http
 from pistage.value import Mutable
 

@@ -19,8 +19,8 @@ from pistage.master.api.masters import Masters
 from pistage.master.api.read_consistency import LEADER
 from pistage.master.state.directories import disk_full
 from pistage.master.web import http
-from pistage.master.web.browser import FORWARDED_HOST
 from pistage.master.web.client_address import naming_client
+from pistage.master.web.csrf import FORWARDED_HOST
 from pistage.master.web.http import Handler
 
 log = logging.getLogger(__name__)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from pistage.master.group.members import Members
-from pistage.master.group.peers import Peers
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.members import Members
+from pistage.master.consensus.peers import Peers
+from pistage.master.consensus.replica import Replica
 from pistage.value import Frozen
 
 

@@ -10,7 +10,7 @@ from aiohttp import web
 from pistage.api_types.common import Page
 from pistage.core import limits
 from pistage.master.api.callers import Callers
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.state.database import Snapshot
 from pistage.master.web import http
 

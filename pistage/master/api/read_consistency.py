@@ -9,7 +9,7 @@ from aiohttp import web
 
 from pistage.errors import Code, PistageError
 from pistage.master.api.masters import Masters
-from pistage.master.group.freshness import until_fresh
+from pistage.master.consensus.freshness import until_fresh
 from pistage.master.web import http
 from pistage.master.web.http import Handler
 

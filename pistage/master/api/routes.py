@@ -12,10 +12,8 @@ from typing import Any, Final, assert_never
 from aiohttp import web
 
 from pistage.master.api import declaration
-from pistage.master.api.access.admissions import AdmissionHandlers
-from pistage.master.api.access.approvals import ApprovalHandlers
 from pistage.master.api.access.audit import AuditHandlers
-from pistage.master.api.access.checkouts import CheckoutHandlers
+from pistage.master.api.access.invitations import AdmissionHandlers
 from pistage.master.api.access.logins import LoginHandlers
 from pistage.master.api.access.members import MemberHandlers
 from pistage.master.api.access.projects import ProjectHandlers
@@ -25,6 +23,7 @@ from pistage.master.api.access.sso import SsoHandlers
 from pistage.master.api.access.terminal_logins import TerminalLoginHandlers
 from pistage.master.api.access.tokens import TokenHandlers
 from pistage.master.api.access.users import UserHandlers
+from pistage.master.api.anonymous_fields import with_allow_list
 from pistage.master.api.cluster.agents import AgentHandlers
 from pistage.master.api.cluster.backups import BackupHandlers
 from pistage.master.api.cluster.demand import DemandHandlers
@@ -38,14 +37,15 @@ from pistage.master.api.feed.routes import FeedHandlers
 from pistage.master.api.files.artifacts import ArtifactHandlers
 from pistage.master.api.files.blocks import AgentFileHandlers, PeerBlockHandlers
 from pistage.master.api.files.caches import CacheHandlers
-from pistage.master.api.files.shown import ShownFileHandlers
+from pistage.master.api.files.previews import ShownFileHandlers
 from pistage.master.api.leader_proxy import proxy_to_leader, redirect_to_leader
+from pistage.master.api.logs.routes import OutputHandlers
+from pistage.master.api.logs.search import SearchHandlers
 from pistage.master.api.masters import Masters
-from pistage.master.api.output.routes import OutputHandlers
-from pistage.master.api.output.search import SearchHandlers
 from pistage.master.api.query_checks import with_query_check
 from pistage.master.api.read_consistency import linearizable_read
 from pistage.master.api.repositories.badges import BadgeHandlers
+from pistage.master.api.repositories.checkouts import CheckoutHandlers
 from pistage.master.api.repositories.deliveries import ForgeDeliveryHandlers
 from pistage.master.api.repositories.environments import EnvironmentHandlers
 from pistage.master.api.repositories.forges import ForgeHandlers
@@ -53,6 +53,7 @@ from pistage.master.api.repositories.pipelines import RepositoryPipelineHandlers
 from pistage.master.api.repositories.setup import RepositorySetupHandlers
 from pistage.master.api.repositories.states import RepositoryStateHandlers
 from pistage.master.api.runs.actions import ActionHandlers
+from pistage.master.api.runs.approvals import ApprovalHandlers
 from pistage.master.api.runs.events import EventHandlers
 from pistage.master.api.runs.holds import HoldHandlers
 from pistage.master.api.runs.retention import RetentionHandlers
@@ -67,7 +68,6 @@ from pistage.master.api.triggers.notices import NoticeHandlers
 from pistage.master.api.triggers.schedules import ScheduleHandlers
 from pistage.master.api.triggers.webhook_receiver import HookHandlers
 from pistage.master.api.triggers.webhooks import WebhookHandlers
-from pistage.master.api.visitors import with_allow_list
 from pistage.master.web import http
 from pistage.master.web.caller import CONFIRM
 from pistage.master.web.http import Handler

@@ -14,10 +14,10 @@ from pistage.core.notices import Notify
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.secrets import SecretRule
 from pistage.errors import closest_match
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.planning.planner import finding_view
 from pistage.master.secrets.attempt_secrets import ASK_FOR_APPROVAL, ISOLATE, repositories_text
-from pistage.master.state.queries import action_queries, notification_queries, secret_queries
+from pistage.master.state.queries import action_queries, notice_queries, secret_queries
 
 
 async def without_missing_secrets(replica: Replica, planned: Planned, project: str) -> Planned:
@@ -68,7 +68,7 @@ async def missing_receivers(replica: Replica, notify: Sequence[Notify], project:
     if not named:
         return []
     async with replica.reader.single() as snapshot:
-        known = {row["name"] for row in await notification_queries.receivers(snapshot, project)}
+        known = {row["name"] for row in await notice_queries.receivers(snapshot, project)}
     return [
         finding_view(
             Finding(

@@ -15,8 +15,15 @@ from pistage.core.commands import AuditEntry, AuditOutcome
 from pistage.core.model import AgentInfo
 from pistage.errors import PistageError
 from pistage.master.access.directory import Directory
-from pistage.master.audit.texts import AGENT_JOIN_ACTION, SHORT_ID_CHARS, Details, details_of, printable, target_in
-from pistage.master.audit.trail import AuditTrail, ChangeRow
+from pistage.master.audit.descriptions import (
+    AGENT_JOIN_ACTION,
+    SHORT_ID_CHARS,
+    Details,
+    details_of,
+    printable,
+    target_in,
+)
+from pistage.master.audit.recorder import AuditTrail, ChangeRow
 from pistage.master.web.authentication import AGENT
 from pistage.master.web.caller import CALLER, CONFIRM, NOBODY, TOKEN_PREFIX, project_named
 from pistage.master.web.client_address import address_of

@@ -9,7 +9,7 @@ from typing import Final
 
 from pistage.core.commands import ForgetAudit
 from pistage.errors import PistageError
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.state.queries.access import audit_queries
 from pistage.master.state.queries.restore_queries import unconfirmed_restore
 

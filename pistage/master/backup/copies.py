@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Final
 
 from pistage.errors import PistageError
-from pistage.master.output import run_index
-from pistage.master.output.run_index import StreamKey
-from pistage.master.output.sealed_file import BLOCK_BYTES, SealedFile
+from pistage.master.logs import run_index
+from pistage.master.logs.compacted_file import BLOCK_BYTES, SealedFile
+from pistage.master.logs.run_index import StreamKey
 from pistage.master.state.directories import sync_directory
 from pistage.master.state.layout import MasterPath
 from pistage.master.state.queries.backup_queries import RunWithOutput

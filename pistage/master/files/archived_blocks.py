@@ -7,8 +7,8 @@ import re
 from hashlib import sha256
 from typing import Final
 
-from pistage.master.group.replica import Replica
-from pistage.master.output.archive import Archive, archive_at
+from pistage.master.consensus.replica import Replica
+from pistage.master.logs.archive import Archive, archive_at
 from pistage.master.state.queries import cluster_queries
 
 _DIGEST: Final = re.compile(r"[0-9a-f]{64}")

@@ -11,9 +11,9 @@ import time
 from typing import Final
 
 from pistage.errors import Code, PistageError
+from pistage.master.consensus.replica import Replica
 from pistage.master.files.archived_blocks import ArchivedBlocks, archived_blocks
 from pistage.master.files.store import BlockStore
-from pistage.master.group.replica import Replica
 from pistage.master.state.queries import file_queries
 from pistage.master.state.queries.restore_queries import unconfirmed_restore
 from pistage.wire.bundles import unpack_root

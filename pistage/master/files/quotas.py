@@ -10,8 +10,8 @@ from typing import Final
 
 from pistage.core import limits
 from pistage.errors import Code, PistageError
+from pistage.master.consensus.replica import Replica
 from pistage.master.files.placement import COPIES
-from pistage.master.group.replica import Replica
 from pistage.master.state.queries import file_queries
 from pistage.wire.stored_files import UploadRequest
 

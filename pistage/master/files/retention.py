@@ -11,8 +11,8 @@ from typing import Final
 from pistage.core import limits
 from pistage.core.commands import CacheKey, RemoveArtifacts, RemoveCaches, UseCaches, versions
 from pistage.errors import PistageError
+from pistage.master.consensus.replica import Replica
 from pistage.master.files.quotas import FileQuotas
-from pistage.master.group.replica import Replica
 from pistage.master.state.queries import file_queries
 from pistage.master.state.queries.restore_queries import unconfirmed_restore
 

@@ -8,6 +8,8 @@ from functools import partial
 
 from pistage.config.services import MasterConfig
 from pistage.core import limits
+from pistage.master.consensus.peers import Peers
+from pistage.master.consensus.replica import Replica
 from pistage.master.files.archived_blocks import archived_blocks
 from pistage.master.files.block_archiver import BlockArchiver
 from pistage.master.files.block_files import BlockFiles
@@ -17,8 +19,6 @@ from pistage.master.files.retention import FileRetention
 from pistage.master.files.store import BlockStore
 from pistage.master.files.sweeper import BlockSweeper
 from pistage.master.files.transport import HttpBlockTransport
-from pistage.master.group.peers import Peers
-from pistage.master.group.replica import Replica
 from pistage.master.state.directories import refuse_unless_space
 from pistage.master.state.layout import MasterPath
 

@@ -16,10 +16,10 @@ from typing import Final
 
 from pistage.core.machine import Outcome
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
+from pistage.master.consensus.freshness import until_fresh
+from pistage.master.consensus.replica import Replica
 from pistage.master.files.placement import belongs_to
 from pistage.master.files.store import BlockStore
-from pistage.master.group.freshness import until_fresh
-from pistage.master.group.replica import Replica
 from pistage.master.state.queries import artifact_queries, file_queries
 from pistage.master.state.queries.restore_queries import CONFIRM, unconfirmed_restore
 from pistage.wire.bundles import BundleRoot, unpack_root

@@ -9,8 +9,8 @@ import aiohttp
 
 from pistage import wire
 from pistage.errors import Code, PistageError
-from pistage.master.group.hello import UNREACHABLE
-from pistage.master.group.peers import Peers
+from pistage.master.consensus.handshake import UNREACHABLE
+from pistage.master.consensus.peers import Peers
 from pistage.master.web import http
 from pistage.wire.stored_files import unpack_digests
 

@@ -16,7 +16,7 @@ from pistage.core.definition import Finding, Lint, name_and_notify
 from pistage.core.definition.document.misplaced_work import MISPLACED_EVENT
 from pistage.core.definition.repository.events import skip_asked_in
 from pistage.core.definition.repository.files import name_by_file, run_name
-from pistage.core.definition.source.starts import has_schedule, may_have_lost_events, reason_for_no_run
+from pistage.core.definition.source.event_matching import has_schedule, may_have_lost_events, reason_for_no_run
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.plan import Plan
@@ -25,7 +25,7 @@ from pistage.core.repositories.statuses import context_of
 from pistage.core.values.parameters import to_stored
 from pistage.core.values.text import NoTextError, decode_text
 from pistage.errors import Code, PistageError
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.planning.planner import Planner, Submission
 from pistage.master.state.queries import schedule_queries
 from pistage.value import replace

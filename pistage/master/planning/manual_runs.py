@@ -8,7 +8,7 @@ from typing import Any
 
 from pistage.core.definition import declared_inputs, name_and_notify
 from pistage.core.definition.repository.files import name_by_file, run_name
-from pistage.core.definition.source.starts import has_schedule, reason_for_no_run
+from pistage.core.definition.source.event_matching import has_schedule, reason_for_no_run
 from pistage.core.definition.templates.secret_values import FROM_SECRET
 from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.ref_rules import ref_text

@@ -34,6 +34,7 @@ from pistage.core.definition import (
 )
 from pistage.core.definition.document.names import with_plain_spaces
 from pistage.core.definition.planner.local_runs import with_only
+from pistage.core.lru_cache import Recent
 from pistage.core.notices import without_events
 from pistage.core.plans.changes import (
     with_fresh_results,
@@ -47,7 +48,6 @@ from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.languages import DEFAULTS, Language
 from pistage.core.plans.plan import Mount, Plan
 from pistage.core.plans.scheduled_time import ScheduledTime
-from pistage.core.recent import Recent
 from pistage.core.repositories.commits import DIRECTORY, Commit, refuse_unless_few
 from pistage.core.values.documents import read_tree
 from pistage.core.values.nodes import UnreadableError
@@ -56,7 +56,7 @@ from pistage.core.values.text import NoTextError, decode_text
 from pistage.core.values.yaml.reader import YamlText
 from pistage.errors import Code, PistageError
 from pistage.master.planning.batches import Batch, parse_batch, plan_batch
-from pistage.master.planning.runners import hold_needs_editor, needs_editor, refuse_unless_for_runner
+from pistage.master.planning.runner_role import hold_needs_editor, needs_editor, refuse_unless_for_runner
 from pistage.master.planning.stored_warnings import with_warnings
 from pistage.master.state.database import connect_reader
 from pistage.master.state.queries import action_queries

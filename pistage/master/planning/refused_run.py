@@ -13,7 +13,7 @@ from pistage.core.commands import versions
 from pistage.core.definition import name_and_notify
 from pistage.core.plans.plan import Plan
 from pistage.errors import PistageError
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.planning.planner import Planner, Submission
 from pistage.master.state.queries import run_queries
 

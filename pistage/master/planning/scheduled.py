@@ -19,11 +19,11 @@ from pistage.core.plans.plan import Plan
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.values.parameters import from_stored
 from pistage.errors import Code, PistageError
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.planning.commits import Refresh, refusal_of_schedule, scheduled_submission
 from pistage.master.planning.manual_runs import with_inputs
 from pistage.master.planning.planner import Planner, Submission
-from pistage.master.planning.runners import needs_editor
+from pistage.master.planning.runner_role import needs_editor
 from pistage.master.state.queries import schedule_queries
 from pistage.master.state.queries.access import dependent_queries
 from pistage.value import replace

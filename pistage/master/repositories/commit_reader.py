@@ -9,7 +9,7 @@ from pistage.core.plans.git import BRANCHES, TAGS, GitEvent, GitFacts, PullReque
 from pistage.core.repositories import merge_queue
 from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.comparison import RepositoryEvent, SeenHead, kind_of, move_to
-from pistage.core.repositories.distrust import Distrust
+from pistage.core.repositories.untrusted import Distrust
 from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.repositories.mirror import MasterMirror
 from pistage.value import Frozen, field, replace

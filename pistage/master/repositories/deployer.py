@@ -8,8 +8,8 @@ from typing import Final
 
 from pistage.core.commands import DecideDeployments
 from pistage.core.machine.repositories.rows import StoredRepository
-from pistage.master.group.due_work import DueWorkers
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.due_work import DueWorkers
+from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.deployment_order import Ancestry, verdict_of
 from pistage.master.state.queries.repositories import deployment_queries
 

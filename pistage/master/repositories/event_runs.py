@@ -10,14 +10,14 @@ from collections.abc import Mapping, Sequence
 from pistage import wire
 from pistage.core import limits
 from pistage.core.commands import FileRun, HeadMove
-from pistage.core.definition.source.starts import is_asked_for
+from pistage.core.definition.source.event_matching import is_asked_for
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.plan import Plan
 from pistage.core.repositories.commits import DIRECTORY, Commit
-from pistage.core.repositories.moves import FileSkip
+from pistage.core.repositories.ref_updates import FileSkip
 from pistage.master.planning.commits import plan_file
 from pistage.master.planning.planner import Planner
-from pistage.master.repositories.skipper import Skipper
+from pistage.master.repositories.path_filters import Skipper
 from pistage.value import replace
 
 

@@ -9,8 +9,8 @@ from typing import Final, TypeVar
 
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.errors import Code, PistageError
-from pistage.master.repositories.looks import LookParts
 from pistage.master.repositories.mirror import MasterMirror
+from pistage.master.repositories.polling import LookParts
 from pistage.wire.git import GitRemote
 
 T = TypeVar("T")

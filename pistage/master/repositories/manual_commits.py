@@ -7,7 +7,7 @@ from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.comparison import RepositoryEvent, move_to
 from pistage.core.repositories.ref_rules import ref_text
 from pistage.errors import Code, PistageError
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.commit_reader import CommitReader
 from pistage.master.state.queries.repositories import repository_queries
 from pistage.value import replace

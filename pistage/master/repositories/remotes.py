@@ -12,7 +12,7 @@ from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.plans.secrets import SECRET_OF_FORGE, SECRET_OF_REPOSITORY
 from pistage.core.repositories.settings import Forge, ForgeKind
 from pistage.errors import Code, PistageError
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.forges.http import forge_session
 from pistage.master.repositories.forges.interface import ForgeApi, ForgeCredentials, ForgeRepository
 from pistage.master.secrets.store import SecretStore

@@ -20,7 +20,7 @@ from pistage.core.repositories.statuses import (
     verdict_of,
 )
 from pistage.errors import TRANSIENT_CODES, PistageError
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.forges.http import ForgeRefusalError
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.state.queries.repositories import forge_queries

@@ -10,7 +10,7 @@ from pistage.core.plans.plan import Plan
 from pistage.core.reuse.files import CommitFiles
 from pistage.errors import PistageError
 from pistage.master.repositories.history import CommitHistory
-from pistage.master.repositories.looks import LookParts
+from pistage.master.repositories.polling import LookParts
 from pistage.master.repositories.stale_patterns import StalePatterns, with_failures
 from pistage.master.state.queries.repositories import repository_queries
 from pistage.master.state.queries.repositories.result_queries import last_passes

@@ -18,10 +18,10 @@ from pistage.core.commands import NoteRepository, versions
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.notices import retry_delay_ms
 from pistage.errors import Code, PistageError
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.commit_reader import CommitReader
 from pistage.master.repositories.forges.interface import RateLimitedError
-from pistage.master.repositories.looks import Looker
+from pistage.master.repositories.polling import Looker
 from pistage.master.repositories.status_poster import StatusPoster
 from pistage.value import Frozen, field
 

@@ -15,8 +15,8 @@ from pistage.core.repositories.commits import Commit
 from pistage.master.repositories.commit_reader import CommitReader
 from pistage.master.repositories.history import CommitHistory
 from pistage.master.repositories.listing import HeadLister
-from pistage.master.repositories.looks import Looker, LookParts
 from pistage.master.repositories.mirror import remove_mirrors
+from pistage.master.repositories.polling import Looker, LookParts
 from pistage.master.repositories.status_poster import StatusPoster
 from pistage.master.repositories.watch import REFRESH_S, Read, ServerSlots, Watch, watch_is_gone
 from pistage.master.state.queries.repositories import repository_queries

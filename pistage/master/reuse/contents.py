@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Final
 
 from pistage.core import limits
+from pistage.core.lru_cache import Recent
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.paths.filters import expression_of_list, reached_submodules
-from pistage.core.recent import Recent
 from pistage.core.reuse.files import CommitFiles, digest_of_file, shapes_checkout
 from pistage.errors import Code, PistageError
 from pistage.git import working_files as tree
-from pistage.git.personal import run_git_in_tree
+from pistage.git.user_git import run_git_in_tree
 from pistage.master.files.bundle_reader import BundleReader
 from pistage.master.repositories.history import CommitHistory
 from pistage.value import Frozen

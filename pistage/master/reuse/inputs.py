@@ -24,7 +24,7 @@ from pistage.core.reuse.keys import ResultKey, TaskInputs, files_key_of, key_of
 from pistage.core.reuse.obstacles import obstacles_of
 from pistage.core.values.parameters import loads
 from pistage.errors import Code, PistageError
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.stale_patterns import StalePatterns, failure_for
 from pistage.master.reuse.contents import ContentDigests, Patterns
 from pistage.master.secrets.attempt_secrets import refuse_unless_for_task

@@ -13,11 +13,11 @@ from pistage.core.plans.plan import Task
 from pistage.core.plans.registries import registry_of
 from pistage.core.plans.secrets import KEPT_PASSWORD, SECRET_OF_REGISTRY
 from pistage.core.runtimes import WITH_IMAGES
-from pistage.master.audit.texts import SECRET_GIVEN_ACTION, printable, target_of_secret
-from pistage.master.audit.trail import AuditTrail
-from pistage.master.group.replica import Replica
+from pistage.master.audit.descriptions import SECRET_GIVEN_ACTION, printable, target_of_secret
+from pistage.master.audit.recorder import AuditTrail
+from pistage.master.consensus.replica import Replica
 from pistage.master.secrets.store import SecretStore
-from pistage.master.state.queries.fleet import placement_queries
+from pistage.master.state.queries import placement_queries
 from pistage.value import replace
 from pistage.wire.secrets import RegistryLogin
 

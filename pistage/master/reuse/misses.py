@@ -12,7 +12,7 @@ from pistage.core.repositories.ref_rules import ref_text
 from pistage.core.reuse.files import FILE, printable
 from pistage.core.reuse.keys import FILES, changed_inputs
 from pistage.core.values.nodes import shortened
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.reuse.contents import ContentDigests
 from pistage.master.reuse.inputs import DueRun, KeyedTask
 from pistage.master.state.queries import reuse_queries

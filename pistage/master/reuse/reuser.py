@@ -16,8 +16,8 @@ from pistage.core.machine import Outcome
 from pistage.core.model import AgentInfo
 from pistage.core.plans.plan import Plan, Task
 from pistage.errors import PistageError
-from pistage.master.group.due_work import DueWorkers
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.due_work import DueWorkers
+from pistage.master.consensus.replica import Replica
 from pistage.master.reuse.contents import ContentDigests
 from pistage.master.reuse.images import ImageCheck
 from pistage.master.reuse.inputs import DueRun, KeyedTask, KeyMaker

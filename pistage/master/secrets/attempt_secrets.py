@@ -21,8 +21,8 @@ from pistage.core.plans.secrets import ID_TOKEN, KEPT_PASSWORD, SECRET_GIVEN, Se
 from pistage.core.repositories.ref_rules import is_among, ref_text, refs_text
 from pistage.errors import Code, PistageError
 from pistage.master.secrets import guarded_code, shell_rule
-from pistage.master.secrets.askers import askers_of
 from pistage.master.secrets.id_tokens import CLAIMS_OF_COMMIT, IdTokenSigner
+from pistage.master.secrets.requesting_actions import askers_of
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries, attempt_queries

@@ -20,10 +20,10 @@ from pistage.core.notices import Receiver, redacted_url
 from pistage.core.plans.secrets import SECRET_OF_RECEIVER, SECRET_OF_WEBHOOK
 from pistage.core.trigger_settings import Webhook
 from pistage.errors import Code, PistageError
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries import notification_queries, webhook_queries
+from pistage.master.state.queries import notice_queries, webhook_queries
 from pistage.value import Frozen, replace
 
 log = logging.getLogger(__name__)
@@ -126,7 +126,7 @@ class Credentials:
         """What sets a webhook or a receiver anew whose credentials are in clear."""
         async with self._replica.reader.snapshot() as snapshot:
             webhook = await webhook_queries.first_in_clear(snapshot)
-            receiver = await notification_queries.first_in_clear(snapshot)
+            receiver = await notice_queries.first_in_clear(snapshot)
         if webhook is not None:
             given = {key: webhook[key] for key in ("id", "project", "owner", "name", "secret", "source", "action")}
             spec = codec.from_json(Webhook, webhook["spec"])

@@ -11,7 +11,7 @@ from pistage.core.machine.unaccepted_actions import reaching
 from pistage.core.plans.plan import StepSecret
 from pistage.core.plans.secrets import SecretRule
 from pistage.errors import Code, PistageError
-from pistage.master.secrets.askers import askers_of
+from pistage.master.secrets.requesting_actions import askers_of
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import action_queries, approval_queries
 

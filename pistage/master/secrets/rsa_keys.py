@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, cast
 from pistage.core.commands import PutSecret
 from pistage.core.plans.secrets import SECRET_OF_ISSUER, SecretRule
 from pistage.errors import PistageError
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.secrets.cluster_key import ClusterKey
 from pistage.master.secrets.store import SecretStore
 

@@ -13,11 +13,11 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.core import codec
-from pistage.core.debugged import mark_in
+from pistage.core.debug_marks import mark_in
 from pistage.core.plans.plan import StepSecret
 from pistage.core.plans.secrets import ID_TOKEN, SECRET_GIVEN, SecretRule, secret_uses_of
 from pistage.errors import Code, PistageError
-from pistage.master.secrets.askers import askers_of
+from pistage.master.secrets.requesting_actions import askers_of
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import secret_queries
 from pistage.master.state.queries.access import shell_queries

@@ -19,9 +19,9 @@ from pistage.core import codec, limits
 from pistage.core.commands import DeleteSecret, ForgetGiven, KeepGiven, PutSecret, SealAnew, versions
 from pistage.core.plans.secrets import SECRET_GIVEN, DataKey, SealedSecret, SecretRule
 from pistage.errors import Code, PistageError
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.secrets.cluster_key import ClusterKey, wrong_key
-from pistage.master.secrets.sealing import KEY_BYTES, seal, unseal
+from pistage.master.secrets.encryption import KEY_BYTES, seal, unseal
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import secret_queries
 from pistage.master.state.queries.restore_queries import counted_from

@@ -15,9 +15,9 @@ from pistage.core.commands import ForgetLog, ReplaceTexts, StoredText, TextOf
 from pistage.core.definition.source.registry_passwords import has_passwords, without_passwords
 from pistage.core.plans.secrets import KEPT_PASSWORD
 from pistage.errors import PistageError
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.secrets.attempt_secrets import auths_in
-from pistage.master.secrets.given import GivenValues
+from pistage.master.secrets.secret_inputs import GivenValues
 from pistage.master.state.database import connect_reader
 from pistage.master.state.queries import secret_queries
 from pistage.value import Hidden, Mutable, field

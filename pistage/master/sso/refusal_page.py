@@ -9,7 +9,7 @@ from typing import Final
 from aiohttp import web
 
 from pistage.errors import PistageError
-from pistage.master.web import browser
+from pistage.master.web import csrf
 from pistage.master.web.console import POLICY
 from pistage.master.web.http import Handler
 
@@ -45,9 +45,9 @@ async def explain_to_people(request: web.Request, handler: Handler) -> web.Strea
     try:
         return await handler(request)
     except PistageError as error:
-        if not (request.path.startswith("/api/v1/sso/") and browser.is_for_person(request)):
+        if not (request.path.startswith("/api/v1/sso/") and csrf.is_for_person(request)):
             raise
-        top = escape(browser.top_of(request))
+        top = escape(csrf.top_of(request))
         page = _PAGE.format(top=top, message=_with_code(error.message), hint=_with_code(error.hint or ""))
         return web.Response(text=page, status=error.http_status, content_type="text/html", headers=_HEADERS)
 

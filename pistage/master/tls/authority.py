@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from pistage.client.trust import MASTERS_NAME
+from pistage.client.tls import MASTERS_NAME
 from pistage.master.secrets.cluster_key import ClusterKey
 from pistage.master.secrets.derived_keys import signing_key
 

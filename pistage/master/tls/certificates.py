@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from pistage.client.trust import MASTERS_NAME, trusting
+from pistage.client.tls import MASTERS_NAME, trusting
 from pistage.config.services import MasterConfig
 from pistage.errors import Code, PistageError
 from pistage.files import load_key_pair

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from pistage.core import limits
 from pistage.core.commands import ExpireApprovals
-from pistage.master.group.due_work import DueWork
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.due_work import DueWork
+from pistage.master.consensus.replica import Replica
 from pistage.master.state.queries import approval_queries
 
 

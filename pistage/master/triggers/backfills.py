@@ -16,8 +16,8 @@ from pistage.core.cron import CronError, Schedule
 from pistage.core.cron.backfills import Backfill, TimeState
 from pistage.core.cron.timeline import Period
 from pistage.errors import TRANSIENT_CODES, PistageError
-from pistage.master.group.due_work import DueWork
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.due_work import DueWork
+from pistage.master.consensus.replica import Replica
 from pistage.master.planning.planner import Planner
 from pistage.master.planning.scheduled import load_scheduled_submission, past_time, plan_by_hand
 from pistage.master.state.queries import schedule_queries

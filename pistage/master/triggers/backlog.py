@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pistage.core import limits
 from pistage.core.cron import CatchUp, Overlap
-from pistage.core.machine.runs import concurrency, strangers
+from pistage.core.machine.runs import concurrency, untrusted
 from pistage.core.machine.triggers.schedules import own_group
 from pistage.core.plans.plan import Overflow, Plan
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.state.queries import schedule_queries
 from pistage.master.state.queries.schedule_queries import EnabledSchedule
 from pistage.value import replace
@@ -35,7 +35,7 @@ class Backlog:
         if about.schedule.catch_up is not CatchUp.ALL or plan.refusal:
             return plan
         group = plan.concurrency or own_group(about.name, overlap)
-        stored = concurrency.stored_group(strangers.group_space(about.project, None, about.repository_id), group)
+        stored = concurrency.stored_group(untrusted.group_space(about.project, None, about.repository_id), group)
         assert stored is not None, "there is a group"
         async with self._replica.reader.single() as snapshot:
             waiting, is_catching_up = await schedule_queries.queue_of(snapshot, stored)

@@ -20,9 +20,9 @@ from pistage.core.machine import Outcome
 from pistage.core.notices import NoticeState, Receiver, retry_delay_ms
 from pistage.core.shares import share_of
 from pistage.errors import Code, PistageError
-from pistage.master.group.replica import Replica
-from pistage.master.state.queries import notification_queries
-from pistage.master.state.queries.notification_queries import Key, Notice
+from pistage.master.consensus.replica import Replica
+from pistage.master.state.queries import notice_queries
+from pistage.master.state.queries.notice_queries import Key, Notice
 from pistage.master.web.outbound import PostResult
 from pistage.value import Mutable, field, replace
 
@@ -93,7 +93,7 @@ class Notifier:
         self._is_serving = True
         try:
             async with self._replica.reader.snapshot() as snapshot:
-                self._add(await notification_queries.waiting(snapshot))
+                self._add(await notice_queries.waiting(snapshot))
             async with asyncio.TaskGroup() as tasks:
                 while True:
                     self._has_new.clear()
@@ -127,12 +127,12 @@ class Notifier:
             return
         self._changed -= changed
         async with self._replica.reader.single() as snapshot:
-            there = await notification_queries.waiting_among(snapshot, changed)
+            there = await notice_queries.waiting_among(snapshot, changed)
         for key in changed:
             self._due_at.pop(key, None)
         self._add(there)
 
-    def _add(self, there: list[notification_queries.WaitingNotice]) -> None:
+    def _add(self, there: list[notice_queries.WaitingNotice]) -> None:
         for one in there:
             self._due_at[one.key] = one.due_at
             heapq.heappush(self._targets.setdefault(one.target, _Target(one.project)).due, (one.due_at, one.key))
@@ -175,7 +175,7 @@ class Notifier:
     async def _deliver(self, key: Key, target: str) -> None:
         try:
             async with self._replica.reader.snapshot() as snapshot:
-                notice = await notification_queries.notice(snapshot, key)
+                notice = await notice_queries.notice(snapshot, key)
             if notice is not None:
                 await self._record(await self._try(notice))
         finally:

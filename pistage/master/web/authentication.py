@@ -12,7 +12,7 @@ from aiohttp.typedefs import Middleware
 
 from pistage.background import running
 from pistage.errors import Code, PistageError
-from pistage.master.web import browser
+from pistage.master.web import csrf
 from pistage.master.web.caller import TOKEN_PREFIX, Credential, CredentialKind
 from pistage.master.web.credentials import KEY_PROOFS, credential_of
 from pistage.master.web.http import Handler
@@ -40,7 +40,7 @@ class ClientAdmission(Protocol):
 
 def require_token(
     token: str | None,
-    logins: browser.LoginRegister | None = None,
+    logins: csrf.LoginRegister | None = None,
     names: Collection[str] = (),
     agents: AgentRegister | None = None,
     permissions: Permissions | None = None,
@@ -62,13 +62,13 @@ def require_token(
         is_bearer = scheme.lower() == "bearer"
         is_of_user = has_users and is_bearer and shown.startswith(TOKEN_PREFIX)
         if expected is None or masters is None:
-            browser.refuse_unknown_name(request, names)
-            browser.refuse_foreign_page(request)
+            csrf.refuse_unknown_name(request, names)
+            csrf.refuse_foreign_page(request)
             return Credential(CredentialKind.USER_TOKEN, shown) if is_of_user else Credential(CredentialKind.NOT_NEEDED)
         secret = "" if logins is None else _secret_in(request, logins.cookie, needed)
         if logins is not None and secret and (login := await logins.find(secret)):
-            browser.refuse_foreign_page(request, is_by_cookie=True)
-            request[browser.LOGIN] = login
+            csrf.refuse_foreign_page(request, is_by_cookie=True)
+            request[csrf.LOGIN] = login
             return Credential(CredentialKind.COOKIE, secret)
         digest = (_digest(shown) if is_bearer else None) or b""
         if hmac.compare_digest(digest, expected) | hmac.compare_digest(digest, masters):
@@ -91,7 +91,7 @@ def require_token(
         credential = await credential_in(request, needed)
         if gate is not None and needed not in INTERNAL:
             return await gate.admit(request, credential, needed, handler)
-        if logins is not None and credential.kind is CredentialKind.COOKIE and browser.is_stream(request):
+        if logins is not None and credential.kind is CredentialKind.COOKIE and csrf.is_stream(request):
             async with running(_hang_up_after_login(logins, credential.secret, request)):
                 return await handler(request)
         return await handler(request)
@@ -127,7 +127,7 @@ async def _agent_of(
     shown: str,
     needed: Permission,
     agents: AgentRegister | None,
-    logins: browser.LoginRegister | None,
+    logins: csrf.LoginRegister | None,
 ) -> str:
     """The id of the agent whose secret is shown. PistageError if it is nobody's, or if the route is not for agents."""
     if agents is None or (agent_id := await agents.find(shown)) is None:
@@ -153,7 +153,7 @@ def _secret_in(request: web.Request, cookie: str, needed: Permission) -> str:
     return "" if is_internal or request.headers.get("Authorization") else request.cookies.get(cookie, "")
 
 
-async def _hang_up_after_login(logins: browser.LoginRegister, secret: str, request: web.Request) -> None:
+async def _hang_up_after_login(logins: csrf.LoginRegister, secret: str, request: web.Request) -> None:
     await logins.until_ended(secret)
     request.protocol.force_close()
 

@@ -15,7 +15,7 @@ from typing import Final
 
 from aiohttp import web
 
-from pistage.master.web.browser import is_for_person, top_of
+from pistage.master.web.csrf import is_for_person, top_of
 from pistage.master.web.http import Handler
 from pistage.value import Frozen
 

@@ -17,7 +17,7 @@ from pistage.core import limits
 from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.definition.document.names import with_plain_spaces
 from pistage.errors import Code, PistageError
-from pistage.master.web import browser
+from pistage.master.web import csrf
 from pistage.master.web.caller import CONFIRM
 
 log = logging.getLogger(__name__)
@@ -67,8 +67,8 @@ async def explain_errors(request: web.Request, handler: Handler) -> web.StreamRe
     except web.HTTPException as error:
         if error.status < 400:
             # Programs put the URL of their server before a path. A browser would leave out the path of a proxy.
-            if browser.is_for_person(request) and (to := error.headers.get("Location", "")).startswith("/"):
-                error.headers["Location"] = browser.top_of(request) + to
+            if csrf.is_for_person(request) and (to := error.headers.get("Location", "")).startswith("/"):
+                error.headers["Location"] = csrf.top_of(request) + to
             raise
         code = {404: Code.NOT_FOUND, 405: Code.USAGE, 413: Code.TOO_LARGE}.get(error.status, Code.USAGE)
         detail = f"{request.method} {request.path}: {error.reason}"

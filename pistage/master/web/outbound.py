@@ -23,8 +23,8 @@ from yarl import URL
 
 from pistage import wire
 from pistage.core import limits
-from pistage.core.addresses import AddressRules, literal_in
 from pistage.core.notices import NoticeState, state_after_answer
+from pistage.core.ssrf import AddressRules, literal_in
 from pistage.value import Frozen
 
 log = logging.getLogger(__name__)

@@ -14,10 +14,10 @@ from pistage.agent.admission import Admission
 from pistage.agent.checkout.mirror import MirrorLimits
 from pistage.agent.checkout.mirrors import Mirrors
 from pistage.agent.disk_space import Housekeeper
-from pistage.agent.files.kept_blocks import KeptBlocks
+from pistage.agent.files.block_cache import KeptBlocks
 from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache
 from pistage.agent.runtimes.common.packages import Packages
-from pistage.agent.runtimes.docker import own_images
+from pistage.agent.runtimes.docker import pulled_images
 from pistage.agent.runtimes.docker.runtime import DockerRuntime
 from pistage.background import running
 from pistage.config.services import AgentConfig
@@ -251,8 +251,8 @@ def test_the_images_of_an_engine_are_measured_where_it_stores_them(
     for name in ("docker/overlay2", "containerd", "moved"):
         (tmp_path / name).mkdir(parents=True)
     (tmp_path / "config.toml").write_text(config.format(tmp_path))
-    monkeypatch.setattr(own_images, "_CONTAINERD_CONFIG", tmp_path / "config.toml")
-    monkeypatch.setattr(own_images, "_CONTAINERD_ROOT", tmp_path / "containerd")
+    monkeypatch.setattr(pulled_images, "_CONTAINERD_CONFIG", tmp_path / "config.toml")
+    monkeypatch.setattr(pulled_images, "_CONTAINERD_ROOT", tmp_path / "containerd")
     runtime = DockerRuntime(AgentConfig(data_dir=tmp_path, engine=f"unix://{tmp_path}/docker.sock"), str)
     runtime._about = {"DockerRootDir": str(tmp_path / "docker"), **driver}
     assert {one.directory for one in runtime.disk_caches(set)} == {tmp_path / "docker", tmp_path / directory}

@@ -7,7 +7,7 @@ import pytest
 
 from pistage import wire
 from pistage.core import limits
-from pistage.master.output.writer import Appended, IncomingFrame, OutputLimits, OutputWriter
+from pistage.master.logs.writer import Appended, IncomingFrame, OutputLimits, OutputWriter
 from pistage.wire import GapReason, OutputFrame, OutputGap
 from tests.support.agent.fake_store import FakeStore
 

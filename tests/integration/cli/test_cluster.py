@@ -11,11 +11,11 @@ import yaml
 from aiohttp import web
 
 from pistage import raft
-from pistage.cli import group_status
+from pistage.cli import cluster_status
+from pistage.cli.commands import doctor
 from pistage.cli.root import execute
-from pistage.cli.verbs import doctor
 from pistage.errors import Code, PistageError
-from pistage.master.group.raft_log import Identity, RaftLog
+from pistage.master.consensus.raft_log import Identity, RaftLog
 from pistage.master.state.directories import locked
 from tests.support.cli.fake_master import FakeMaster, Pistage
 
@@ -168,7 +168,7 @@ def test_status_and_doctor_say_what_it_means_to_have_no_tls(
     ("url", "is_in_clear"), [("http://ci.example.org", True), ("https://ci.example.org", False), (DEAD, False)]
 )
 def test_the_url_of_a_master_that_says_nothing_tells_whether_it_has_tls(url: str, is_in_clear: bool) -> None:
-    assert group_status.is_in_clear([{"url": None}, {"url": url}]) is is_in_clear
+    assert cluster_status.is_in_clear([{"url": None}, {"url": url}]) is is_in_clear
 
 
 @pytest.mark.parametrize(("fmt", "read"), [("json", json.loads), ("yaml", yaml.safe_load)])

@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 from click import UsageError
 
+from pistage.cli.commands.cluster.init_files import write_configuration
 from pistage.cli.root import execute
-from pistage.cli.verbs.cluster.first_files import write_configuration
 from pistage.config.client import ClientConfig
 from pistage.config.layers import load, read_authority
 from pistage.config.services import MasterConfig
 from pistage.errors import PistageError
-from pistage.master.group.bootstrap import founder_of
+from pistage.master.consensus.bootstrap import founder_of
 from pistage.master.tls.certificates import read_authorities
 
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from pistage.cli.verbs.cluster.serve import allow_many_open_files
+from pistage.cli.commands.cluster.serve import allow_many_open_files
 
 
 @pytest.fixture(autouse=True)

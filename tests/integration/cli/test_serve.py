@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from pistage.cli.verbs.cluster.serve import serve_agent
+from pistage.cli.commands.cluster.serve import serve_agent
 from pistage.config.services import AgentConfig
 from pistage.errors import PistageError
 

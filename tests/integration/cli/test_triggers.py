@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from pistage.cli.verbs.runs.run import _at_once, _refuse_triggers
+from pistage.cli.commands.runs.run import _at_once, _refuse_triggers
 from pistage.errors import Code, PistageError
 from tests.support.cli.fake_master import AT, FakeMaster, Pistage
 

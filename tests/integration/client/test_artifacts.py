@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from pistage.client import Client
-from pistage.client.placing import PlacedFiles
+from pistage.client.safe_extraction import PlacedFiles
 from pistage.core.paths.containment import stays_inside
 from pistage.errors import PistageError
 from tests.support import nightly

@@ -16,7 +16,7 @@ from pistage import wire
 from pistage.agent.checkout.checkouts import Checkouts
 from pistage.agent.runtimes.process.directory_files import DirectoryTree
 from pistage.agent.runtimes.process.open_directories import Place
-from pistage.config.opened import open_tree
+from pistage.config.local_mounts import open_tree
 from pistage.config.services import AgentConfig
 from pistage.core.plans.git import Checkout, GitFacts
 from pistage.core.plans.plan import Task

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from aiohttp import WSMsgType, web
 
 from pistage import wire
-from pistage.client.shells.line import ShellLine
+from pistage.client.shells.connection import ShellLine
 from pistage.client.shells.session import ShellSession, begun
 from pistage.core import limits
 from pistage.core.commands import ArtifactStored, AttemptEvent, Finished, StepFinished, StepHeld, StepStarted

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
-from pistage.agent.output.outbox import Outbox
+from pistage.agent.logs.outbox import Outbox
 from pistage.core import limits
 from pistage.wire import GapReason, OutputAck, OutputFrame, OutputGap
 

@@ -4,8 +4,8 @@ import functools
 import itertools
 from collections.abc import Sequence
 
-from pistage.agent.output.encodings import encodings_of
-from pistage.agent.output.masking import Masker, Masks
+from pistage.agent.logs.encodings import encodings_of
+from pistage.agent.logs.masking import Masker, Masks
 
 SECRET = "p'a$s w\"ö/r<d>+1~?"
 masks_of = functools.cache(Masks)

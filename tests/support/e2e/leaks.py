@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from urllib.parse import quote, quote_plus
 
-from pistage.master.output.sealed_file import SealedFile
+from pistage.master.logs.compacted_file import SealedFile
 from tests.support.live_files import contents_in, files_in
 
 VALUES = {

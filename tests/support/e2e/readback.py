@@ -12,9 +12,9 @@ from typing import Any
 
 import aiohttp
 
-from pistage.master.output import run_index
-from pistage.master.output.run_index import StreamKey
-from pistage.master.output.sealed_file import SealedFile
+from pistage.master.logs import run_index
+from pistage.master.logs.compacted_file import SealedFile
+from pistage.master.logs.run_index import StreamKey
 from tests.support.e2e.printing import Program, Sum, printed_by, sum_of
 
 STREAMS = {"stdout": 1, "stderr": 2}

@@ -7,7 +7,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 from pistage.master.api.routes import declared_routes
-from pistage.master.audit.texts import action_of
+from pistage.master.audit.descriptions import action_of
 from pistage.master.web.permissions import Permission
 from tests.support.master.fakes import Api
 

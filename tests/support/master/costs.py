@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.state.read_connection import ReadConnection
 from pistage.master.state.step_budget import StepBudget
 
@@ -22,7 +22,7 @@ def without_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pistage.master.state.step_budget.SECONDS_MAX", math.inf)
     for name in ("agents.failure_detector._CHECK_EVERY_S", "group.due_work._CHECK_EVERY_S"):
         monkeypatch.setattr(f"pistage.master.{name}", 3_600.0)
-    monkeypatch.setattr("pistage.master.group.members._REFRESH_EVERY_S", 3_600.0)
+    monkeypatch.setattr("pistage.master.consensus.members._REFRESH_EVERY_S", 3_600.0)
 
 
 @contextmanager

@@ -15,8 +15,8 @@ from pistage.config.services import MasterConfig
 from pistage.core import commands as c
 from pistage.core.model import AgentInfo, Capacity, Result, State, StreamEnd
 from pistage.core.plans.plan import FailureClass
-from pistage.master.group.raft_log import Identity, RaftLog
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.raft_log import Identity, RaftLog
+from pistage.master.consensus.replica import Replica
 from pistage.master.service import Master
 
 TOKEN = "a-token-of-tests"

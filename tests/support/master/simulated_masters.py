@@ -17,8 +17,8 @@ from pistage.core import machine
 from pistage.core.commands import versions
 from pistage.core.machine import Outcome
 from tests.support.databases import open_database
-from tests.support.fleet.cluster import Snapshot
-from tests.support.fleet.loop import SimLoop
+from tests.support.scheduler_simulator.cluster import Snapshot
+from tests.support.scheduler_simulator.loop import SimLoop
 
 
 class Loop(SimLoop):

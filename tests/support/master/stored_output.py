@@ -5,11 +5,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from pistage.master.output import index_blocks, run_index
-from pistage.master.output.index_blocks import IndexBlock
-from pistage.master.output.run_index import FrameRecord, StreamKey
-from pistage.master.output.store import OutputStore
-from pistage.master.output.writer import OutputLimits
+from pistage.master.logs import index_blocks, run_index
+from pistage.master.logs.index_blocks import IndexBlock
+from pistage.master.logs.run_index import FrameRecord, StreamKey
+from pistage.master.logs.store import OutputStore
+from pistage.master.logs.writer import OutputLimits
 
 
 def records_in(store: OutputStore, run_id: str, start: int, count: int) -> list[FrameRecord]:

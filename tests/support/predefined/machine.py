@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from pistage.agent.runtimes.common.contract import script_argv
-from pistage.core.plans.environment import environment_of
+from pistage.core.plans.env_vars import environment_of
 from pistage.predefined import predefined_actions
 from tests.support.core.definition.documents import plan_of
 

@@ -11,7 +11,7 @@ import pytest
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.core.commands import ArtifactStored, StepStarted
 from pistage.core.model import State
-from pistage.core.plans.kept_files import Artifact, Cache
+from pistage.core.plans.artifacts_and_caches import Artifact, Cache
 from pistage.core.plans.languages import Installer
 from pistage.core.plans.plan import Block, FailureClass, Program, Step
 from pistage.wire import Assign, Cancel, GapReason, StoredFiles

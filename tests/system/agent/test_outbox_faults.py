@@ -10,7 +10,7 @@ from collections import deque
 
 import pytest
 
-from pistage.agent.output.outbox import Outbox, StreamKey
+from pistage.agent.logs.outbox import Outbox, StreamKey
 from pistage.core import limits
 from pistage.wire import GapReason, OutputAck, OutputFrame, OutputGap, OutputRefused
 from tests.support.agent.fake_store import FakeStore, FakeStream

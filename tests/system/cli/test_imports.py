@@ -65,7 +65,7 @@ def test_a_verb_that_asks_a_master_imports_nothing_heavy(master: FakeMaster, com
 
 
 def test_a_list_of_runs_imports_no_reader_of_output(master: FakeMaster) -> None:
-    program = PROGRAM.replace(repr(HEAVY), repr({"pistage.client.output", "pistage.client.values"}))
+    program = PROGRAM.replace(repr(HEAVY), repr({"pistage.client.logs", "pistage.client.values"}))
     argv = [sys.executable, "-c", program, "ps", "--server", master.url]
     done = subprocess.run(argv, capture_output=True, text=True, timeout=240, check=True)
     assert done.stderr.splitlines()[-1] == "0"
@@ -84,7 +84,7 @@ ASKED_FOR = {
     "multiprocessing",
     "pistage.agent.runtimes.docker",
     "pistage.cli.screen",
-    "pistage.cli.verbs",
+    "pistage.cli.commands",
     "pistage.master.api.openapi",
     "pistage.master.repositories.forges.gitea",
     "pistage.master.repositories.forges.github",
@@ -121,7 +121,7 @@ print(*sorted({absent!r} & set(sys.modules)))
 
 
 def test_a_run_without_a_server_imports_nothing_that_it_does_not_use(tmp_path: Path) -> None:
-    absent = ASKED_FOR - {"click", "pistage.cli.screen", "pistage.cli.verbs"}
+    absent = ASKED_FOR - {"click", "pistage.cli.screen", "pistage.cli.commands"}
     program = PROGRAM.replace(repr(HEAVY), repr(absent))
     environ = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "PISTAGE_DATA_DIR": str(tmp_path / "data")}
     argv = [sys.executable, "-c", program, "run", "--runtime", "host", "-"]

@@ -4,7 +4,7 @@ import aiohttp
 import pytest
 from playwright.async_api import Browser, Page, expect
 
-from pistage.master.logins import known
+from pistage.master.logins import sessions
 from tests.support.console.pages import PATIENCE_MS, Served, a_page
 
 pytestmark = [pytest.mark.browser]
@@ -57,7 +57,7 @@ async def test_a_person_shows_the_token_once_and_gets_the_page_that_was_asked_fo
 async def test_a_page_that_is_left_open_asks_for_the_token_once_its_login_is_over(
     cluster: Served, page: Page, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(known, "_LOOK_EVERY_S", 0.1)
+    monkeypatch.setattr(sessions, "_LOOK_EVERY_S", 0.1)
     await page.goto("/runs")
     await cluster.run("name: Seen\nrun: echo\n")
     await expect(page.get_by_role("row").filter(has_text="Seen#1")).to_be_visible()

@@ -3,7 +3,7 @@
 import random
 from ipaddress import IPv4Address, ip_network
 
-from pistage.core.addresses import AddressRules
+from pistage.core.ssrf import AddressRules
 
 NONE = AddressRules()
 

@@ -6,9 +6,9 @@ from urllib.parse import urlsplit
 from yarl import URL
 
 from pistage.core import limits
-from pistage.core.addresses import literal_in
 from pistage.core.definition.templates.notice_messages import body_of, problem_of_body
 from pistage.core.notices import problem_of_url
+from pistage.core.ssrf import literal_in
 from tests.support.core.notices import TOLD
 
 

@@ -104,7 +104,7 @@ KINDS = [
 TASKS = sum(kind.count * kind.groups for kind in KINDS)
 
 
-@pytest.mark.nightly("tests/system/fleet/test_seeds.py")
+@pytest.mark.nightly("tests/system/scheduler_simulator/test_seeds.py")
 async def test_tasks_run_where_they_belong_and_no_agent_ever_has_too_many(tmp_path: Path, engine: Any) -> None:
     async with a_fleet(tmp_path, masters=3, socket=engine.socket) as (fleet, api):
         for name, offer in OFFERS.items():

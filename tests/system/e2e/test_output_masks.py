@@ -19,7 +19,7 @@ from urllib.parse import quote
 
 import pytest
 
-from pistage.master.output.sealed_file import SealedFile
+from pistage.master.logs.compacted_file import SealedFile
 from tests.support import nightly
 from tests.support.chaos.group import Group, until
 from tests.support.e2e.output_places import IS_FULL, WHERE, a_place, assert_exact, submit, witness_of

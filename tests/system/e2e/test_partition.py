@@ -50,7 +50,7 @@ async def test_an_agent_that_is_cut_off_stops_its_work_before_another_starts_it(
 
 
 @pytest.mark.root
-@pytest.mark.nightly("tests/system/fleet/test_seeds.py")
+@pytest.mark.nightly("tests/system/scheduler_simulator/test_seeds.py")
 async def test_work_that_continues_may_run_twice_and_counts_once(scene: Scene) -> None:
     async with client_of(scene) as client:
         for order in cutting.CONTINUED:

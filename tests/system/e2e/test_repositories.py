@@ -84,7 +84,7 @@ class Team:
         await self.gitea.call("POST", f"/repos/shop/prices/pulls?sudo={user}", asked)
 
 
-@pytest.mark.nightly("tests/system/commits/test_seeds.py")
+@pytest.mark.nightly("tests/system/ci_simulator/test_seeds.py")
 async def test_each_event_has_its_run_and_its_status_once_while_leaders_are_killed(tmp_path: Path) -> None:
     deployed, key_file = tmp_path / "deployed", tmp_path / "cluster.key"
     make_key_file(key_file)

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from pistage.agent.runtimes.oci.holders import Holder
+from pistage.agent.runtimes.oci.namespace_holders import Holder
 from tests.support.agent.runtimes.registries import a_registry
 from tests.support.engine import require_engine
 from tests.support.image_archives import Pusher, push_archive

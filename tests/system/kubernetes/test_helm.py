@@ -21,7 +21,7 @@ from pistage.agent.runtimes.kubernetes.checks import RIGHTS
 from pistage.client import Client
 from pistage.client.aio import AioNetwork
 from pistage.client.backup import BackupCalls
-from pistage.client.trust import MASTERS_NAME
+from pistage.client.tls import MASTERS_NAME
 from pistage.client.values import Selection
 from pistage.config.layers import load
 from pistage.config.services import AgentConfig, MasterConfig
@@ -322,7 +322,7 @@ async def test_a_release_loses_nothing_by_an_upgrade_or_with_a_disk(release: Rel
         await release.helm("upgrade")
 
 
-@pytest.mark.nightly("tests/integration/master/backup/test_restoring.py")
+@pytest.mark.nightly("tests/integration/master/backup/test_restore.py")
 async def test_the_manual_brings_back_a_release_that_lost_all_its_claims(release: Release, tmp_path: Path) -> None:
     namespace, own = release.namespace, "--selector=app.kubernetes.io/component in (master,agent)"
     ids = "--set=ids.user=1000770000,ids.group=auto,ids.fsGroup=1000770000"

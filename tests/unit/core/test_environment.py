@@ -3,7 +3,7 @@
 import pytest
 
 from pistage.core import limits
-from pistage.core.plans.environment import environment_of, omitted_parameters
+from pistage.core.plans.env_vars import environment_of, omitted_parameters
 from pistage.core.plans.plan import Parameter, Step
 from tests.support.core.definition.documents import planned, refused
 

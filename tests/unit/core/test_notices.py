@@ -6,7 +6,6 @@ import json
 
 import pytest
 
-from pistage.core.addresses import AddressRules
 from pistage.core.definition.templates.notice_messages import (
     NoticeContent,
     body_of,
@@ -26,6 +25,7 @@ from pistage.core.notices import (
     retry_delay_ms,
     state_after_answer,
 )
+from pistage.core.ssrf import AddressRules
 from pistage.errors import PistageError
 from tests.support.core.notices import RUN, TOLD
 

@@ -4,7 +4,7 @@ from contextlib import closing
 
 from pistage.core import commands as c
 from pistage.core.machine.cluster import restores
-from pistage.master.backup.undone import undone
+from pistage.master.backup.reverted_changes import undone
 from tests.support.core.machine.cluster import Cluster, a_plan
 
 

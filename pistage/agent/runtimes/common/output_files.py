@@ -15,7 +15,7 @@ from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand
 from pistage.core import limits
-from pistage.core.plans.left_files import ENV
+from pistage.core.plans.env_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, Task
 from pistage.value import replace
 

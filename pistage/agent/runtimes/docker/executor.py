@@ -35,20 +35,20 @@ from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.container_files import ContainerTree
 from pistage.agent.runtimes.docker.container_log import ContainerLog
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
-from pistage.agent.runtimes.docker.engine.shortages import retry_during_shortage
+from pistage.agent.runtimes.docker.engine.resource_exhaustion import retry_during_shortage
 from pistage.agent.runtimes.docker.failures import translated_errors
 from pistage.agent.runtimes.docker.inits import brings_init, is_missing
-from pistage.agent.runtimes.docker.kept_service import KeptService, needs_keeper
 from pistage.agent.runtimes.docker.main_process import MainProcess, wait_for_engine
-from pistage.agent.runtimes.docker.own_images import IMAGES_LABEL
+from pistage.agent.runtimes.docker.pulled_images import IMAGES_LABEL
 from pistage.agent.runtimes.docker.resources import DockerResources
 from pistage.agent.runtimes.docker.scripts import DockerPrograms
 from pistage.agent.runtimes.docker.services import Services, archive_of_links, refuse_links_over_volumes
 from pistage.agent.runtimes.docker.shared_container import SharedContainer, is_keeper
 from pistage.agent.runtimes.docker.shell_exec import ShellExec
+from pistage.agent.runtimes.docker.supervised_service import KeptService, needs_keeper
 from pistage.agent.runtimes.supervisor.ports import forward_words, wait_until_forwarding
 from pistage.background import all_of
-from pistage.core.plans.left_files import ENV
+from pistage.core.plans.env_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, RegistryAuth, Service, Step
 from pistage.core.plans.registries import digest_in
 from pistage.core.plans.users import is_root

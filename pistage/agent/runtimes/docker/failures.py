@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
-from pistage.agent.runtimes.docker.engine.shortages import is_shortage
+from pistage.agent.runtimes.docker.engine.resource_exhaustion import is_shortage
 from pistage.core.plans.plan import FailureClass
 
 #: In engines' messages about a memory limit that is too low for a container to start.

@@ -17,9 +17,9 @@ from pistage.agent.runtimes.common.registry.known_digests import KnownDigests
 from pistage.agent.runtimes.common.registry.references import parse_reference
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
-from pistage.agent.runtimes.docker.engine.shortages import is_shortage
+from pistage.agent.runtimes.docker.engine.resource_exhaustion import is_shortage
 from pistage.agent.runtimes.docker.failures import translated_errors
-from pistage.agent.runtimes.docker.own_images import OwnImages
+from pistage.agent.runtimes.docker.pulled_images import OwnImages
 from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import RegistryAuth
 from pistage.core.plans.registries import digest_in, with_digest

@@ -19,13 +19,13 @@ from pistage.agent.runtimes.common.registry.tags import TagResolver
 from pistage.agent.runtimes.docker.binds import BindPolicy
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
-from pistage.agent.runtimes.docker.engine.shortages import is_shortage
+from pistage.agent.runtimes.docker.engine.resource_exhaustion import is_shortage
 from pistage.agent.runtimes.docker.image_source import EngineSource, note_pull_line
-from pistage.agent.runtimes.docker.objects import Objects
-from pistage.agent.runtimes.docker.own_images import OwnImages
+from pistage.agent.runtimes.docker.networks_and_volumes import Objects
+from pistage.agent.runtimes.docker.pulled_images import OwnImages
 from pistage.agent.runtimes.docker.scripts import DockerPackages
 from pistage.background import begin_in, finish_even_if_cancelled
-from pistage.config.opened import opened_paths
+from pistage.config.local_mounts import opened_paths
 from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import FailureClass, RegistryAuth, Resources
 from pistage.value import replace

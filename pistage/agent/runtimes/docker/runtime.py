@@ -20,7 +20,7 @@ from pistage.agent.runtimes.docker import mounts
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.executor import DockerExecutor
 from pistage.agent.runtimes.docker.failures import translated_errors
-from pistage.agent.runtimes.docker.own_images import has_containerd_store, images_directory
+from pistage.agent.runtimes.docker.pulled_images import has_containerd_store, images_directory
 from pistage.agent.runtimes.docker.resources import DockerResources
 from pistage.wire import Assign
 from pistage.wire.orphans import WorkOwner

@@ -15,7 +15,7 @@ from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.engine.loglines import untimed
-from pistage.agent.runtimes.docker.engine.shortages import is_shortage, retry_during_shortage
+from pistage.agent.runtimes.docker.engine.resource_exhaustion import is_shortage, retry_during_shortage
 from pistage.agent.runtimes.supervisor.services import SupervisedService
 from pistage.background import all_of
 from pistage.core import limits

@@ -31,7 +31,7 @@ from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Stream
 from pistage.agent.runtimes.docker.engine.attached import close
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
-from pistage.agent.runtimes.docker.engine.shortages import retry_during_shortage
+from pistage.agent.runtimes.docker.engine.resource_exhaustion import retry_during_shortage
 from pistage.agent.runtimes.docker.main_process import wait_for_engine
 from pistage.agent.runtimes.docker.shell_exec import ShellExec
 from pistage.agent.runtimes.supervisor.trailer import TrailerReader, exit_of

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.kubernetes import anchor, specs
+from pistage.agent.runtimes.kubernetes import owner_job, specs
 from pistage.agent.runtimes.kubernetes.admission import PodAdmission
 from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi, Manifest
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
@@ -101,7 +101,7 @@ async def _admissions(
         cluster_id="",
         task=task,
     )
-    job = anchor.job_of(f"pistage-{agent_id.lower()}", agent_id, settings.kubernetes_abandon_after)
+    job = owner_job.job_of(f"pistage-{agent_id.lower()}", agent_id, settings.kubernetes_abandon_after)
     yield await _admission("the agent's Job", api.create("jobs", job, is_dry=True))
     create = partial(PodAdmission(api, settings).create, owner=owner, is_dry=True)
     yield (plain := await _admission("a pod", create(assign, template.pod)))

@@ -9,11 +9,11 @@ from typing import Final
 
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError, Exit, LaunchGate, Sink
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
-from pistage.agent.runtimes.kubernetes.link import ContainerLink
+from pistage.agent.runtimes.kubernetes.exec_connection import ContainerLink
 from pistage.agent.runtimes.kubernetes.pod import ENDS, RESTARTED, AttemptPod
 from pistage.agent.runtimes.kubernetes.specs import SPOOLS
 from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorOrder, order
-from pistage.agent.runtimes.supervisor.orders import start_words
+from pistage.agent.runtimes.supervisor.requests import start_words
 from pistage.agent.runtimes.supervisor.trailer import TrailerReader
 from pistage.core.plans.plan import FailureClass
 

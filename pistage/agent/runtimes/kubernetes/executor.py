@@ -32,18 +32,18 @@ from pistage.agent.runtimes.kubernetes import specs
 from pistage.agent.runtimes.kubernetes.api.client import Manifest
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.command import PodCommand
+from pistage.agent.runtimes.kubernetes.exec_connection import ContainerLink
 from pistage.agent.runtimes.kubernetes.files import PodTree
 from pistage.agent.runtimes.kubernetes.images import NodeSource, PodImages, as_pulled
-from pistage.agent.runtimes.kubernetes.link import ContainerLink
+from pistage.agent.runtimes.kubernetes.namespace import PodSite, translated_errors
 from pistage.agent.runtimes.kubernetes.placement import CREATED, PodPlacement
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
 from pistage.agent.runtimes.kubernetes.scripts import PodScripts
 from pistage.agent.runtimes.kubernetes.services import PodService
-from pistage.agent.runtimes.kubernetes.site import PodSite, translated_errors
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
-from pistage.agent.runtimes.supervisor.orders import directory_orders, secret_orders, secret_removals
+from pistage.agent.runtimes.supervisor.requests import directory_orders, secret_orders, secret_removals
 from pistage.background import together
-from pistage.core.plans.left_files import ENV
+from pistage.core.plans.env_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, OnPartition, Service, Step, Task
 from pistage.core.plans.registries import digest_in
 from pistage.core.plans.users import numbers_of

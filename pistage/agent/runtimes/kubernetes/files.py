@@ -9,10 +9,10 @@ from functools import partial
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.file_trees import Contents, FoundFiles, Piece
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
-from pistage.agent.runtimes.kubernetes.link import ContainerLink
+from pistage.agent.runtimes.kubernetes.exec_connection import ContainerLink
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
 from pistage.agent.runtimes.kubernetes.specs import SPOOLS
-from pistage.agent.runtimes.supervisor.attended_files import AttendedTree
+from pistage.agent.runtimes.supervisor.file_requests import AttendedTree
 from pistage.core.paths.selection import Selection
 from pistage.core.plans.plan import FailureClass
 from pistage.wire.bundles import BundleEntry

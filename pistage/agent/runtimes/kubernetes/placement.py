@@ -14,7 +14,7 @@ from pistage.agent.runtimes.kubernetes import specs
 from pistage.agent.runtimes.kubernetes.api.client import Manifest
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.api.pod_states import ContainerState, PodState
-from pistage.agent.runtimes.kubernetes.site import PodSite
+from pistage.agent.runtimes.kubernetes.namespace import PodSite
 from pistage.core.plans.plan import FailureClass, RegistryAuth, Task
 from pistage.core.plans.registries import registry_of
 from pistage.value import replace

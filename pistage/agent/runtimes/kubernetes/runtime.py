@@ -23,8 +23,8 @@ from pistage.agent.runtimes.kubernetes.api.kubeconfig import find_access
 from pistage.agent.runtimes.kubernetes.api.pod_states import LABEL
 from pistage.agent.runtimes.kubernetes.executor import KubernetesExecutor
 from pistage.agent.runtimes.kubernetes.images import NodeSource
+from pistage.agent.runtimes.kubernetes.namespace import PodSite, translated_errors
 from pistage.agent.runtimes.kubernetes.quotas import capacity_in
-from pistage.agent.runtimes.kubernetes.site import PodSite, translated_errors
 from pistage.agent.runtimes.kubernetes.template import load_template
 from pistage.config.services import AgentConfig
 from pistage.wire import Assign

@@ -14,7 +14,7 @@ from pistage.agent.runtimes.common.file_trees import Piece
 from pistage.agent.runtimes.kubernetes.command import PodCommand
 from pistage.agent.runtimes.kubernetes.files import PodTree
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
-from pistage.agent.runtimes.supervisor.orders import program_orders
+from pistage.agent.runtimes.supervisor.requests import program_orders
 from pistage.config.services import AgentConfig, Interpreter
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass, Program

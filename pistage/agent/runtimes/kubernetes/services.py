@@ -29,8 +29,8 @@ from pistage.agent.runtimes.kubernetes.images import PodImages
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
 from pistage.agent.runtimes.kubernetes.specs import HOME, PROGRAM, SPOOLS, PodContainer
 from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorOrder, order
-from pistage.agent.runtimes.supervisor.orders import link_orders, secret_orders
 from pistage.agent.runtimes.supervisor.ports import forward_words, wait_until_forwarding
+from pistage.agent.runtimes.supervisor.requests import link_orders, secret_orders
 from pistage.agent.runtimes.supervisor.services import KEY, SupervisedService
 from pistage.agent.runtimes.supervisor.trailer import TrailerReader
 from pistage.core.plans.plan import FailureClass, Service

@@ -17,11 +17,11 @@ from typing import Final
 
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError, Exit, Sink
 from pistage.agent.runtimes.oci.container import OciContainer
-from pistage.agent.runtimes.oci.link import LinkBrokenError, SocketLink
 from pistage.agent.runtimes.oci.machine import is_full
 from pistage.agent.runtimes.oci.specification import HOME
+from pistage.agent.runtimes.oci.supervisor_connection import LinkBrokenError, SocketLink
 from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorOrder, order
-from pistage.agent.runtimes.supervisor.orders import start_words
+from pistage.agent.runtimes.supervisor.requests import start_words
 from pistage.agent.runtimes.supervisor.trailer import TrailerReader, TrailerScanner
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass

@@ -16,9 +16,9 @@ from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.oci import runc
 from pistage.agent.runtimes.oci.images.store import StoredImage
-from pistage.agent.runtimes.oci.link import LinkBrokenError, SocketLink, is_listening, listen
 from pistage.agent.runtimes.oci.machine import OciMachine, make_directory, no_room
 from pistage.agent.runtimes.oci.specification import HOME, ContainerWish, specification_of
+from pistage.agent.runtimes.oci.supervisor_connection import LinkBrokenError, SocketLink, is_listening, listen
 from pistage.agent.runtimes.oci.tools import ToolError
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.core.plans.plan import FailureClass

@@ -31,18 +31,18 @@ from pistage.agent.runtimes.oci.command import OciCommand
 from pistage.agent.runtimes.oci.container import Joined, OciContainer
 from pistage.agent.runtimes.oci.containers import AttemptContainers
 from pistage.agent.runtimes.oci.images.store import StoredImage
-from pistage.agent.runtimes.oci.link import LinkBrokenError, SocketLink
 from pistage.agent.runtimes.oci.machine import OciMachine
 from pistage.agent.runtimes.oci.mounts import empty_volumes, mounts_of
 from pistage.agent.runtimes.oci.scripts import OciPackages
 from pistage.agent.runtimes.oci.services import OciService
 from pistage.agent.runtimes.oci.specification import HOME, ContainerWish
-from pistage.agent.runtimes.supervisor.attended_files import AttendedTree
+from pistage.agent.runtimes.oci.supervisor_connection import LinkBrokenError, SocketLink
+from pistage.agent.runtimes.supervisor.file_requests import AttendedTree
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
-from pistage.agent.runtimes.supervisor.orders import directory_orders, program_orders, secret_orders, secret_removals
 from pistage.agent.runtimes.supervisor.ports import forward_words, wait_until_forwarding
+from pistage.agent.runtimes.supervisor.requests import directory_orders, program_orders, secret_orders, secret_removals
 from pistage.agent.runtimes.supervisor.socket_pipes import SocketPipes
-from pistage.core.plans.left_files import ENV
+from pistage.core.plans.env_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, Step
 from pistage.value import replace
 from pistage.wire import Assign

@@ -14,7 +14,7 @@ from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.runc import Runc
 from pistage.agent.runtimes.oci.specification import ContainerHost
 from pistage.agent.runtimes.oci.tools import ToolError
-from pistage.agent.runtimes.process.trees import remove_tree
+from pistage.agent.runtimes.process.tree_removal import remove_tree
 from pistage.background import run_in_thread
 from pistage.config.services import AgentConfig
 from pistage.core import limits

@@ -14,7 +14,7 @@ from pistage.agent.runtimes.common.volumes import declared, volume_names
 from pistage.agent.runtimes.docker.engine.address import engine_address, socket_path
 from pistage.agent.runtimes.oci.machine import OciMachine, make_directory, no_room
 from pistage.agent.runtimes.oci.specification import DirectoryMount
-from pistage.config.opened import opened_paths
+from pistage.config.local_mounts import opened_paths
 from pistage.core.plans.plan import Context, Mount, Service
 from pistage.wire import Assign
 

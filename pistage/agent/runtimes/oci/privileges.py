@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from pistage.agent.runtimes.oci.holders import Holder, holding
+from pistage.agent.runtimes.oci.namespace_holders import Holder, holding
 from pistage.agent.runtimes.oci.tools import ToolError, call_tool, find_tool
 from pistage.background import run_in_thread
 from pistage.errors import Code, PistageError

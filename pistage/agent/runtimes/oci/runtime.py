@@ -37,7 +37,7 @@ from pistage.agent.runtimes.oci.runc import Runc
 from pistage.agent.runtimes.oci.scripts import OciPackages
 from pistage.agent.runtimes.oci.specification import ContainerHost, ContainerWish, throttle_counters
 from pistage.agent.runtimes.oci.tools import find_programs
-from pistage.agent.runtimes.process.trees import remove_tree
+from pistage.agent.runtimes.process.tree_removal import remove_tree
 from pistage.background import run_in_thread
 from pistage.config.services import AgentConfig
 from pistage.core.model import Trait

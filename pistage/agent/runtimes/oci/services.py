@@ -18,7 +18,7 @@ from pistage.agent.runtimes.oci.machine import OciMachine
 from pistage.agent.runtimes.oci.mounts import empty_volumes, mounts_of
 from pistage.agent.runtimes.oci.specification import ContainerWish
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
-from pistage.agent.runtimes.supervisor.orders import link_orders, secret_orders
+from pistage.agent.runtimes.supervisor.requests import link_orders, secret_orders
 from pistage.agent.runtimes.supervisor.services import KEY, SupervisedService
 from pistage.core.plans.plan import Service, ServicePort
 from pistage.wire import Assign

@@ -31,11 +31,11 @@ from pistage.agent.runtimes.process.interpreters import Interpreters
 from pistage.agent.runtimes.process.open_directories import Place
 from pistage.agent.runtimes.process.scripts import ProcessPrograms
 from pistage.agent.runtimes.process.secret_files import SecretFiles
-from pistage.agent.runtimes.process.trees import remove_tree
-from pistage.config.opened import opened_paths
+from pistage.agent.runtimes.process.tree_removal import remove_tree
+from pistage.config.local_mounts import opened_paths
 from pistage.config.services import AgentConfig
 from pistage.core import ids
-from pistage.core.plans.left_files import ENV
+from pistage.core.plans.env_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, Step
 from pistage.value import Frozen
 from pistage.wire import Assign

@@ -19,7 +19,7 @@ from pistage.agent.runtimes.process.interpreters import Interpreters
 from pistage.agent.runtimes.process.open_directories import Place
 from pistage.agent.runtimes.process.shell_child import ShellChild
 from pistage.config.services import AgentConfig
-from pistage.core.plans.left_files import ENV
+from pistage.core.plans.env_files import ENV
 from pistage.core.plans.plan import Context, Step
 from pistage.value import replace
 from pistage.wire import Assign

@@ -29,10 +29,10 @@ from pistage.agent.runtimes.process.interpreters import Interpreters
 from pistage.agent.runtimes.process.namespaces import SYSTEM, SandboxMounts, Wrapper, bubblewrapped, unshared
 from pistage.agent.runtimes.process.open_directories import Place
 from pistage.agent.runtimes.process.shell_child import ShellChild
-from pistage.agent.runtimes.process.trees import remove_tree
+from pistage.agent.runtimes.process.tree_removal import remove_tree
 from pistage.config.services import AgentConfig
 from pistage.core import ids
-from pistage.core.plans.left_files import ENV
+from pistage.core.plans.env_files import ENV
 from pistage.core.plans.plan import Context, Step
 from pistage.errors import Code, PistageError
 from pistage.value import replace

@@ -14,7 +14,7 @@ from pistage.agent.runtimes.common.disk_caches import DiskCache
 from pistage.agent.runtimes.common.packages import Packages
 from pistage.agent.runtimes.process.child import ChildProcess
 from pistage.agent.runtimes.process.interpreters import Interpreters
-from pistage.agent.runtimes.process.trees import remove_tree
+from pistage.agent.runtimes.process.tree_removal import remove_tree
 from pistage.config.services import AgentConfig, Interpreter
 from pistage.core.plans.plan import FailureClass, Program
 from pistage.value import replace

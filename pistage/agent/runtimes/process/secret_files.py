@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.process.trees import remove_tree
+from pistage.agent.runtimes.process.tree_removal import remove_tree
 from pistage.core.plans.plan import FailureClass
 
 _IN_MEMORY: Final = ("/dev/shm", os.environ.get("XDG_RUNTIME_DIR", ""))

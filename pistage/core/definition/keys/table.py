@@ -34,11 +34,11 @@ from pistage.core.definition.document.schemas import (
 from pistage.core.definition.readers.afters import afters_schema
 from pistage.core.definition.readers.agent_labels import constraints_field
 from pistage.core.definition.readers.approvals import approve_schema
-from pistage.core.definition.readers.environment import environment_field, variables_schema
-from pistage.core.definition.readers.kept_files import CACHE, REPORTS, artifact_schema
+from pistage.core.definition.readers.artifacts_and_caches import CACHE, REPORTS, artifact_schema
+from pistage.core.definition.readers.env_vars import environment_field, variables_schema
+from pistage.core.definition.readers.failure_hooks import ON
 from pistage.core.definition.readers.matrix import matrix_schema
 from pistage.core.definition.readers.notices import notify_field, notify_schema
-from pistage.core.definition.readers.reactions import ON
 from pistage.core.definition.readers.resources import resources_field, shm_size_field
 from pistage.core.definition.readers.retries import retry_field
 from pistage.core.definition.readers.schedules import schedules_schema

@@ -13,14 +13,16 @@ from pistage.core.definition.document.misplaced_work import is_guard
 from pistage.core.definition.keys.levels import SETTINGS_AT
 from pistage.core.definition.keys.settings import SharedSettings, read_settings
 from pistage.core.definition.planner.action_body import body_of
-from pistage.core.definition.planner.admission import admit_to_action
+from pistage.core.definition.planner.call_sites import Use, has_own_images
+from pistage.core.definition.planner.input_validation import admit_to_action
 from pistage.core.definition.planner.isolation import ActionUse, Storage
 from pistage.core.definition.planner.nesting import check_nested_group
 from pistage.core.definition.planner.task_builder import Budget, TaskBuilder
-from pistage.core.definition.planner.uses import Use, has_own_images
 from pistage.core.definition.readers.approvals import approval_field
+from pistage.core.definition.readers.artifacts_and_caches import FilesReader, workspace_with_files
 from pistage.core.definition.readers.conditions import ConditionResult, evaluate_effects, evaluate_when
 from pistage.core.definition.readers.deployments import deploys_field
+from pistage.core.definition.readers.failure_hooks import Reactions, parse_reactions
 from pistage.core.definition.readers.images import (
     UNKNOWN,
     InheritedImages,
@@ -30,24 +32,21 @@ from pistage.core.definition.readers.images import (
     image_field,
     inherited_context,
 )
-from pistage.core.definition.readers.kept_files import FilesReader, workspace_with_files
 from pistage.core.definition.readers.matrix import MatrixReader, names_in_matrix
 from pistage.core.definition.readers.plugin_settings import plugin_settings
-from pistage.core.definition.readers.reactions import Reactions, parse_reactions
 from pistage.core.definition.readers.scripts import program_of, title_of
 from pistage.core.definition.readers.storage import declared_networks, declared_volumes
 from pistage.core.definition.source.library import Library
 from pistage.core.definition.source.parsing import Definition, GroupSource, StepSource
 from pistage.core.definition.source.shell_warnings import check_command
-from pistage.core.definition.templates.foreign_values import as_foreign
-from pistage.core.definition.templates.input_texts import MESSAGE_INPUTS
-from pistage.core.definition.templates.late_templates import LateNames, LateString
 from pistage.core.definition.templates.parameter_checks import check_names
 from pistage.core.definition.templates.rendering import Renderer, Special
+from pistage.core.definition.templates.runtime_expressions import LateNames, LateString
 from pistage.core.definition.templates.scope import Giver, Scope
+from pistage.core.definition.templates.taint import as_foreign
+from pistage.core.definition.templates.untrusted_inputs import MESSAGE_INPUTS
 from pistage.core.definition.templates.unused_parameters import UsedParameters, report_unused, used_in
 from pistage.core.plans.languages import SHELL
-from pistage.core.plans.late_values import LateValue, Matrix
 from pistage.core.plans.plan import (
     RETRIED_DEFAULT,
     Network,
@@ -59,6 +58,7 @@ from pistage.core.plans.plan import (
     Workspace,
 )
 from pistage.core.plans.plan import Node as PlanNode
+from pistage.core.plans.runtime_expressions import LateValue, Matrix
 from pistage.core.values.nodes import MapNode, Node, ScalarNode, below, shortened
 from pistage.core.values.text import with_newlines
 from pistage.value import Frozen, Mutable, field, replace

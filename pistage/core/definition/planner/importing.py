@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from pistage.core import limits
-from pistage.core.definition.other_tools.conversion import (
+from pistage.core.definition.importers.conversion import (
     Conversion,
     ConversionRemark,
     Draft,
@@ -14,11 +14,11 @@ from pistage.core.definition.other_tools.conversion import (
     draft_by,
     read_foreign,
 )
-from pistage.core.definition.other_tools.crontab import CronMachine, converted_crontab, is_crontab
-from pistage.core.definition.other_tools.documents import OtherTool, tool_of
-from pistage.core.definition.other_tools.github import converted_workflow
-from pistage.core.definition.other_tools.gitlab import converted_pipeline
-from pistage.core.definition.other_tools.writer import yaml_of
+from pistage.core.definition.importers.crontab import CronMachine, converted_crontab, is_crontab
+from pistage.core.definition.importers.documents import OtherTool, tool_of
+from pistage.core.definition.importers.github import converted_workflow
+from pistage.core.definition.importers.gitlab import converted_pipeline
+from pistage.core.definition.importers.writer import yaml_of
 from pistage.core.definition.planner.planning import lint
 from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, shortened
 from pistage.errors import Code, PistageError

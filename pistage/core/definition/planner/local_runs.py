@@ -12,8 +12,8 @@ from pistage.core.definition.planner.planning import Planned
 from pistage.core.definition.readers.matrix import legs_of, problem_of_labels
 from pistage.core.plans.captions import Caption
 from pistage.core.plans.changes import with_steps
-from pistage.core.plans.late_values import LateKind
 from pistage.core.plans.plan import Plan, Step, Task
+from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.plans.secrets import ID_TOKEN, SECRET_GIVEN
 from pistage.core.values.lines import short_line
 from pistage.errors import Code, PistageError

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.keys.settings import SharedSettings
 from pistage.core.definition.planner.task_builder import TaskBuilder
-from pistage.core.definition.readers.kept_files import names_of_artifacts
+from pistage.core.definition.readers.artifacts_and_caches import names_of_artifacts
 from pistage.core.definition.source.parsing import GroupSource
 from pistage.core.plans.plan import Workspace
 from pistage.core.values.nodes import SourcePosition, shortened

@@ -26,19 +26,19 @@ from pistage.core.definition.document.unknown_keys import GUARDS, WORK
 from pistage.core.definition.inputs import inputs_field
 from pistage.core.definition.keys.levels import JSON_STEP, JSON_TASK, PIPELINE, PIPELINE_SPELLINGS, SETTINGS_AT
 from pistage.core.definition.keys.settings import SharedSettings, read_settings, without
-from pistage.core.definition.planner.admission import admit_to_run
 from pistage.core.definition.planner.container_checks import check_containers
 from pistage.core.definition.planner.graph import checked_needs
+from pistage.core.definition.planner.input_validation import admit_to_run
 from pistage.core.definition.planner.plan_parts import PlanParts
 from pistage.core.definition.planner.reservation import reservation_of
 from pistage.core.definition.planner.task_builder import Budget, TaskBuilder
 from pistage.core.definition.readers.approvals import approval_field
+from pistage.core.definition.readers.artifacts_and_caches import FilesReader, names_of_artifacts, workspace_with_files
 from pistage.core.definition.readers.captions import caption_field
 from pistage.core.definition.readers.concurrency import concurrency_field
 from pistage.core.definition.readers.deployments import deploys_field
-from pistage.core.definition.readers.environment import environment_field, is_variable
+from pistage.core.definition.readers.env_vars import environment_field, is_variable
 from pistage.core.definition.readers.images import check_image
-from pistage.core.definition.readers.kept_files import FilesReader, names_of_artifacts, workspace_with_files
 from pistage.core.definition.readers.matrix import MatrixReader, names_in_matrix
 from pistage.core.definition.readers.outputs import outputs_field
 from pistage.core.definition.readers.plugin_settings import plugin_settings
@@ -46,14 +46,14 @@ from pistage.core.definition.readers.retries import check_growth
 from pistage.core.definition.readers.schedules import crontab_field
 from pistage.core.definition.readers.storage import declared_networks, declared_volumes, directory_field
 from pistage.core.definition.repository.reuse import with_reuse
-from pistage.core.definition.templates.late_templates import LateNames, LateString, names_of_group
 from pistage.core.definition.templates.parameter_checks import check_names
 from pistage.core.definition.templates.rendering import LATE_IN_SERVICES, Renderer, with_each_service
+from pistage.core.definition.templates.runtime_expressions import LateNames, LateString, names_of_group
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.plans.approvals import Approval
-from pistage.core.plans.late_values import LateValue, Matrix
-from pistage.core.plans.left_files import names_env
+from pistage.core.plans.env_files import names_env
 from pistage.core.plans.plan import RETRIED_DEFAULT, RegistryAuth, SequenceBlock, Step, Task, When, Workspace
+from pistage.core.plans.runtime_expressions import LateValue, Matrix
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, shortened
 from pistage.core.values.text import strip_invisible
 from pistage.errors import closest_match

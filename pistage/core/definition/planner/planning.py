@@ -21,17 +21,17 @@ from pistage.core.definition.document.findings import (
 )
 from pistage.core.definition.document.names import with_plain_spaces
 from pistage.core.definition.document.tasks_key import tasks_key_of
+from pistage.core.definition.importers.documents import OtherTool, tool_of
+from pistage.core.definition.importers.interpolation import check_texts
 from pistage.core.definition.keys.levels import HOMES, OF_PLAN
-from pistage.core.definition.other_tools.documents import OtherTool, tool_of
-from pistage.core.definition.other_tools.texts import check_texts
-from pistage.core.definition.planner.admission import check_scheduled
+from pistage.core.definition.planner.agent_expression_checks import check_late_agents
 from pistage.core.definition.planner.approvals import check_approvals, check_deployments, check_start
 from pistage.core.definition.planner.graph import gangs_of, upstream_of, with_needs_past_skipped
-from pistage.core.definition.planner.known_legs import check_legs
-from pistage.core.definition.planner.late_agents import check_late_agents
+from pistage.core.definition.planner.input_validation import check_scheduled
+from pistage.core.definition.planner.matrix_checks import check_legs
+from pistage.core.definition.planner.path_filters import fingerprints_of
 from pistage.core.definition.planner.pipeline_json import NAMELESS, plan_pipeline
 from pistage.core.definition.planner.plan_parts import PlanParts
-from pistage.core.definition.planner.skips import fingerprints_of
 from pistage.core.definition.planner.tasks import plan_groups
 from pistage.core.definition.readers.afters import afters_field
 from pistage.core.definition.readers.schedules import Schedules, schedules_field
@@ -41,20 +41,20 @@ from pistage.core.definition.repository.filters import NameFilter
 from pistage.core.definition.source.library import Actions, Library, dialect_of
 from pistage.core.definition.source.loading import Document, TreeReader, read_document
 from pistage.core.definition.source.parsing import parse_pistages
-from pistage.core.definition.templates.foreign_values import as_foreign
 from pistage.core.definition.templates.git_values import git_parameter
 from pistage.core.definition.templates.parameter_checks import given_value
 from pistage.core.definition.templates.rendering import Renderer
 from pistage.core.definition.templates.schedule_values import SAMPLE_TIME
 from pistage.core.definition.templates.scope import GIVEN_TO_RUN, Giver, Scope, ScopedParameter
 from pistage.core.definition.templates.secret_values import with_stored_secrets
+from pistage.core.definition.templates.taint import as_foreign
 from pistage.core.definition.templates.unused_parameters import check_given, check_schedules
 from pistage.core.definition.templates.values import TemplateError
 from pistage.core.plans.captions import Caption
 from pistage.core.plans.changes import with_exposed_secrets, without_caches
+from pistage.core.plans.env_files import names_schedule
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.languages import DEFAULTS, Language
-from pistage.core.plans.left_files import names_schedule
 from pistage.core.plans.plan import Network, Plan, Task, Volume
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.repositories.commits import DIRECTORY, Commit
@@ -307,7 +307,7 @@ class _Planner:
 
     def _list_changes(self, documents: Mapping[MapNode, OtherTool], report: DocumentReport) -> None:
         """Report all that pipelines of other tools have to change."""
-        from pistage.core.definition.other_tools.porting import draft_of  # noqa: PLC0415 - definitions do not need it
+        from pistage.core.definition.importers.porting import draft_of  # noqa: PLC0415 - definitions do not need it
 
         self.renderer.is_strict = self.library.is_strict = False
         self.lint_report.findings_max = PORTING_FINDINGS_MAX

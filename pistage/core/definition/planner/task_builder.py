@@ -10,15 +10,15 @@ from pistage.core import limits
 from pistage.core.definition.document.findings import DocumentReport, StopError
 from pistage.core.definition.keys.settings import SharedSettings
 from pistage.core.definition.readers.agent_labels import LateConstraint
-from pistage.core.definition.readers.kept_files import late_patterns
-from pistage.core.definition.templates.late_templates import LateString
+from pistage.core.definition.readers.artifacts_and_caches import late_patterns
+from pistage.core.definition.templates.runtime_expressions import LateString
 from pistage.core.demand import constraint_text
 from pistage.core.plans.approvals import Approval
-from pistage.core.plans.environment import bytes_of, omitted_parameters, oversized_arguments, variable_of
+from pistage.core.plans.artifacts_and_caches import Cache
+from pistage.core.plans.env_vars import bytes_of, omitted_parameters, oversized_arguments, variable_of
 from pistage.core.plans.git import Checkout
-from pistage.core.plans.kept_files import Cache
-from pistage.core.plans.late_values import LateKind, LateText, LateValue, Matrix
 from pistage.core.plans.plan import Constraint, Context, Parameter, RegistryAuth, Retry, Service, Step, Task, Workspace
+from pistage.core.plans.runtime_expressions import LateKind, LateText, LateValue, Matrix
 from pistage.core.plans.service_steps import service_step
 from pistage.core.plans.shared_parameters import SharedParameters, size_of
 from pistage.core.values.nodes import SourcePosition, shortened

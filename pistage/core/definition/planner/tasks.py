@@ -9,23 +9,23 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.planner.admission import admit_to_run, refuse_added_lines, with_text_inputs
+from pistage.core.definition.planner.call_sites import Use
 from pistage.core.definition.planner.container_checks import check_containers
 from pistage.core.definition.planner.expansion import Expander, matrix_of
 from pistage.core.definition.planner.graph import needs_of
 from pistage.core.definition.planner.image_warnings import check_clone_is_seen, check_image_is_used
+from pistage.core.definition.planner.input_validation import admit_to_run, refuse_added_lines, with_text_inputs
 from pistage.core.definition.planner.isolation import with_isolation_checked
 from pistage.core.definition.planner.order_warnings import check_indentation, check_that_they_wait
 from pistage.core.definition.planner.plan_parts import PlanParts
 from pistage.core.definition.planner.plan_size import Counter
 from pistage.core.definition.planner.reservation import reservation_of
 from pistage.core.definition.planner.task_builder import Budget, TaskBuilder
-from pistage.core.definition.planner.uses import Use
+from pistage.core.definition.readers.artifacts_and_caches import FilesReader, names_of_artifacts
 from pistage.core.definition.readers.captions import caption_field
 from pistage.core.definition.readers.concurrency import concurrency_field
 from pistage.core.definition.readers.conditions import ConditionResult, evaluate_effects, evaluate_when
 from pistage.core.definition.readers.images import check_images_in_use
-from pistage.core.definition.readers.kept_files import FilesReader, names_of_artifacts
 from pistage.core.definition.readers.matrix import names_in_matrix, versions_in_matrix
 from pistage.core.definition.readers.outputs import input_of
 from pistage.core.definition.readers.retries import WITHOUT_FAILURES, check_growth
@@ -35,14 +35,14 @@ from pistage.core.definition.repository.filters import ChangedFiles
 from pistage.core.definition.repository.reuse import with_reuse
 from pistage.core.definition.source.library import Library
 from pistage.core.definition.source.parsing import Definition, GroupSource
-from pistage.core.definition.templates.late_templates import LATE_NAMES, LateNames, names_of_group
 from pistage.core.definition.templates.rendering import Renderer, Special
+from pistage.core.definition.templates.runtime_expressions import LATE_NAMES, LateNames, names_of_group
 from pistage.core.definition.templates.scope import Scope
+from pistage.core.plans.env_files import names_env
 from pistage.core.plans.fingerprints import WHOLE_FILE
 from pistage.core.plans.git import Checkout, GitEvent
-from pistage.core.plans.late_values import LateKind, LateValue, Matrix
-from pistage.core.plans.left_files import names_env
 from pistage.core.plans.plan import Compat, Concurrency, Retry, SequenceBlock, Task, When
+from pistage.core.plans.runtime_expressions import LateKind, LateValue, Matrix
 from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT
 from pistage.value import replace
 

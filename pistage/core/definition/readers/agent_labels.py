@@ -7,9 +7,9 @@ from pistage.core.definition.document.declaration import Schema
 from pistage.core.definition.document.fields import text_field, wrong_kind
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.units import LABEL, constraint_of, constraints_in, is_label, is_label_value
-from pistage.core.definition.templates.late_templates import LateString, late_structure
-from pistage.core.plans.late_values import LateText
+from pistage.core.definition.templates.runtime_expressions import LateString, late_structure
 from pistage.core.plans.plan import Constraint
+from pistage.core.plans.runtime_expressions import LateText
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, below, is_true, shortened
 from pistage.core.values.scalars import ScalarKind
 from pistage.value import Frozen

@@ -14,7 +14,7 @@ from pistage.core.definition.document.fields import boolean_field, measure_field
 from pistage.core.definition.document.findings import DocumentReport, LintReport
 from pistage.core.definition.document.unknown_keys import explain_unknown_key
 from pistage.core.definition.inputs import Inputs, check_inputs, inputs_field
-from pistage.core.definition.templates.late_templates import MATRIX, LateString, paths_read_by
+from pistage.core.definition.templates.runtime_expressions import MATRIX, LateString, paths_read_by
 from pistage.core.definition.templates.values import Fuel, text_of, value_of
 from pistage.core.plans.approvals import Approval
 from pistage.core.values.durations import DURATION, seconds_of

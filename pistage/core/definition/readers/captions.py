@@ -11,7 +11,7 @@ from pistage.core.definition.templates.scope import GIVEN_TO_RUN, Scope
 from pistage.core.definition.templates.secret_values import FROM_SECRET
 from pistage.core.definition.templates.values import Fuel, TemplateError, Value, text_of
 from pistage.core.plans.captions import Caption, caption_of
-from pistage.core.plans.environment import variable_of
+from pistage.core.plans.env_vars import variable_of
 from pistage.core.plans.plan import Task
 from pistage.core.plans.secrets import SECRET_GIVEN
 from pistage.core.values.nodes import Node, ScalarNode

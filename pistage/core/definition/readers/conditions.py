@@ -7,9 +7,9 @@ from functools import partial
 from pistage.core.definition.document.fields import wrong_kind
 from pistage.core.definition.document.findings import DocumentReport, LintReport
 from pistage.core.definition.document.foreign_hints import hint_for_condition
-from pistage.core.definition.readers.late_evaluation import as_when
-from pistage.core.definition.templates.late_templates import LateString
+from pistage.core.definition.readers.runtime_expressions import as_when
 from pistage.core.definition.templates.rendering import Renderer, Special
+from pistage.core.definition.templates.runtime_expressions import LateString
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.definition.templates.template import is_template
 from pistage.core.definition.templates.values import Expression, Value, is_truthy

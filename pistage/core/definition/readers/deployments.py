@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pistage.core.definition.document.fields import text_field
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.templates.late_templates import LateString
+from pistage.core.definition.templates.runtime_expressions import LateString
 from pistage.core.repositories.environments import ENVIRONMENT_NAMES, is_environment_name
 from pistage.core.values.nodes import Node, shortened
 

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 
 from pistage.core.definition.document.fields import text_field, wrong_kind
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.templates.late_templates import LateString
+from pistage.core.definition.templates.runtime_expressions import LateString
 from pistage.core.plans.alphabets import Alphabet
 from pistage.core.plans.plan import Task
 from pistage.core.values.nodes import MapNode, Node, ScalarNode, SourcePosition, shortened

@@ -20,14 +20,14 @@ from pistage.core.definition.document.fields import (
 )
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.units import is_environment_name
-from pistage.core.definition.templates.late_templates import LateString, late_structure
 from pistage.core.definition.templates.rendering import Renderer, Special
+from pistage.core.definition.templates.runtime_expressions import LateString, late_structure
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.definition.templates.template import has_template, is_template
 from pistage.core.definition.templates.values import Fuel, Value, text_of
-from pistage.core.plans.late_values import LateKind, LateValue, Matrix
-from pistage.core.plans.left_files import NAME
+from pistage.core.plans.env_files import NAME
 from pistage.core.plans.resolved_tasks import texts_of
+from pistage.core.plans.runtime_expressions import LateKind, LateValue, Matrix
 from pistage.core.values.json_writer import dumps
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, below, shortened
 from pistage.core.values.parameters import loads

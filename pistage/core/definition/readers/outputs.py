@@ -12,8 +12,8 @@ from pistage.core.definition.document.fields import text_field, wrong_kind
 from pistage.core.definition.document.findings import DocumentReport, LintReport
 from pistage.core.definition.inputs import Domain, Input, InputType, inputs_field, value_in
 from pistage.core.definition.templates.values import Fuel, Value, json_of, value_of
-from pistage.core.plans.late_values import Output
-from pistage.core.plans.left_files import NAME, text_of
+from pistage.core.plans.env_files import NAME, text_of
+from pistage.core.plans.runtime_expressions import Output
 from pistage.core.values.json_reader import read_json
 from pistage.core.values.json_writer import dumps
 from pistage.core.values.nodes import (

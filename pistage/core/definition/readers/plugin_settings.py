@@ -10,11 +10,11 @@ from typing import Final
 
 from pistage.core.definition.document.fields import map_field
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.readers.environment import is_variable
-from pistage.core.definition.readers.late_evaluation import as_setting
+from pistage.core.definition.readers.env_vars import is_variable
+from pistage.core.definition.readers.runtime_expressions import as_setting
 from pistage.core.definition.readers.secrets import secret_field
-from pistage.core.definition.templates.late_templates import LateString, late_structure
 from pistage.core.definition.templates.rendering import Renderer, Special
+from pistage.core.definition.templates.runtime_expressions import LateString, late_structure
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.definition.templates.secret_values import FROM_SECRET, HIDDEN, SecretText
 from pistage.core.definition.templates.values import Fuel, TemplateError, Value, setting_of, text_of

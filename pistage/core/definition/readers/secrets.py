@@ -11,7 +11,7 @@ from pistage.core.definition.document import schemas
 from pistage.core.definition.document.declaration import KeySpec, Schema, level_of
 from pistage.core.definition.document.fields import check_keys, choice_field, map_field, text_field
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.readers.environment import is_variable, variables_schema
+from pistage.core.definition.readers.env_vars import is_variable, variables_schema
 from pistage.core.plans.plan import StepSecret
 from pistage.core.plans.secrets import ID_TOKEN, SECRET_NAME
 from pistage.core.values.nodes import MapNode, Node, ScalarNode, is_null, shortened

@@ -23,7 +23,7 @@ from pistage.core.definition.document.fields import (
     words_field,
 )
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.readers.environment import environment_field, variables_schema
+from pistage.core.definition.readers.env_vars import environment_field, variables_schema
 from pistage.core.definition.readers.images import image_field
 from pistage.core.definition.readers.resources import RESOURCES, resources_field, shm_size_field
 from pistage.core.definition.readers.secrets import secrets_field, secrets_schema

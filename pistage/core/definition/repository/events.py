@@ -10,7 +10,7 @@ from pistage.core.definition.document import schemas
 from pistage.core.definition.document.declaration import NOTE, KeySpec, Schema, level_of
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.tasks_key import tasks_key_of
-from pistage.core.definition.readers.reactions import ON
+from pistage.core.definition.readers.failure_hooks import ON
 from pistage.core.definition.repository.filters import (
     ChangedFiles,
     NameFilter,

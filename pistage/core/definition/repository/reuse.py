@@ -10,8 +10,8 @@ from pistage.core.definition.document import schemas
 from pistage.core.definition.document.declaration import KeySpec, Schema, level_of
 from pistage.core.definition.document.fields import check_keys, wrong_kind
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.readers.kept_files import lasting_field
-from pistage.core.definition.repository.dead_filters import check_paths
+from pistage.core.definition.readers.artifacts_and_caches import lasting_field
+from pistage.core.definition.repository.filter_warnings import check_paths
 from pistage.core.definition.repository.filters import paths_field, patterns_schema
 from pistage.core.definition.templates.template import is_template
 from pistage.core.paths.filters import expression_of_list

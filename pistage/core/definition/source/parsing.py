@@ -26,12 +26,12 @@ from pistage.core.definition.keys.levels import COMMANDS, DEFINITION, GROUP, HOM
 from pistage.core.definition.readers.outputs import outputs_field
 from pistage.core.definition.readers.scripts import check_script
 from pistage.core.definition.readers.shells import ShellAsked, shell_asked_in
-from pistage.core.definition.repository.dead_filters import check_events, check_paths
 from pistage.core.definition.repository.events import Events, events_field, parts_of_on
 from pistage.core.definition.repository.files import names_a_file, one_spelling
+from pistage.core.definition.repository.filter_warnings import check_events, check_paths
 from pistage.core.definition.repository.filters import NameFilter, paths_field
 from pistage.core.definition.source.shell_warnings import check_shell_text
-from pistage.core.plans.late_values import Output
+from pistage.core.plans.runtime_expressions import Output
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, below, is_null, shortened
 from pistage.value import Frozen, field, replace
 

@@ -11,7 +11,7 @@ from jinja2 import nodes
 
 from pistage.core.definition.templates.expressions import QUOTED_TEXT, is_path, paths_of, walk
 from pistage.core.definition.templates.git_values import GIT, has_facts
-from pistage.core.definition.templates.late_templates import MATRIX
+from pistage.core.definition.templates.runtime_expressions import MATRIX
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.plans.git import BRANCHES, TAGS, GitEvent
 from pistage.core.plans.plan import When

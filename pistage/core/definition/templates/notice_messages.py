@@ -10,8 +10,8 @@ from typing import Final
 
 from pistage.core import codec, limits
 from pistage.core.definition.templates.chats import payload_of
+from pistage.core.definition.templates.notice_summaries import message_of
 from pistage.core.definition.templates.notice_templates import FUEL_BYTES, rendered_body, unknown_field_in
-from pistage.core.definition.templates.notice_words import message_of
 from pistage.core.definition.templates.template import parse_template
 from pistage.core.definition.templates.values import Fuel, TemplateError
 from pistage.core.notices import NoticeFormat, Receiver

@@ -9,7 +9,7 @@ from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.names import problem_of_name
 from pistage.core.definition.templates.scope import GIVEN_TO_RUN, Scope
 from pistage.core.definition.templates.values import Boolean, Number, TemplateError, Value
-from pistage.core.plans.environment import variable_of
+from pistage.core.plans.env_vars import variable_of
 from pistage.core.values.nodes import MapNode, SourcePosition, shortened
 
 

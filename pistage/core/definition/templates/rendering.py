@@ -17,8 +17,8 @@ from pistage.core.definition.templates.git_values import (
     how_scripts_read_text,
     problems_of_facts,
 )
-from pistage.core.definition.templates.input_texts import chooses_code, input_texts_in, problem_of_text
-from pistage.core.definition.templates.late_templates import (
+from pistage.core.definition.templates.parameter_checks import check_names
+from pistage.core.definition.templates.runtime_expressions import (
     LATE_NAMES,
     WHERE,
     LateString,
@@ -26,7 +26,6 @@ from pistage.core.definition.templates.late_templates import (
     late_string,
     problems_of,
 )
-from pistage.core.definition.templates.parameter_checks import check_names
 from pistage.core.definition.templates.schedule_values import (
     SCHEDULE,
     SCHEDULE_HINT,
@@ -36,7 +35,7 @@ from pistage.core.definition.templates.schedule_values import (
     schedule_parameter,
 )
 from pistage.core.definition.templates.scope import Scope, ScopedParameter, secret_texts_in
-from pistage.core.definition.templates.script_checks import ScriptChecks
+from pistage.core.definition.templates.script_injection import ScriptChecks
 from pistage.core.definition.templates.secret_templates import text_with_secrets
 from pistage.core.definition.templates.secret_values import (
     FROM_SECRET,
@@ -54,8 +53,9 @@ from pistage.core.definition.templates.template import (
     render,
     value_of_expression,
 )
+from pistage.core.definition.templates.untrusted_inputs import chooses_code, input_texts_in, problem_of_text
 from pistage.core.definition.templates.values import RAW_HINT, Fuel, TemplateError, Value, scalar_value, text_of
-from pistage.core.plans.environment import variable_of
+from pistage.core.plans.env_vars import variable_of
 from pistage.core.plans.plan import Parameter, Step
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.values.nodes import (

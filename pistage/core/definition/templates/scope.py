@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum, auto
 
-from pistage.core.definition.templates.late_templates import LATE_NAMES, LateNames, LateString
+from pistage.core.definition.templates.runtime_expressions import LATE_NAMES, LateNames, LateString
 from pistage.core.definition.templates.secret_values import SecretText
 from pistage.core.definition.templates.values import Value
 from pistage.value import Frozen, field, replace

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from pistage.core.definition.templates.late_templates import LateString, late_structure
+from pistage.core.definition.templates.runtime_expressions import LateString, late_structure
 from pistage.core.definition.templates.secret_values import SecretStructure, SecretText, secrets_inside, unpacked
 from pistage.core.definition.templates.template import Template, render, value_of_expression
 from pistage.core.definition.templates.values import Fuel, TemplateError, Value, text_of

@@ -6,9 +6,9 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, Self
 
-from pistage.core.definition.templates.late_templates import LateString, late_structure
+from pistage.core.definition.templates.runtime_expressions import LateString, late_structure
 from pistage.core.definition.templates.values import Fuel, Value, text_of
-from pistage.core.plans.environment import variable_of
+from pistage.core.plans.env_vars import variable_of
 from pistage.core.plans.plan import Parameter, Step, StepSecret
 from pistage.core.plans.secrets import SECRET_GIVEN, SECRET_NAME
 from pistage.core.values.json_writer import dumps

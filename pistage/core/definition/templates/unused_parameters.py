@@ -9,7 +9,7 @@ from typing import Final
 from pistage.core import limits
 from pistage.core.definition.templates.rendering import Renderer
 from pistage.core.definition.templates.template import is_template
-from pistage.core.plans.environment import PARAMETER_PREFIX, variable_of
+from pistage.core.plans.env_vars import PARAMETER_PREFIX, variable_of
 from pistage.core.plans.plan import When
 from pistage.core.values.nodes import (
     NOT_IN_THE_DOCUMENT,

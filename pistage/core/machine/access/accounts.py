@@ -11,7 +11,7 @@ from pistage.core import limits
 from pistage.core.access import CLUSTER, Account, Role, refuse_bad_user_name
 from pistage.core.commands import versions
 from pistage.core.machine import meta
-from pistage.core.machine.access import group_lapse, owners, rows, walls
+from pistage.core.machine.access import group_expiry, owners, project_isolation, rows
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import AccessChange, Transaction
 from pistage.errors import Code, PistageError
@@ -101,7 +101,7 @@ def add_user(tx: Transaction, command: c.AddUser) -> bool:
     tx.db.execute(_ADD_USER, (*about, command.password, command.request_key))
     if command.subject is not None:
         set_subject(tx, command.name, command.subject)
-    walls.raise_walls(tx)
+    project_isolation.raise_walls(tx)
     rows.announce_account(tx, command.name)
     return True
 
@@ -183,7 +183,7 @@ def _create_token(tx: Transaction, command: c.CreateToken) -> int:
         raise PistageError(Code.CONFLICT, message, hint="revoke some: pistage token rm ID")
     if tx.db.execute("SELECT 1 FROM token WHERE digest = ? OR id = ?", (command.digest, command.id)).fetchone():
         raise PistageError(Code.CONFLICT, "there is such a token already", hint="try again")
-    ends_at = group_lapse.token_end(tx.db, user, command.project, command.ends_at)
+    ends_at = group_expiry.token_end(tx.db, user, command.project, command.ends_at)
     scope = (user, command.project, command.role)
     about = (command.owner, tx.at, ends_at, command.name, json.dumps(command.known_by))
     tx.db.execute(_CREATE_TOKEN, (command.digest, command.id, *scope, *about))

@@ -10,11 +10,10 @@ from typing import Any
 from pistage.core import codec
 from pistage.core import commands as c
 from pistage.core.changes import AgentChanged, AgentRemoved
-from pistage.core.machine import meta
-from pistage.core.machine.environments import deployments
+from pistage.core.machine import deployments, meta
 from pistage.core.machine.outcome import TaskKey, Transaction
-from pistage.core.machine.placement import one_task
-from pistage.core.machine.placement.gangs import GANG_AGENT, IS_NEEDED
+from pistage.core.machine.placement import one_task_agents
+from pistage.core.machine.placement.colocation import GANG_AGENT, IS_NEEDED
 from pistage.core.machine.runs import attempts, holds, states
 from pistage.core.model import AgentInfo, Result, State
 from pistage.core.plans.plan import FailureClass
@@ -153,7 +152,7 @@ def remove(tx: Transaction, command: c.RemoveAgent) -> dict[str, object]:
     if live or not command.keeps_gangs:
         _lose_attempts(tx, command.agent_id, f"agent {row[0]} was removed")
     tx.db.execute("DELETE FROM agent WHERE id = ?", (command.agent_id,))
-    one_task.revoke(tx.db, command.agent_id, tx.at)
+    one_task_agents.revoke(tx.db, command.agent_id, tx.at)
     meta.put(tx.db, {_EPOCHS_GONE: str(max(row[1], int(meta.get(tx.db, _EPOCHS_GONE) or 0)))})
     tx.changes.append(AgentRemoved(command.agent_id))
     return {"lost": live}
@@ -161,7 +160,7 @@ def remove(tx: Transaction, command: c.RemoveAgent) -> dict[str, object]:
 
 #: Agents as the scheduler knows them.
 AGENTS = f"""
-SELECT info, epoch, state, is_draining, drain_until, reason, projects, {one_task.ONCE}
+SELECT info, epoch, state, is_draining, drain_until, reason, projects, {one_task_agents.ONCE}
 FROM agent LEFT JOIN agent_projects ON agent_projects.agent_id = agent.id
 """
 

@@ -9,13 +9,12 @@ from typing import Final
 
 from pistage.core import codec
 from pistage.core.commands import CancelRun, DropOutput
-from pistage.core.machine import meta
+from pistage.core.machine import deployments, meta
 from pistage.core.machine.commit_statuses import IS_AT_HEAD
-from pistage.core.machine.environments import deployments
 from pistage.core.machine.outcome import Transaction
-from pistage.core.machine.placement import one_task
-from pistage.core.machine.runs import attempts, cancellation, legs, outputs, stored_bytes
-from pistage.core.machine.times import backfill_rows
+from pistage.core.machine.placement import one_task_agents
+from pistage.core.machine.runs import attempts, cancellation, logs, matrix, stored_bytes
+from pistage.core.machine.schedule_history import backfill_rows
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, Task
 from pistage.core.retention import Drop
@@ -35,7 +34,7 @@ SELECT id FROM run WHERE finished_at IS NULL AND (? OR EXISTS (
 ORDER BY id DESC
 """
 _RUNNING: Final = f"""
-SELECT task.attempt_id, {legs.SPEC} FROM task JOIN attempt ON attempt.id = task.attempt_id
+SELECT task.attempt_id, {matrix.SPEC} FROM task JOIN attempt ON attempt.id = task.attempt_id
 WHERE task.state = 'running' AND attempt.state IN ('queued', 'running') ORDER BY task.attempt_id
 """
 _REUSING: Final = """
@@ -57,7 +56,7 @@ def begin_again(db: sqlite3.Connection, mark: RestoreMark, *, skipped: int) -> N
     """Mark a state that no master has open, and let its counters go on `skipped` above the highest of them."""
     meta.put(db, {meta.RESTORE: codec.to_json(RestoreMark, mark)})
     db.execute("DELETE FROM task_result WHERE key != ''")  # a later failure or `cache rm` may have removed any of them
-    one_task.spend_all(db)
+    one_task_agents.spend_all(db)
     if skipped:
         number = db.execute(_HIGHEST).fetchone()[0] + skipped
         meta.put(db, {meta.COUNTED_FROM: str(number), "epochs_gone": str(number)})
@@ -112,7 +111,7 @@ def forget_output(db: sqlite3.Connection, run_ids: Sequence[str]) -> None:
     # Runs that reuse another lose their output before it does.
     newest_first = sorted({*run_ids, *(one for (one,) in readers)}, reverse=True)
     drops = tuple(Drop(run_id=run_id, reason="it was removed while the backup was taken") for run_id in newest_first)
-    outputs.drop(Transaction(db, position.index, position.at), DropOutput(drops=drops))
+    logs.drop(Transaction(db, position.index, position.at), DropOutput(drops=drops))
 
 
 def forget_caches(db: sqlite3.Connection, bundles: Sequence[str]) -> None:

@@ -7,11 +7,10 @@ from typing import Final, NamedTuple
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
-from pistage.core.machine import meta
-from pistage.core.machine.environments import deployments
-from pistage.core.machine.environments.deployments import LAST_BEGUN, WAITING
+from pistage.core.machine import deployments, meta
+from pistage.core.machine.deployments import LAST_BEGUN, WAITING
 from pistage.core.machine.outcome import TaskKey, Transaction
-from pistage.core.machine.runs import approval_requests, cancellation, legs, states
+from pistage.core.machine.runs import approval_requests, cancellation, matrix, states
 from pistage.core.model import State
 from pistage.core.plans.dependents import dependents_of
 from pistage.core.repositories.environments import DeploymentState, EnvironmentRule
@@ -161,8 +160,8 @@ def _advance(tx: Transaction, own: _Deployment, verdict: c.DeploymentVerdict) ->
         return DeploymentState.CONFIRMING
     if own.state == DeploymentState.CONFIRMING:  # another deployment has ended the doubt
         tx.db.execute("DELETE FROM approval WHERE run_id = ? AND position = ?", key.id)
-    is_matrix = legs.is_matrix(tx, key)
-    if approval_requests.hold_back(tx, key, legs.next_of(tx, *key.id)[0] if is_matrix else key):
+    is_matrix = matrix.is_matrix(tx, key)
+    if approval_requests.hold_back(tx, key, matrix.next_of(tx, *key.id)[0] if is_matrix else key):
         return DeploymentState.ASKING
     if last is not None and last.state == DeploymentState.RUNNING:
         deployments.say(tx, key, _lock_text(last))

@@ -10,12 +10,12 @@ from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.commands import versions
 from pistage.core.cron.schedules import Schedule
-from pistage.core.machine import causes
+from pistage.core.machine import push_attribution
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories import heads
 from pistage.core.machine.repositories.rows import StoredRepository, repository_with_id
-from pistage.core.machine.times import former_schedules
+from pistage.core.machine.schedule_history import removed_schedules
 from pistage.core.machine.triggers import schedules
 from pistage.core.repositories.commits import ENDINGS, StoredCommit
 from pistage.core.repositories.pushes import Causes
@@ -101,17 +101,17 @@ def _put(
     spec = codec.to_json(Schedule, one.schedule)
     source = "" if command.commit is None else command.commit.content_of(one.file).decode(errors="replace")
     put = c.PutSchedules(since=command.since, project=project, owner=owner, definition=definition, schedules=(new,))
-    schedules.put(tx, put, former_schedules.identity_of(name, definition, spec, repository.id, source))
+    schedules.put(tx, put, removed_schedules.identity_of(name, definition, spec, repository.id, source))
     tx.db.execute(_MARK, (repository.id, one.file, repository.project, name))
     known[definition] = (name, spec)
 
 
 def _note_causes(tx: Transaction, repository: StoredRepository, commit: StoredCommit, changed: set[str]) -> None:
     """Who pushed the commit has set up the schedules that it has `changed`, unless they were there at first."""
-    own = causes.of_commit(tx.db, repository.id, commit.git.ref, commit.git.commit, tx.at)
+    own = push_attribution.of_commit(tx.db, repository.id, commit.git.ref, commit.git.commit, tx.at)
     for schedule_id, name, text in tx.db.execute(_CAUSES, (repository.id,)).fetchall():
         if name in changed or text is not None:
-            found = own if name in changed else causes.traced(tx.db, codec.from_json(Causes, text))
+            found = own if name in changed else push_attribution.traced(tx.db, codec.from_json(Causes, text))
             kept = codec.to_json(Causes, found) if found.at else None
             tx.db.execute("UPDATE schedule SET causes = ? WHERE id = ?", (kept, schedule_id))
 

@@ -10,9 +10,9 @@ from pistage.core.machine.access.owners import DependentKind
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.machine.repository_runs import APPROVAL_POSITION
-from pistage.core.machine.runs import cancellation, kept_files, late_tasks, starters, strangers
+from pistage.core.machine.runs import artifacts_and_caches, cancellation, initiators, runtime_expressions, untrusted
 from pistage.core.machine.runs.submissions import Origin, draft_of, make_runs
-from pistage.core.machine.triggers import makers
+from pistage.core.machine.triggers import owners
 from pistage.core.model import Starter, Trigger
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, GitFacts
@@ -40,7 +40,7 @@ def make_runs_of(
     if move.before not in {"", move.after}:
         _cancel_older(tx, repository, move)
     if not move.after:
-        kept_files.remove_caches_of(tx, repository.project, repository.id, move.ref)
+        artifacts_and_caches.remove_caches_of(tx, repository.project, repository.id, move.ref)
     for run in move.runs:
         _make(tx, repository, run, causes)
     return [run.run_id for run in move.runs]
@@ -67,20 +67,20 @@ def _make(tx: Transaction, repository: StoredRepository, run: c.FileRun, causes:
     if origin.needs_approval and plan.git is not None:
         plan = awaiting_approval(plan, _question(plan.git))
     trigger = (DependentKind.REPOSITORY, repository.name)
-    draft = makers.acting_for(tx, repository.project, repository.owner, draft_of(tx, plan), trigger)
+    draft = owners.acting_for(tx, repository.project, repository.owner, draft_of(tx, plan), trigger)
     try:
         make_runs(tx, origin, [(run.run_id, draft)])
     except PistageError as refusal:  # its concurrency group is full
-        draft = makers.refused(tx, draft, refusal.message)
+        draft = owners.refused(tx, draft, refusal.message)
         make_runs(tx, origin, [(run.run_id, draft)])
-    starters.note_causes(tx, run.run_id, causes)
+    initiators.note_causes(tx, run.run_id, causes)
     if repository.is_restored:
         cancellation.cancel(tx, c.CancelRun(run_id=run.run_id, owner="restore", reason=_RESTORED, is_final=True))
     elif (
         origin.needs_approval and draft.has_due_tasks
     ):  # ask at once, so that one decision finds all runs of the commit
         first = c.Resolution(run_id=run.run_id, position=APPROVAL_POSITION)
-        late_tasks.resolve(tx, c.ResolveTasks(resolutions=(first,)))
+        runtime_expressions.resolve(tx, c.ResolveTasks(resolutions=(first,)))
 
 
 def _question(git: GitFacts) -> str:
@@ -92,7 +92,7 @@ def _origin_of(repository: StoredRepository, run: c.FileRun) -> Origin:
     git = run.plan.git
     fork = git.pull_request if git is not None and git.is_of_fork else None
     if fork is not None:
-        stranger = strangers.of_pull_request(f"repository {repository.name}", fork.number)
+        stranger = untrusted.of_pull_request(f"repository {repository.name}", fork.number)
     else:
         stranger = f"{ref_text(git.ref)} of repository {repository.name}" if git and git.is_untrusted else None
     return Origin(

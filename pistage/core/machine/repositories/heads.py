@@ -8,13 +8,13 @@ from typing import Final, assert_never
 from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.commands import versions
-from pistage.core.machine import causes, commit_statuses, task_results
+from pistage.core.machine import commit_statuses, push_attribution, task_results
+from pistage.core.machine.changed_subjects import Subject
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories import identities
 from pistage.core.machine.repositories.head_runs import make_runs_of
 from pistage.core.machine.repositories.rows import StoredRepository, repository_with_id
-from pistage.core.machine.subjects import Subject
 from pistage.core.plans.git import BRANCHES, GitFacts, PullRequest
 from pistage.core.repositories.comparison import kind_of
 from pistage.core.repositories.pushes import Causes
@@ -100,8 +100,8 @@ def _causes_of(tx: Transaction, repository: StoredRepository, move: c.HeadMove) 
     if not move.after or command_version(tx.db) < versions.PUSHES_SINCE:
         return None
     if move.pull_request is None:
-        return causes.of_commit(tx.db, repository.id, move.ref, move.after, tx.at)
-    return causes.of_pull_request(tx.db, repository.id, move.pull_request, move.after, tx.at)
+        return push_attribution.of_commit(tx.db, repository.id, move.ref, move.after, tx.at)
+    return push_attribution.of_pull_request(tx.db, repository.id, move.pull_request, move.after, tx.at)
 
 
 def _put(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> None:

@@ -7,12 +7,11 @@ from typing import Final
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
-from pistage.core.machine import suspensions, task_results
-from pistage.core.machine.environments import deployments
+from pistage.core.machine import deployments, suspensions, task_results
+from pistage.core.machine.changed_subjects import Subject
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories.rows import RepositoryStanding, StoredRepository, repository_with_id
-from pistage.core.machine.runs import approval_requests, kept_files
-from pistage.core.machine.subjects import Subject
+from pistage.core.machine.runs import approval_requests, artifacts_and_caches
 from pistage.core.plans.git import BRANCHES
 from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.core.repositories.ref_rules import ref_text
@@ -60,7 +59,7 @@ def note_deletion(tx: Transaction, repository: StoredRepository, ref: str, at: i
     if at is None or tx.db.execute(_IS_NEWS, (repository.id, ref, at)).fetchone() is not None:
         suspensions.suspend(tx, repository.id, ref, f"{ref_text(ref)} was deleted or renamed")
         task_results.forget_reusable(tx, repository.id, ref)
-        kept_files.remove_caches_of(tx, repository.project, repository.id, ref)
+        artifacts_and_caches.remove_caches_of(tx, repository.project, repository.id, ref)
     tx.db.execute(_DELETED, (repository.id, ref, tx.at if at is None else at))
 
 

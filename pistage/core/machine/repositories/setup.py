@@ -8,12 +8,12 @@ from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.commands import versions
 from pistage.core.machine import commit_statuses, secrets, status_scopes
+from pistage.core.machine.changed_subjects import Subject
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories import file_schedules
-from pistage.core.machine.runs import kept_files
+from pistage.core.machine.runs import artifacts_and_caches
 from pistage.core.machine.shared_limits import SharedLimit
-from pistage.core.machine.subjects import Subject
 from pistage.core.machine.triggers import schedules
 from pistage.core.plans.secrets import SECRET_OF_FORGE, SECRET_OF_REPOSITORY, SecretRule
 from pistage.core.repositories.settings import Forge, Repository
@@ -140,7 +140,7 @@ def delete_repository(tx: Transaction, command: c.DeleteRepository) -> dict[str,
     file_schedules.delete_all(tx, known[0])
     for sql in _ROWS_OF_REPOSITORY:
         tx.db.execute(sql, tuple(known))
-    kept_files.remove_caches_of(tx, command.project, known[0])
+    artifacts_and_caches.remove_caches_of(tx, command.project, known[0])
     secrets.delete(tx, command.project, SECRET_OF_REPOSITORY + command.name)
     tx.subjects.append(Subject("repository", *key, is_gone=True))
     return {}

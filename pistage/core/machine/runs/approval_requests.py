@@ -17,11 +17,11 @@ from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import APPROVAL_POSITION
 from pistage.core.machine.runs import secret_versions
 from pistage.core.machine.runs.debug_marks import load_mark
-from pistage.core.machine.runs.starters import Starters, causes_of, note_causes, starters_of
+from pistage.core.machine.runs.initiators import Starters, causes_of, note_causes, starters_of
 from pistage.core.machine.strictness import is_strict
 from pistage.core.plans.approvals import Approval
-from pistage.core.plans.late_values import LateKind
 from pistage.core.plans.plan import Task
+from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.plans.secrets import SecretRule
 from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError

@@ -11,12 +11,12 @@ from pistage.core import codec
 from pistage.core import commands as c
 from pistage.core.approvals import ApprovalState, ApprovalTerms, Approver, approver_of, refusal_of
 from pistage.core.commands import versions
-from pistage.core.machine.access.group_lapse import as_approver
+from pistage.core.machine import deployments
+from pistage.core.machine.access.group_expiry import as_approver
 from pistage.core.machine.access.rows import account_of
-from pistage.core.machine.environments import deployments
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
-from pistage.core.machine.runs import approval_requests, cancellation, legs, secret_versions, states
+from pistage.core.machine.runs import approval_requests, cancellation, matrix, secret_versions, states
 from pistage.core.machine.strictness import is_strict
 from pistage.core.model import State
 from pistage.errors import Code, PistageError
@@ -151,7 +151,7 @@ def expire(tx: Transaction, command: c.ExpireApprovals) -> dict[str, object]:
 
 def _release(tx: Transaction, key: TaskKey) -> None:
     tx.db.execute("UPDATE task SET reason = '' WHERE run_id = ? AND position = ?", key.id)
-    if not deployments.note_approval(tx, key) and not legs.is_matrix(tx, key):
+    if not deployments.note_approval(tx, key) and not matrix.is_matrix(tx, key):
         states.release_task(tx, key)
     states.settle(tx, key.run_id)  # which queues legs
 

@@ -7,13 +7,13 @@ import sqlite3
 
 from pistage.core import commands as c
 from pistage.core.changes import AttemptBegun
-from pistage.core.machine.access.walls import has_walls
+from pistage.core.machine.access.project_isolation import has_walls
 from pistage.core.machine.outcome import SendAssignment, Transaction
-from pistage.core.machine.placement import one_task
-from pistage.core.machine.placement.gangs import GANG_AGENT
+from pistage.core.machine.placement import one_task_agents
+from pistage.core.machine.placement.colocation import GANG_AGENT
 from pistage.core.machine.runs import states
-from pistage.core.machine.runs.project_rooms import ProjectRoom
-from pistage.core.machine.runs.strangers import IS_APART
+from pistage.core.machine.runs.project_quotas import ProjectRoom
+from pistage.core.machine.runs.untrusted import IS_APART
 from pistage.core.model import State
 from pistage.errors import Code, PistageError
 
@@ -30,7 +30,8 @@ WHERE attempt.agent_id = ? AND attempt.state IN ('queued', 'running')
 """
 _AGENT = "SELECT epoch, state, is_draining, cpus_milli, memory_bytes, gpus, slots FROM agent WHERE id = ?"
 _GRANTED = f"""
-SELECT (SELECT projects FROM agent_projects WHERE agent_id = ?1), (SELECT {one_task.ONCE} FROM agent WHERE id = ?1)
+SELECT (SELECT projects FROM agent_projects WHERE agent_id = ?1),
+       (SELECT {one_task_agents.ONCE} FROM agent WHERE id = ?1)
 """
 _IN_GROUP = "SELECT COUNT(*) FROM run WHERE concurrency = ? AND state = 'running'"
 _IN_QUEUE = f"""
@@ -84,7 +85,7 @@ class _Room:
         self._used = [used + want for used, want in zip(self._used, (*wanted, 1), strict=True)]
         if self.once == "fresh":
             self.once = "spent"
-            one_task.spend(self._db, self._agent_id)
+            one_task_agents.spend(self._db, self._agent_id)
 
 
 def _assign(

@@ -13,12 +13,12 @@ from pistage.core import demand as demands
 from pistage.core.attempt_events import ImageResolved
 from pistage.core.changes import AttemptEnded
 from pistage.core.commands import versions
-from pistage.core.machine import task_results
-from pistage.core.machine.health import timings
+from pistage.core.machine import task_results, timings
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import SeekPlace, TaskKey, Transaction
-from pistage.core.machine.placement import images, returns
-from pistage.core.machine.runs import cancellation, debug_marks, holds, kept_files, legs, queued_tasks, states
+from pistage.core.machine.placement import images, returned_attempts
+from pistage.core.machine.runs import artifacts_and_caches, cancellation, debug_marks, holds, queued_tasks, states
+from pistage.core.machine.runs import matrix as legs
 from pistage.core.machine.runs.cancellation import CANCEL_REASON
 from pistage.core.model import Result, State, StreamEnd, check_transition
 from pistage.core.plans.changes import with_more_memory
@@ -70,9 +70,9 @@ def _take(tx: Transaction, event: c.AttemptEvent, *, run_id: str, task: str) -> 
         case c.StepFinished():
             _finish_step(tx, event, run_id, task)
         case c.ArtifactStored():
-            kept_files.store_artifact(tx, event, run_id=run_id, task=task)
+            artifacts_and_caches.store_artifact(tx, event, run_id=run_id, task=task)
         case c.CacheStored():
-            kept_files.store_cache(tx, event, run_id=run_id)
+            artifacts_and_caches.store_cache(tx, event, run_id=run_id)
         case c.Finished():
             _finish(tx, event, run_id, task)
         case _:
@@ -209,7 +209,7 @@ def end(
         task_results.note_attempt(tx, key, result.state, observed)
     _close(tx, attempt_id, result, at or tx.at)
     counted: dict[str, int] = json.loads(failures)
-    if is_returned and (times := returns.take_back(tx, key, attempt_id, result)) is not None:
+    if is_returned and (times := returned_attempts.take_back(tx, key, attempt_id, result)) is not None:
         if cancel_reason is None:
             ready_at, not_before = times
             _queue_again(tx, key, counted, attempt_id=attempt_id, result=result, ready_at=ready_at, is_returned=True)

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from pistage.core.commands import versions
-from pistage.core.machine.runs.legs import SPEC
+from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.machine.unaccepted_actions import UNACCEPTED, reaching
 from pistage.core.plans.secrets import secret_uses_of
 from pistage.value import Frozen

@@ -15,7 +15,7 @@ from pistage.core import limits
 from pistage.core.commands import versions
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import CancelAttempt, TaskKey, Transaction
-from pistage.core.machine.runs.legs import SPEC
+from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.machine.runs.states import end_task, settle
 from pistage.core.model import State
 from pistage.core.plans.dependents import dependents_of

@@ -8,7 +8,7 @@ from typing import Final
 from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.approvals import ApprovalTerms
-from pistage.core.debugged import DebugMark, mark_in
+from pistage.core.debug_marks import DebugMark, mark_in
 from pistage.core.machine.outcome import Transaction
 from pistage.core.plans.plan import Task
 from pistage.errors import Code, PistageError

@@ -6,11 +6,10 @@ from typing import Final
 
 from pistage.core import commands as c
 from pistage.core import limits
-from pistage.core.machine import commit_statuses
-from pistage.core.machine.environments import deployments
+from pistage.core.machine import commit_statuses, deployments
+from pistage.core.machine.changed_subjects import Subject
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import stored_bytes
-from pistage.core.machine.subjects import Subject
 from pistage.core.model import State
 from pistage.core.retention import REMOVALS_KNOWN_MS
 

@@ -8,13 +8,12 @@ import shlex
 from pistage.core import codec
 from pistage.core import commands as c
 from pistage.core import demand as demands
-from pistage.core.machine import commit_statuses, task_results
-from pistage.core.machine.environments import deployments
+from pistage.core.machine import commit_statuses, deployments, task_results
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import ref_of
-from pistage.core.machine.runs import approval_requests, concurrency, debug_marks, states, strangers
+from pistage.core.machine.runs import approval_requests, concurrency, debug_marks, states, untrusted
 from pistage.core.machine.runs.submissions import earlier_answer, remember_answer, take_numbers
-from pistage.core.machine.times import results
+from pistage.core.machine.schedule_history import schedule_results
 from pistage.core.model import Starter, State, Trigger
 from pistage.core.plans.dependents import dependents_of
 from pistage.core.plans.plan import Plan, Task
@@ -107,9 +106,9 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
             f"{name}#{old_number} has nothing to try again: {plan.refusal}",
             hint=f"once that is mended: {again}",
         )
-    stranger = strangers.stranger_of(tx, is_untrusted=bool(is_untrusted), known=stranger, run_id=command.retry_of)
-    space = strangers.group_space(project, stranger, repository_id)
-    results.refuse_if_running(tx, plan.scheduled)
+    stranger = untrusted.stranger_of(tx, is_untrusted=bool(is_untrusted), known=stranger, run_id=command.retry_of)
+    space = untrusted.group_space(project, stranger, repository_id)
+    schedule_results.refuse_if_running(tx, plan.scheduled)
     concurrency.refuse_if_full(tx, space, [plan.concurrency])
     number = take_numbers(tx, project, name, 1)
     depth = codec.from_json(Trigger, started_by).depth  # a retry must not reset the length of a chain of runs
@@ -127,7 +126,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     tx.record(command.run_id, "run_submitted", name=name, number=number, owner=command.owner, retry_of=command.retry_of)
     commit_statuses.claim(tx, project, command.run_id, plan.git, is_retry=True)
     task_results.note_run(tx, command.run_id, plan, retry_of=command.retry_of)
-    results.note_run(tx, command.run_id, plan, retry_of=command.retry_of)
+    schedule_results.note_run(tx, command.run_id, plan, retry_of=command.retry_of)
     _keep(tx, command, f"kept from {name}#{old_number}")
     _skip_beside_rollback(tx, *deployments.note_retry(tx, command))
     states.settle(tx, command.run_id)
@@ -153,7 +152,7 @@ def _skip_beside_rollback(tx: Transaction, rollback: TaskKey | None, others: lis
 
 def _confine(tx: Transaction, project: str, run_id: str, head: Plan) -> None:
     """Take from the retry of a stranger's file what has been closed since its first run."""
-    head, notes = strangers.confined(tx.db, project, head)
+    head, notes = untrusted.confined(tx.db, project, head)
     if notes:
         confined = (codec.to_json(Plan, head), head.queue, codec.canonical_json(notes), run_id)
         tx.db.execute("UPDATE run SET plan = ?, queue = ?, notes = ? WHERE id = ?", confined)

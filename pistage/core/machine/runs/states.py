@@ -9,17 +9,15 @@ from typing import NamedTuple
 from pistage.core import commands as c
 from pistage.core.changes import RunBegun, RunEnded, RunReprioritised, TaskUnqueued
 from pistage.core.commands import versions
-from pistage.core.machine import commit_statuses, idle_time, notices
-from pistage.core.machine.environments import deployments
-from pistage.core.machine.health import empty_runs
+from pistage.core.machine import commit_statuses, deployments, idle_time, notices
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import ReleaseRun, TaskKey, Transaction
 from pistage.core.machine.repository_runs import APPROVAL_POSITION
-from pistage.core.machine.runs import approval_requests, legs, outputs, queued_tasks, stored_bytes
+from pistage.core.machine.runs import approval_requests, empty_runs, logs, matrix, queued_tasks, stored_bytes
 from pistage.core.machine.runs.dependencies import PendingTask, run_state, transitions_of
 from pistage.core.machine.runs.due_afters import mark_due_afters
-from pistage.core.machine.runs.strangers import BEGUN
-from pistage.core.machine.times import results
+from pistage.core.machine.runs.untrusted import BEGUN
+from pistage.core.machine.schedule_history import schedule_results
 from pistage.core.model import State, check_transition
 from pistage.core.plans.plan import When
 from pistage.errors import Code, PistageError
@@ -146,9 +144,9 @@ def _state_for_others(state: State, may_fail: int | None) -> State:
 
 def _settle_matrix(tx: Transaction, key: TaskKey, may_fail: int | None) -> State:
     """End a matrix whose legs have all ended, or queue those for which there is room; its state for others."""
-    ended = legs.end_of(tx, key)
+    ended = matrix.end_of(tx, key)
     if ended is None:
-        due = legs.next_of(tx, key.run_id, key.position)
+        due = matrix.next_of(tx, key.run_id, key.position)
         if due and not deployments.hold_back(tx, key) and not approval_requests.hold_back(tx, key, due[0]):
             for leg in due:
                 queue_task(tx, leg)
@@ -222,7 +220,7 @@ SELECT name FROM task WHERE run_id = ? AND state IN ('failed', 'lost') AND may_f
 def move_run(tx: Transaction, run_id: str, old: State, new: State, reason: str = "") -> None:
     """Change the state of a run. At its end, also release its agents, due definitions and notices."""
     check_transition(f"run {run_id}", old, new)
-    output_bytes = outputs.kept_bytes(tx.db, run_id) if new.is_terminal else None
+    output_bytes = logs.kept_bytes(tx.db, run_id) if new.is_terminal else None
     has_time = tx.db.execute(
         "UPDATE run SET state = ?, reason = ?, started_at = CASE WHEN ? THEN ? ELSE started_at END,"
         " finished_at = CASE WHEN ? THEN ? ELSE finished_at END, output_bytes = ? WHERE id = ? AND state = ?"
@@ -240,7 +238,7 @@ def move_run(tx: Transaction, run_id: str, old: State, new: State, reason: str =
         tx.record(run_id, "run_finished", state=new, reason=reason)
         afters = mark_due_afters(tx, run_id)
         if has_time != [(0,)]:
-            results.run_ended(tx, run_id, new, afters)
+            schedule_results.run_ended(tx, run_id, new, afters)
         agents = tx.db.execute(
             "SELECT DISTINCT agent_id FROM attempt WHERE run_id = ? ORDER BY agent_id", (run_id,)
         ).fetchall()

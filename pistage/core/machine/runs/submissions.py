@@ -14,20 +14,18 @@ from pistage.core import commands as c
 from pistage.core.changes import TaskQueued, WaitingTask
 from pistage.core.commands import versions
 from pistage.core.demand import demands_of
-from pistage.core.machine import commit_statuses, meta, notices, task_results
-from pistage.core.machine.environments import deployments
-from pistage.core.machine.health import empty_runs
+from pistage.core.machine import commit_statuses, deployments, meta, notices, task_results
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import ReleaseRun, Transaction
 from pistage.core.machine.repository_runs import ref_of, repository_id_of
 from pistage.core.machine.runs import concurrency as groups
-from pistage.core.machine.runs import strangers
+from pistage.core.machine.runs import empty_runs, untrusted
 from pistage.core.machine.runs.cache_owners import IDENTITY_IN_DOUBT, IDENTITY_OF_ACTION
 from pistage.core.machine.runs.dependencies import PendingTask, Transition, run_state, transitions_of
 from pistage.core.machine.runs.due_afters import mark_due_afters
+from pistage.core.machine.runs.initiators import note_manual_start, note_schedule
 from pistage.core.machine.runs.queued_tasks import expiry
-from pistage.core.machine.runs.starters import note_manual_start, note_schedule
-from pistage.core.machine.times import results
+from pistage.core.machine.schedule_history import schedule_results
 from pistage.core.model import Starter, State, Trigger, check_transition
 from pistage.core.plans.captions import Caption
 from pistage.core.plans.git import GitFacts
@@ -91,7 +89,7 @@ class Origin(Frozen):
     @property
     def group_space(self) -> str:
         """Among which runs the name of a concurrency group counts."""
-        return strangers.group_space(self.project, self.stranger, self.repository_id)
+        return untrusted.group_space(self.project, self.stranger, self.repository_id)
 
     @property
     def has_text_of_stranger(self) -> bool:
@@ -133,7 +131,7 @@ def _make_once(
     is_untrusted = isinstance(command, c.SubmitRun) and command.is_untrusted
     origin = Origin(project=command.project, owner=command.owner, source=command.source, is_untrusted=is_untrusted)
     if isinstance(command, c.SubmitRun) and (time := command.plan.scheduled) and time.nominal is not None:
-        results.refuse_if_running(tx, time)
+        schedule_results.refuse_if_running(tx, time)
         origin = replace(origin, trigger=Trigger(name=command.schedule, nominal=time.nominal), timezone=time.timezone)
     made = make_runs(tx, origin, [(run.run_id, drafts[run.plan]) for run in runs])
     remember_answer(tx, command, made)
@@ -167,7 +165,7 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
     Drafts must come from `draft_of` in the same transaction.
     """
     if runs:  # untrusted ones are made one by one, and so are those of commits
-        stranger = strangers.stranger_of(tx, is_untrusted=origin.is_untrusted, known=origin.stranger, run_id=runs[0][0])
+        stranger = untrusted.stranger_of(tx, is_untrusted=origin.is_untrusted, known=origin.stranger, run_id=runs[0][0])
         repository_id = origin.repository_id or repository_id_of(tx.db, origin.project, runs[0][1].plan.git)
         if (stranger, repository_id) != (origin.stranger, origin.repository_id):
             origin = replace(origin, stranger=stranger, repository_id=repository_id)
@@ -188,12 +186,12 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
             tx.record_text(run_id, kind, fields)
         commit_statuses.claim(tx, origin.project, run_id, draft.plan.git)
         task_results.note_run(tx, run_id, draft.plan)
-        results.note_run(tx, run_id, draft.plan)
+        schedule_results.note_run(tx, run_id, draft.plan)
         deployments.note_run(tx, run_id, draft.plan)
         tx.has_due_tasks = tx.has_due_tasks or draft.has_due_tasks
         if draft.state.is_terminal:
             tx.effects.append(ReleaseRun(run_id=run_id, agent_ids=()))
-            results.run_ended(tx, run_id, draft.state, mark_due_afters(tx, run_id))
+            schedule_results.run_ended(tx, run_id, draft.state, mark_due_afters(tx, run_id))
             notices.run_ended(tx, run_id)
     if made:
         newest, ref = f"{made[-1][2].name}#{made[-1][1]}", ref_of(made[-1][2].plan, origin.repository_id)
@@ -202,7 +200,7 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
 
 
 def _confined(tx: Transaction, project: str, draft: Draft) -> Draft:
-    plan, notes = strangers.confined(tx.db, project, draft.plan)
+    plan, notes = untrusted.confined(tx.db, project, draft.plan)
     return draft if plan == draft.plan else replace(draft_of(tx, plan), notes=notes)
 
 

@@ -11,9 +11,9 @@ from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs.approval_requests import inherit_starters
 from pistage.core.machine.runs.debug_marks import hand_to_later
 from pistage.core.machine.runs.submissions import Draft, Origin, draft_of, make_runs
+from pistage.core.machine.schedule_history import schedule_followers, schedule_results
 from pistage.core.machine.shared_limits import SharedLimit
-from pistage.core.machine.times import followers, results
-from pistage.core.machine.triggers import makers
+from pistage.core.machine.triggers import owners
 from pistage.core.model import Starter, State, Trigger
 from pistage.core.trigger_settings import AfterRule
 from pistage.errors import Code, PistageError
@@ -89,7 +89,7 @@ def delete(tx: Transaction, command: c.DeleteAfter) -> dict[str, object]:
         raise PistageError(Code.NOT_FOUND, f"{command.definition!r} comes after nothing", hint="see pistage after ls")
     sql = "SELECT run_id FROM after_due WHERE after_id = ? AND outcome = '' ORDER BY run_id"
     for (run_id,) in tx.db.execute(sql, (known,)).fetchall():
-        results.run_ended(tx, followers.due_key(known, run_id), State.CANCELLED)
+        schedule_results.run_ended(tx, schedule_followers.due_key(known, run_id), State.CANCELLED)
     for sql in (
         "DELETE FROM after_due WHERE after_id = ?",
         "DELETE FROM after_pipeline WHERE after_id = ?",
@@ -122,9 +122,9 @@ def _decide(
 ) -> None:
     depth, project, definition, owner, _, source, name, number, is_untrusted, stranger = row
     outcome, made, reason = _FAILED, None, command.reason[: limits.REASON_CHARS_MAX]
-    followers.hand_over(tx, followers.due_key(command.after_id, one.after_run), one.run_id)
+    schedule_followers.hand_over(tx, schedule_followers.due_key(command.after_id, one.after_run), one.run_id)
     if draft is not None:
-        draft = makers.acting_for(tx, str(project), str(owner), draft, (DependentKind.AFTER, str(definition)))
+        draft = owners.acting_for(tx, str(project), str(owner), draft, (DependentKind.AFTER, str(definition)))
         trigger = Trigger(kind=Starter.RUN, name=f"{name}#{number}", run_id=one.after_run, depth=int(str(depth)))
         origin = Origin(
             project=str(project),
@@ -144,13 +144,13 @@ def _decide(
             outcome, made, reason = _FAILED if draft.plan.refusal else _RAN, one.run_id, draft.plan.refusal
     tx.db.execute(_DECIDE, (outcome, made, tx.at, reason, command.after_id, one.after_run))
     if made is None:
-        results.run_ended(tx, one.run_id, State.FAILED)
+        schedule_results.run_ended(tx, one.run_id, State.FAILED)
 
 
 def cancel_due(tx: Transaction, placeholder: str, reason: str) -> None:
     """Skip the due run with this placeholder of `followers.due_key`."""
     tx.db.execute(_DECIDE, (_SKIPPED, None, tx.at, reason, *placeholder.split("/")))
-    results.run_ended(tx, placeholder, State.CANCELLED)
+    schedule_results.run_ended(tx, placeholder, State.CANCELLED)
 
 
 def _refuse_circles(tx: Transaction, command: c.PutAfter) -> None:

@@ -10,9 +10,9 @@ from pistage.core.access import Role
 from pistage.core.cron.backfills import Backfill, BackfillState
 from pistage.core.machine.access import owners
 from pistage.core.machine.outcome import Transaction
-from pistage.core.machine.runs import cancellation, starters
+from pistage.core.machine.runs import cancellation, initiators
 from pistage.core.machine.runs.submissions import Draft, Origin, make_runs
-from pistage.core.machine.times import backfill_rows, followers, results
+from pistage.core.machine.schedule_history import backfill_rows, schedule_followers, schedule_results
 from pistage.core.machine.triggers import afters
 from pistage.core.model import Trigger
 from pistage.core.plans.scheduled_time import ScheduledTime
@@ -46,8 +46,8 @@ def cancel(tx: Transaction, command: c.CancelBackfill) -> dict[str, object]:
         reason = f"{command.owner} cancelled the backfill"
         backfill_rows.save(tx, replace(record, state=BackfillState.CANCELLED, reason=reason))
         for scheduled_run in record.running:
-            for run_id in followers.unfinished_after(tx, scheduled_run) or [scheduled_run]:
-                if followers.is_due_key(run_id):
+            for run_id in schedule_followers.unfinished_after(tx, scheduled_run) or [scheduled_run]:
+                if schedule_followers.is_due_key(run_id):
                     afters.cancel_due(tx, run_id, reason)
                 else:
                     cancellation.cancel(tx, c.CancelRun(at=tx.at, run_id=run_id, owner=command.owner, reason=reason))
@@ -66,7 +66,7 @@ def fire(tx: Transaction, one: c.Fire, draft: Draft | None, source: str) -> str:
         backfill_rows.stop(tx, one.schedule_id, one.reason[: limits.REASON_CHARS_MAX])
     elif draft is None:
         backfill_rows.save(tx, replace(record, cursor=record.until))
-    elif reason := results.reason_to_wait(tx, draft.plan.scheduled):  # it was started while the leader planned
+    elif reason := schedule_results.reason_to_wait(tx, draft.plan.scheduled):  # it was started while the leader planned
         return reason
     else:
         trigger = Trigger(name=name, nominal=one.nominal)
@@ -80,4 +80,4 @@ def _run(tx: Transaction, record: Backfill, one: c.Fire, draft: Draft, origin: O
     moved = replace(record, cursor=one.nominal, last_at=time.at, running=(*record.running, one.run_id))
     backfill_rows.save(tx, replace(moved, started=record.started + 1, total=max(record.total, record.started + 1)))
     make_runs(tx, replace(origin, timezone=time.timezone), [(one.run_id, draft)])
-    starters.note_schedule(tx, one.run_id, origin.trigger.name)
+    initiators.note_schedule(tx, one.run_id, origin.trigger.name)

@@ -13,11 +13,11 @@ from pistage.core.machine import notices
 from pistage.core.machine.access.owners import DependentKind
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repository_runs import repository_id_of
-from pistage.core.machine.runs import concurrency, starters, strangers
+from pistage.core.machine.runs import concurrency, initiators, untrusted
 from pistage.core.machine.runs.submissions import Draft, Origin, draft_of, make_runs
+from pistage.core.machine.schedule_history import backfill_rows, removed_schedules, schedule_results
 from pistage.core.machine.shared_limits import SharedLimit
-from pistage.core.machine.times import backfill_rows, former_schedules, results
-from pistage.core.machine.triggers import backfills, makers
+from pistage.core.machine.triggers import backfills, owners
 from pistage.core.model import Starter, Trigger
 from pistage.core.notices import MissedTimes
 from pistage.core.plans.plan import Concurrency, Overflow, Plan
@@ -98,7 +98,7 @@ def carry_out(tx: Transaction, command: c.ScheduleCommand) -> dict[str, object]:
 
 
 def put(
-    tx: Transaction, command: c.PutSchedules, identity: former_schedules.ScheduleIdentity | None = None
+    tx: Transaction, command: c.PutSchedules, identity: removed_schedules.ScheduleIdentity | None = None
 ) -> dict[str, object]:
     """Set the schedules of a definition, and delete its other ones.
 
@@ -115,12 +115,12 @@ def put(
     for new in command.schedules:
         spec, is_enabled = codec.to_json(Schedule, new.schedule), int(new.schedule.is_enabled)
         if (row := known.get(new.name)) is None:
-            own = identity or former_schedules.identity_of(new.name, command.definition, spec, None, "")
-            former_id = former_schedules.find(tx, command.project, own)
+            own = identity or removed_schedules.identity_of(new.name, command.definition, spec, None, "")
+            former_id = removed_schedules.find(tx, command.project, own)
             schedule_id = former_id or new.id
             head = (schedule_id, command.project, new.name, command.definition, command.owner, tx.index, is_enabled)
             tx.db.execute(_INSERT, (*head, command.since, tx.at, tx.at, spec, *what, command.source))
-            if former_id and former_schedules.revive(tx, former_id) == PAUSED_BY_HAND:
+            if former_id and removed_schedules.revive(tx, former_id) == PAUSED_BY_HAND:
                 tx.db.execute(_ENABLE, (tx.index, 0, PAUSED_BY_HAND, 0, tx.at, former_id))
             tx.schedules.append(schedule_id)
             continue
@@ -128,7 +128,7 @@ def put(
         is_enabled = 0 if reason == PAUSED_BY_HAND else is_enabled
         # Compared by value, since other versions of Pistage may write the same schedule differently.
         is_same = codec.from_json_or_none(Schedule, said) == new.schedule and was == [*what]
-        is_taken_over = makers.is_takeover(tx, maker, command.owner)
+        is_taken_over = owners.is_takeover(tx, maker, command.owner)
         if _times_of(said) != _times_of(spec):
             backfill_rows.stop(tx, schedule_id, "the cron expression or the time zone of its schedule was changed")
             if backfill_rows.has_intervals(tx.db):
@@ -177,9 +177,9 @@ def drop(tx: Transaction, schedule_id: str) -> None:
     notices.forget_schedule(tx, schedule_id)
     if backfill_rows.has_intervals(tx.db):
         backfill_rows.stop(tx, schedule_id, "its schedule was renamed or removed")
-        former_schedules.keep(tx, schedule_id)
+        removed_schedules.keep(tx, schedule_id)
     else:
-        former_schedules.delete_history(tx, schedule_id)
+        removed_schedules.delete_history(tx, schedule_id)
     tx.db.execute(_DELETE, (schedule_id,))
     tx.schedules.append(schedule_id)
 
@@ -226,7 +226,7 @@ def fire(tx: Transaction, command: c.FireSchedules) -> dict[str, object]:
             verdicts.append(backfills.fire(tx, one, draft, source))
         elif one.after != known.decided_until or one.nominal <= one.after:
             verdicts.append("another leader decided meanwhile")
-        elif reason := results.reason_to_replan(tx, one.scheduled):
+        elif reason := schedule_results.reason_to_replan(tx, one.scheduled):
             verdicts.append(reason)
         else:
             verdicts.append("")
@@ -262,12 +262,12 @@ def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft]
     until = one.nominal if one.until is None else one.until
     repository = tx.db.execute(_FILE, (known.project, known.name)).fetchone()
     named = (DependentKind.SCHEDULE, known.name) if repository is None else (DependentKind.REPOSITORY, repository[1])
-    stopped = "" if one.plan is None else makers.refusal_of(tx, known.project, known.owner, named)
+    stopped = "" if one.plan is None else owners.refusal_of(tx, known.project, known.owner, named)
     made_before = tx.db.execute(_MADE_BEFORE, (known.id, one.nominal)).fetchone()
     if made_before is not None and (until == one.nominal or one.plan is not None):
         outcome, run_id, reason = _RAN, made_before[0], "it ran before its time, when a clock was ahead"
     elif one.plan is not None:
-        draft = makers.refused(tx, drafts[one.plan], stopped) if stopped else drafts[one.plan]
+        draft = owners.refused(tx, drafts[one.plan], stopped) if stopped else drafts[one.plan]
         is_refused = bool(draft.plan.refusal)  # such a run ends at once, and overlaps with none
         draft = draft if is_refused else _in_own_group(draft, known, schedule)
         trigger = Trigger(kind=Starter.SCHEDULE, name=known.name, nominal=one.nominal)
@@ -285,7 +285,7 @@ def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft]
         except PistageError as refusal:
             outcome, reason = _SKIPPED, f"overlap: {refusal.message}"
         else:
-            starters.note_schedule(tx, one.run_id, known.name)
+            initiators.note_schedule(tx, one.run_id, known.name)
             outcome, run_id, reason = _FAILED if is_refused else _RAN, one.run_id, draft.plan.refusal
     tx.db.execute(_DECIDE, (until, known.id))
     tx.db.execute(_NOTE, (known.id, one.nominal, until, one.count, outcome, run_id, tx.at, reason))
@@ -319,7 +319,7 @@ def _in_own_group(draft: Draft, known: _Known, schedule: Schedule) -> Draft:
 
 
 def _refuse_if_too_many_wait(tx: Transaction, known: _Known, draft: Draft) -> None:
-    space = strangers.group_space(known.project, None, repository_id_of(tx.db, known.project, draft.plan.git))
+    space = untrusted.group_space(known.project, None, repository_id_of(tx.db, known.project, draft.plan.git))
     (waiting,) = tx.db.execute(_WAITING, (concurrency.stored_group(space, draft.concurrency),)).fetchone()
     if waiting >= limits.SCHEDULE_QUEUED_MAX:
         raise PistageError(Code.CONFLICT, f"{waiting} runs wait for each other already")

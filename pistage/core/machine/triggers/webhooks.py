@@ -12,10 +12,10 @@ from pistage.core.machine.access import rows
 from pistage.core.machine.access.owners import DependentKind
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
-from pistage.core.machine.runs import strangers
+from pistage.core.machine.runs import untrusted
 from pistage.core.machine.runs.submissions import Origin, draft_of, make_runs
 from pistage.core.machine.shared_limits import SharedLimit
-from pistage.core.machine.triggers import makers
+from pistage.core.machine.triggers import owners
 from pistage.core.model import Starter, Trigger
 from pistage.core.plans.secrets import SECRET_OF_WEBHOOK, SecretRule
 from pistage.core.trigger_settings import Webhook
@@ -135,11 +135,11 @@ def deliver(tx: Transaction, command: c.DeliverWebhook) -> dict[str, object]:
         source=command.source or source,
         trigger=trigger,
         is_untrusted=command.is_untrusted,
-        stranger=strangers.of_pull_request(name, command.pull_request),
+        stranger=untrusted.of_pull_request(name, command.pull_request),
     )
     draft = draft_of(tx, command.plan)
     for maker in rows.makers_of(owner, known_by):
-        draft = makers.acting_for(tx, project, maker, draft, (DependentKind.WEBHOOK, name))
+        draft = owners.acting_for(tx, project, maker, draft, (DependentKind.WEBHOOK, name))
     ((run_id, number),) = make_runs(tx, origin, [(command.run_id, draft)])
     window_ms = codec.from_json(Webhook, spec).window_ms
     until = command.at + 2 * window_ms + _SLACK_MS

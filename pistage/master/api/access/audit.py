@@ -16,11 +16,11 @@ from pistage.core.commands import AuditEntry, AuditOutcome, RecordAudit
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
-from pistage.master.api.output.request import time_in
+from pistage.master.api.logs.request import time_in
 from pistage.master.api.pagination import limit_in, page
+from pistage.master.audit.descriptions import action_of, printable
+from pistage.master.audit.recorder import AUDIT_PATH
 from pistage.master.audit.requests import AuditedRoute
-from pistage.master.audit.texts import action_of, printable
-from pistage.master.audit.trail import AUDIT_PATH
 from pistage.master.state.queries.access import audit_queries
 from pistage.master.state.queries.access.audit_queries import AuditFilter
 from pistage.master.state.timestamps import FOREVER, rfc3339

@@ -16,17 +16,17 @@ from pistage.core import limits
 from pistage.core.access import CLUSTER, UserKind
 from pistage.core.commands import LogOut, MakeLoginLink, SetPassword, versions
 from pistage.errors import Code, PistageError
+from pistage.master.access.authorization import ClientGate
 from pistage.master.access.directory import Directory
-from pistage.master.access.gate import ClientGate
 from pistage.master.access.passwords import Passwords, refuse_bad_password
 from pistage.master.api.declaration import By, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.audit.requests import CLAIMED_USER
-from pistage.master.group.members import Members
-from pistage.master.logins import proofs
-from pistage.master.logins.known import Logins
+from pistage.master.consensus.members import Members
+from pistage.master.logins import verification
+from pistage.master.logins.sessions import Logins
 from pistage.master.state.timestamps import rfc3339
-from pistage.master.web import bodies, browser, http
+from pistage.master.web import bodies, csrf, http
 from pistage.master.web.caller import TOKEN_PREFIX, Credential, CredentialKind
 from pistage.master.web.permissions import Permission, visible_projects
 
@@ -109,13 +109,13 @@ class LoginHandlers(ClientHandlers, kw_only=False):
     @summary("""Log in a browser by {"user"} and {"password"}, the cluster's {"token"} or a link's {"code"}: the
     answer sets a cookie.""")
     async def log_in(self, request: web.Request) -> web.Response:
-        browser.refuse_foreign_page(request)
+        csrf.refuse_foreign_page(request)
         body = await http.read_body(request, bytes_max=limits.LOGIN_BODY_BYTES_MAX)
         sent = bodies.parse(body, LoginBody, expected=_SHOWN)
         response = web.Response(content_type="application/json", headers=_NOT_STORED)
         owner, ends_at = self.callers.cluster_owner, None
         if self.callers.has_token:
-            async with proofs.refusing_slowly():
+            async with verification.refusing_slowly():
                 owner, ends_at = await self._make_login(request, response, sent)
         shown: BrowserSession = {"owner": owner, "expires_at": rfc3339(ends_at), "needs_login": self.callers.has_token}
         if sent.code is not None and owner != self.callers.cluster_owner:
@@ -128,15 +128,15 @@ class LoginHandlers(ClientHandlers, kw_only=False):
         match sent:
             case LoginBody(user=str(name), password=str(password), token=None, code=None):
                 address = self.callers.address_of(request)
-                user = request[CLAIMED_USER] = proofs.user_named(name)
-                async with proofs.by_password(self.replica, self.passwords, user, password, address):
+                user = request[CLAIMED_USER] = verification.user_named(name)
+                async with verification.by_password(self.replica, self.passwords, user, password, address):
                     return user, await self.logins.log_in(request, response, user)
             case LoginBody(token=str(token), code=None, user=None, password=None):
                 self._refuse_unless_cluster_token(token.strip())
                 owner, link = CLUSTER, ""
             case LoginBody(code=str(code), token=None, user=None, password=None):
                 link = self.logins.digest_of(code)
-                owner = request[CLAIMED_USER] = await proofs.load_link_owner(self.replica, link)
+                owner = request[CLAIMED_USER] = await verification.load_link_owner(self.replica, link)
             case _:
                 raise PistageError(Code.INVALID, f"expected one of {_SHOWN}", hint="`pistage open` makes a link")
         if owner == CLUSTER:
@@ -180,7 +180,7 @@ class LoginHandlers(ClientHandlers, kw_only=False):
         if not caller.session.is_invited:
             if sent.current is None:
                 raise PistageError(Code.INVALID, "the current password is missing", hint='send it as "current"')
-            stored = await proofs.load_password(self.replica, caller.name)
+            stored = await verification.load_password(self.replica, caller.name)
             if not await self.passwords.check(caller.name, sent.current, stored, address):
                 hint = (
                     "if you have forgotten it, ask a cluster administrator for a new invitation: `pistage user "
@@ -203,12 +203,12 @@ class LoginHandlers(ClientHandlers, kw_only=False):
     @summary("Log out the browser that sends the cookie, on all masters.")
     async def log_out(self, request: web.Request) -> web.Response:
         logins = self.logins
-        browser.refuse_foreign_page(request, is_by_cookie=logins.cookie in request.cookies)
+        csrf.refuse_foreign_page(request, is_by_cookie=logins.cookie in request.cookies)
         secret = request.cookies.get(logins.cookie, "")
         if secret and await logins.find(secret):
             await self.replica.propose(LogOut(digest=logins.digest_of(secret)))
         response = web.Response(status=204)
-        browser.set_cookie(request, response, logins.cookie, "")
+        csrf.set_cookie(request, response, logins.cookie, "")
         return response
 
     @Route(
@@ -226,13 +226,13 @@ class LoginHandlers(ClientHandlers, kw_only=False):
     the cluster's token; with a user's, the link is the plain address.""")
     async def make_link(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, LoginLinkBody, expected='{"path": page to open, such as "/runs"}')
-        if browser.LOGIN in request:  # else a login could prolong itself for ever
+        if csrf.LOGIN in request:  # else a login could prolong itself for ever
             raise PistageError(
                 Code.FORBIDDEN, "creating a link requires a token, not a browser session", hint="use `pistage open`"
             )
         # A link for a user's token would allow more than that token, outlive it, and set a password.
         if not self.callers.has_token or self.callers.owner_of(request) != CLUSTER:
-            return http.answer({**browser.link_to(request, sent.path or "/"), "expires_at": None})
+            return http.answer({**csrf.link_to(request, sent.path or "/"), "expires_at": None})
         code = secrets.token_urlsafe(_SECRET_BYTES)
         command = MakeLoginLink(
             digest=self.logins.digest_of(code),
@@ -240,5 +240,5 @@ class LoginHandlers(ClientHandlers, kw_only=False):
             age_ms=limits.LOGIN_LINK_MS,
         )
         made = (await self.replica.propose(command)).value
-        link = browser.link_to(request, f"/login#{code}{sent.path}")
+        link = csrf.link_to(request, f"/login#{code}{sent.path}")
         return http.answer({**link, "expires_at": rfc3339(int(str(made["ends_at"])))}, status=201)

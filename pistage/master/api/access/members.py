@@ -13,7 +13,7 @@ from pistage.core.commands import PutMember, RemoveMember
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.access.token_rules import refuse_foreign_service
-from pistage.master.api.access.transfers import DependentTransfer, answer_dependents
+from pistage.master.api.access.offboarding import DependentTransfer, answer_dependents
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import answer_page

@@ -16,7 +16,7 @@ from pistage.core.commands import PutProject, RemoveProject
 from pistage.core.quotas import Quota
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
-from pistage.master.access.open_defaults import load_open_defaults
+from pistage.master.access.permissive_defaults import load_open_defaults
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import page

@@ -18,8 +18,8 @@ from pistage.master.api.access.secrets import check_change_of_rule
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import answer_page
-from pistage.master.audit.handouts import handout_entries, refusal_noted
-from pistage.master.audit.trail import AuditTrail
+from pistage.master.audit.recorder import AuditTrail
+from pistage.master.audit.secret_access import handout_entries, refusal_noted
 from pistage.master.secrets.registries import keep_login, known_login, login_for
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot

@@ -28,9 +28,9 @@ from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import answer_page
-from pistage.master.audit.handouts import handout_entries, refusal_noted
-from pistage.master.audit.trail import AuditTrail
-from pistage.master.group.replica import Replica
+from pistage.master.audit.recorder import AuditTrail
+from pistage.master.audit.secret_access import handout_entries, refusal_noted
+from pistage.master.consensus.replica import Replica
 from pistage.master.planning.planner import Planner
 from pistage.master.secrets.attempt_secrets import secrets_for
 from pistage.master.secrets.id_tokens import DISCOVERY_PATH, KEYS_PATH, IdTokenSigner

@@ -17,15 +17,15 @@ from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.api.declaration import By, Route, summary
 from pistage.master.audit.requests import CLAIMED_USER
-from pistage.master.group.clock import MasterClock
-from pistage.master.group.members import Members
-from pistage.master.group.replica import Replica
-from pistage.master.logins.known import Logins
+from pistage.master.consensus.clock import MasterClock
+from pistage.master.consensus.members import Members
+from pistage.master.consensus.replica import Replica
+from pistage.master.logins.sessions import Logins
 from pistage.master.sso import flows, roles
 from pistage.master.sso.claims import ProviderUser
 from pistage.master.sso.flows import CALLBACK_PATH
 from pistage.master.state.queries.access import sso_queries
-from pistage.master.web import browser, http
+from pistage.master.web import csrf, http
 from pistage.master.web.permissions import Permission
 from pistage.value import Mutable, replace
 
@@ -78,7 +78,7 @@ class SsoHandlers(Mutable, kw_only=False):
     request to another host than that of `public_url` is first redirected there, with ?moved=1.""")
     async def begin(self, request: web.Request) -> web.Response:
         page = flows.checked_page(request.query.get("next") or "/")
-        if not (browser.is_at_public_url(request) or http.is_set(request, "moved")):
+        if not (csrf.is_at_public_url(request) or http.is_set(request, "moved")):
             # The cookie must be of the host of the callback. Only once, since a proxy may hide the host.
             return _redirect(str(URL(self.settings.public_url + _LOGIN_PATH).with_query(next=page, moved=1)))
         secret = flows.secret_for(request.cookies.get(_COOKIE, ""))

@@ -15,15 +15,15 @@ from pistage.errors import Code, PistageError
 from pistage.master.access import device_codes
 from pistage.master.access.device_codes import DeviceCode, DeviceCodes
 from pistage.master.access.directory import Directory
-from pistage.master.access.guesses import origin_of
+from pistage.master.access.login_throttle import origin_of
 from pistage.master.access.passwords import Passwords
 from pistage.master.api.declaration import By, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.audit.requests import CLAIMED_USER
-from pistage.master.logins import proofs
-from pistage.master.logins.known import Logins
+from pistage.master.logins import verification
+from pistage.master.logins.sessions import Logins
 from pistage.master.state.timestamps import rfc3339
-from pistage.master.web import bodies, browser, http
+from pistage.master.web import bodies, csrf, http
 from pistage.master.web.caller import digest_of_token, new_token
 from pistage.master.web.permissions import Permission
 from pistage.value import field
@@ -56,10 +56,10 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
     async def log_in(self, request: web.Request) -> web.Response:
         sent = await self._read(request, TerminalTokenBody, '{"user", "password"} or {"invitation", "password"}')
         address = self.callers.address_of(request)
-        async with proofs.refusing_slowly():
+        async with verification.refusing_slowly():
             if sent.user is not None and sent.invitation is None:
-                user = request[CLAIMED_USER] = proofs.user_named(sent.user)
-                async with proofs.by_password(self.replica, self.passwords, user, sent.password, address):
+                user = request[CLAIMED_USER] = verification.user_named(sent.user)
+                async with verification.by_password(self.replica, self.passwords, user, sent.password, address):
                     made = await self._make_token(user, sent.project)
             elif sent.invitation is not None and sent.user is None:
                 user = await self._accept(self.logins.digest_of(sent.invitation), sent, address)
@@ -70,7 +70,7 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
 
     async def _accept(self, link: str, sent: TerminalTokenBody, address: str) -> str:
         """Set the password by an invitation, which stays good after any refusal. Returns its user."""
-        user = await proofs.load_link_owner(self.replica, link)
+        user = await verification.load_link_owner(self.replica, link)
         if user == self.callers.cluster_owner:
             raise PistageError(
                 Code.INVALID,
@@ -105,8 +105,8 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
             "expires_in_s": device_codes.AGE_S,
             "interval_s": _ASK_EVERY_S,
         }
-        if browser.has_public_url(request):
-            shown["url"] = browser.url_of(request) + shown["path"]
+        if csrf.has_public_url(request):
+            shown["url"] = csrf.url_of(request) + shown["path"]
         return http.answer(shown, status=201, headers=_NOT_STORED)
 
     @Route(
@@ -162,7 +162,7 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
         return self._codes.unconfirmed(request.match_info["code"])
 
     async def _read(self, request: web.Request, kind: type[T], expected: str) -> T:
-        browser.refuse_foreign_page(request)
+        csrf.refuse_foreign_page(request)
         body = await http.read_body(request, bytes_max=limits.LOGIN_BODY_BYTES_MAX)
         sent = bodies.parse(body, kind, expected=expected)
         if not self.callers.has_token:

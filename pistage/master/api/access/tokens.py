@@ -12,14 +12,14 @@ from pistage.api_types.requests.access import TokenBody
 from pistage.core.access import CLUSTER
 from pistage.core.commands import CreateToken, RevokeClusterToken, RevokeToken, versions
 from pistage.errors import Code, PistageError
+from pistage.master.access.authorization import ClientGate
 from pistage.master.access.directory import Directory
-from pistage.master.access.gate import ClientGate
 from pistage.master.access.token_rules import grant_for
 from pistage.master.agents.credentials import AgentCredentials
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
+from pistage.master.api.idempotency import digest_of_request
 from pistage.master.api.pagination import limit_in, page
-from pistage.master.api.request_keys import digest_of_request
 from pistage.master.state.queries.access import account_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, http

@@ -29,20 +29,20 @@ from pistage.core.machine.access.accounts import no_user
 from pistage.core.machine.access.linked_accounts import provider_of
 from pistage.core.repositories.addresses import checked_url
 from pistage.errors import Code, PistageError
+from pistage.master.access.authorization import ClientGate
 from pistage.master.access.directory import Directory
-from pistage.master.access.gate import ClientGate
 from pistage.master.access.passwords import Passwords
-from pistage.master.api.access.transfers import DependentTransfer, answer_dependents
+from pistage.master.api.access.offboarding import DependentTransfer, answer_dependents
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
+from pistage.master.api.idempotency import digest_of_request
 from pistage.master.api.pagination import limit_in, page
-from pistage.master.api.request_keys import digest_of_request
-from pistage.master.logins.known import Logins
+from pistage.master.logins.sessions import Logins
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.sso.roles import subject_of
 from pistage.master.state.queries.access import account_queries
 from pistage.master.state.timestamps import rfc3339
-from pistage.master.web import bodies, browser, http
+from pistage.master.web import bodies, csrf, http
 from pistage.master.web.permissions import Permission
 
 if TYPE_CHECKING:
@@ -206,7 +206,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
         if row["kind"] == UserKind.SSO:
             raise PistageError(Code.CONFLICT, f"{row['name']} logs in by single sign-on, and needs no invitation")
         if not self.callers.has_token:
-            return http.answer({**browser.link_to(request, "/"), "expires_at": None})
+            return http.answer({**csrf.link_to(request, "/"), "expires_at": None})
         code = secrets.token_urlsafe(_SECRET_BYTES)
         command = MakeLoginLink(
             digest=self.logins.digest_of(code),
@@ -215,7 +215,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
             inviter=self.callers.owner_of(request),
         )
         made = (await self.replica.propose(command)).value
-        link = {**browser.link_to(request, f"/login#{code}"), "expires_at": rfc3339(int(str(made["ends_at"])))}
+        link = {**csrf.link_to(request, f"/login#{code}"), "expires_at": rfc3339(int(str(made["ends_at"])))}
         return http.answer(link, status=201, headers={"Cache-Control": "no-store"})
 
     async def _hash_of(self, request: web.Request, password: str | None) -> str | None:

@@ -20,7 +20,7 @@ from pistage.master.agents.sessions import Sessions
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.known_projects import refuse_unknown_projects
 from pistage.master.api.pagination import page
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import agent_queries, attempt_queries, cluster_queries
 from pistage.master.state.queries.restore_queries import unconfirmed_restore

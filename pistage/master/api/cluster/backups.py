@@ -16,14 +16,14 @@ from pistage.core.machine.cluster.restores import RestoreMark
 from pistage.errors import Code, PistageError
 from pistage.master.agents.cleanup import Cleanup
 from pistage.master.api.declaration import BYTES, TAR, By, Route, summary
+from pistage.master.consensus.replica import Replica
 from pistage.master.files.storage import FileStorage
-from pistage.master.group.replica import Replica
-from pistage.master.output.archiver import Archiver
-from pistage.master.output.replication import OutputReplication
-from pistage.master.output.retention import OutputRetention
-from pistage.master.output.run_archive import pack_run
-from pistage.master.output.store import OutputStore
-from pistage.master.state.queries import output_queries
+from pistage.master.logs.archiver import Archiver
+from pistage.master.logs.replication import OutputReplication
+from pistage.master.logs.retention import OutputRetention
+from pistage.master.logs.run_archive import pack_run
+from pistage.master.logs.store import OutputStore
+from pistage.master.state.queries import log_queries
 from pistage.master.state.queries.restore_queries import unconfirmed_restore
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
@@ -61,7 +61,7 @@ class BackupHandlers(Mutable, kw_only=False):
             raise PistageError(Code.USAGE, f"expected the whole id of a run, got {run_id[:50]!r}")
         await self.replica.read_barrier()
         async with self.replica.reader.single() as snapshot:
-            if await output_queries.output_dropped(snapshot, [run_id]):
+            if await log_queries.output_dropped(snapshot, [run_id]):
                 return web.Response(status=204)
         count = await self.replication.readable(run_id)
         response = web.StreamResponse(headers={"Content-Type": "application/x-tar"})

@@ -7,11 +7,11 @@ from collections.abc import Iterable
 from aiohttp import web
 
 from pistage.api_types.cluster import FleetDemand, WaitingWork
-from pistage.config.texts import labels_in
+from pistage.config.converters import labels_in
 from pistage.core.definition.document.units import is_label, is_label_value
 from pistage.core.demand import constraint_text, is_met
+from pistage.core.scheduler.demand import Shortage
 from pistage.core.scheduler.projects import amounts_of
-from pistage.core.scheduler.shortages import Shortage
 from pistage.errors import Code, PistageError
 from pistage.master.agents.dispatch import Dispatcher
 from pistage.master.api.declaration import By, Route, summary

@@ -13,10 +13,10 @@ from typing import Final, Literal
 from pistage.core import codec
 from pistage.core.demand import Demand, constraint_text
 from pistage.core.machine import Outcome
-from pistage.core.scheduler.shortages import Shortage
+from pistage.core.scheduler.demand import Shortage
 from pistage.master.agents.sessions import Sessions
 from pistage.master.api.cluster.demand import waiting_work
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import cluster_queries
 from pistage.wire import STARTING, STOPPING

@@ -15,12 +15,12 @@ from pistage.master.agents.dispatch import Dispatcher
 from pistage.master.agents.sessions import Sessions
 from pistage.master.api.cluster.fleet_metrics import FLEET_METRICS, FleetMetrics, demand_values
 from pistage.master.api.declaration import TEXT, By, Route, summary
-from pistage.master.group.clock import MasterClock
-from pistage.master.group.replica import Replica
-from pistage.master.output.sealer import Sealer
+from pistage.master.consensus.clock import MasterClock
+from pistage.master.consensus.replica import Replica
+from pistage.master.logs.compactor import Sealer
 from pistage.master.state.queries import cluster_queries
-from pistage.master.triggers.inbox import Inbox
-from pistage.master.triggers.traces.status import ExportStatus
+from pistage.master.traces.status import ExportStatus
+from pistage.master.triggers.webhook_inbox import Inbox
 from pistage.master.web.permissions import Permission
 from pistage.value import Mutable, field
 from pistage.wire.metrics import METRICS_CONTENT_TYPE, Metric, Samples, metrics_text

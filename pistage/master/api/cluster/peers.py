@@ -9,19 +9,19 @@ from aiohttp import web
 from pistage.core import codec, limits, machine
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, Route, summary
-from pistage.master.group.hello import HELLO_PATH
-from pistage.master.group.members import JOIN_PATH, Members
-from pistage.master.group.peers import SNAPSHOT_PATH, STREAM_PATH, Peers
-from pistage.master.group.replica import Replica
-from pistage.master.logins.known import USES_PATH, Logins
-from pistage.master.output.replication import BODY_BYTES_MAX, OUTPUT_PATH, OutputReplication
+from pistage.master.consensus.handshake import HELLO_PATH
+from pistage.master.consensus.members import JOIN_PATH, Members
+from pistage.master.consensus.peers import SNAPSHOT_PATH, STREAM_PATH, Peers
+from pistage.master.consensus.replica import Replica
+from pistage.master.logins.sessions import USES_PATH, Logins
+from pistage.master.logs.replication import BODY_BYTES_MAX, OUTPUT_PATH, OutputReplication
 from pistage.master.state import snapshots
 from pistage.master.state.checksums import DamagedError
 from pistage.master.state.snapshots import Snapshots
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 from pistage.value import Mutable, field, replace
-from pistage.wire.copies import pack_copy_answer, unpack_copy_question
+from pistage.wire.log_replication import pack_copy_answer, unpack_copy_question
 from pistage.wire.peers import pack_hello, unpack_hello
 
 _FIRST_SCHEMA = 7  # of the first release, whose masters do not send their schema

@@ -25,12 +25,12 @@ from pistage.master.api.declaration import BYTES, By, Route, summary
 from pistage.master.api.leader_proxy import FORWARDED, fetch_from_master, forward
 from pistage.master.api.masters import Masters
 from pistage.master.api.read_consistency import freshness
+from pistage.master.audit.descriptions import BACKUP_ACTION
+from pistage.master.audit.recorder import AuditTrail
 from pistage.master.audit.requests import entry_of
-from pistage.master.audit.texts import BACKUP_ACTION
-from pistage.master.audit.trail import AuditTrail
-from pistage.master.group.clock import MasterClock
-from pistage.master.group.members import Members
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.clock import MasterClock
+from pistage.master.consensus.members import Members
+from pistage.master.consensus.replica import Replica
 from pistage.master.state.queries import cluster_queries, secret_queries
 from pistage.master.state.queries.restore_queries import unconfirmed_restore
 from pistage.master.state.snapshots import Snapshots

@@ -16,7 +16,7 @@ from pistage.core.shares import SharedPlaces
 from pistage.errors import Code, PistageError
 from pistage.master.api.feed.encoding import SCHEDULE_ID, encode_changes, for_visitor
 from pistage.master.api.feed.recent_changes import ChangedThing, FeedPosition, RecentChange, RecentChanges
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.value import Frozen
 
 _PACE_S: Final = 0.25  # between two events of a busy run

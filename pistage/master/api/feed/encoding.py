@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Final, Literal
 
-from pistage.master.api import visitors
+from pistage.master.api import anonymous_fields
 from pistage.master.api.feed.recent_changes import RecentChange, RecentChanges
 from pistage.master.api.views import runs as views
 from pistage.master.state.database import Snapshot
@@ -53,7 +53,7 @@ def for_visitor(event: bytes) -> bytes:
     """The event of a run with the fields that visitors see. That of a removal has only its kind and id."""
     if not event.startswith(b"event: run\n"):
         return event
-    return event_text("run", visitors.RUN(json.loads(event.partition(b"\ndata: ")[2])))
+    return event_text("run", anonymous_fields.RUN(json.loads(event.partition(b"\ndata: ")[2])))
 
 
 def _changed(kind: str, name: str) -> bytes:

@@ -13,10 +13,10 @@ from pistage.master.api.declaration import EVENTS, By, Route, summary
 from pistage.master.api.feed.cluster_feed import Audience, ClusterFeed, FeedStatus
 from pistage.master.api.feed.encoding import event_text
 from pistage.master.api.feed.recent_changes import FeedPosition
+from pistage.master.api.logs.request import last_event
+from pistage.master.api.logs.streaming import SlicedResponse
 from pistage.master.api.masters import Masters
-from pistage.master.api.output.request import last_event
-from pistage.master.api.output.streaming import SlicedResponse
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web.permissions import Permission
 from pistage.value import Mutable

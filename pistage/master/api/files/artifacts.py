@@ -17,10 +17,10 @@ from pistage.core.commands import ArtifactKey, RemoveArtifacts, versions
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import BYTES, JSON, TAR, By, PageOf, Route, summary
 from pistage.master.api.files.content import send_archive, send_part
-from pistage.master.api.files.shown import shown_path
-from pistage.master.api.files.tickets import FileTickets, holder_of
+from pistage.master.api.files.previews import shown_path
+from pistage.master.api.files.signed_urls import FileTickets, holder_of
 from pistage.master.api.handlers import ClientHandlers
-from pistage.master.api.output.download import attachment
+from pistage.master.api.logs.download import attachment
 from pistage.master.api.pagination import limit_in, page
 from pistage.master.files.storage import FileStorage
 from pistage.master.state.queries import artifact_queries, run_queries

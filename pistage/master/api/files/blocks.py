@@ -12,11 +12,11 @@ from pistage import wire
 from pistage.core import limits
 from pistage.errors import Code, PistageError
 from pistage.master.agents.credentials import invited_in
-from pistage.master.agents.own_files import OwnFiles
+from pistage.master.agents.file_access import OwnFiles
 from pistage.master.api.declaration import By, Route, summary
+from pistage.master.consensus.replica import Replica
 from pistage.master.files.storage import FileStorage
 from pistage.master.files.transport import BLOCKS_PATH
-from pistage.master.group.replica import Replica
 from pistage.master.state.queries import file_queries
 from pistage.master.web import http
 from pistage.master.web.authentication import AGENT

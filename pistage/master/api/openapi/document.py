@@ -10,7 +10,7 @@ from pistage import __version__
 from pistage.api_types.common import Problem
 from pistage.master.api.declaration import JSON, PageOf, Route
 from pistage.master.api.openapi.schemas import Components, Schema
-from pistage.master.web.browser import COOKIE
+from pistage.master.web.csrf import COOKIE
 from pistage.master.web.permissions import OPEN
 
 _PROBLEM: Final = "application/problem+json"

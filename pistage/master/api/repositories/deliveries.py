@@ -29,8 +29,8 @@ from pistage.master.api.triggers.webhook_delivery import (
     refusal_of,
     wrong_signature,
 )
-from pistage.master.group.freshness import until_fresh
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.freshness import until_fresh
+from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.forges.payloads import PUSH_EVENTS, ForgePayload
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.repositories.watcher import Watcher

@@ -25,8 +25,8 @@ from pistage.core.repositories.ref_rules import REF_PATTERNS, is_ref_pattern
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers, answer_run
+from pistage.master.api.idempotency import idempotency_key
 from pistage.master.api.pagination import answer_page
-from pistage.master.api.request_keys import idempotency_key
 from pistage.master.api.views.runs import WhyWaiting
 from pistage.master.repositories.watcher import Watcher
 from pistage.master.state.database import Snapshot

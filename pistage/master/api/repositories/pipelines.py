@@ -13,15 +13,15 @@ from pistage.api_types.requests.runs import RefBody
 from pistage.core.commands import versions
 from pistage.core.definition import form_schema
 from pistage.core.definition.repository.files import run_name
+from pistage.core.definition.source.event_matching import reason_for_no_run
 from pistage.core.definition.source.registry_passwords import with_masked_passwords
-from pistage.core.definition.source.starts import reason_for_no_run
 from pistage.core.plans.git import BRANCHES, TAGS
 from pistage.core.repositories.commits import Commit
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.views.git import facts_view
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.planning.commits import submission_of
 from pistage.master.planning.manual_runs import pipeline_names
 from pistage.master.repositories.manual_commits import read_manual_commit

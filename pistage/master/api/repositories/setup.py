@@ -34,15 +34,15 @@ from pistage.master.api.declaration import By, Route, summary
 from pistage.master.api.masters import Masters
 from pistage.master.api.repositories.forges import asking_forge, not_shared, warnings_about
 from pistage.master.api.repositories.hooks import ForgeHook
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.planning.commits import lint_file
 from pistage.master.planning.planner import Planner, finding_view
 from pistage.master.repositories.agent_remotes import AgentRemotes
 from pistage.master.repositories.forges.http import trusting
 from pistage.master.repositories.forges.interface import ForgeRepository
+from pistage.master.repositories.push_attribution import replaced_error
 from pistage.master.repositories.remotes import Remotes, RepositoryCredentials
 from pistage.master.repositories.watcher import Watcher
-from pistage.master.repositories.witness import replaced_error
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.queries.access import strictness_queries
 from pistage.master.state.queries.repositories import repository_queries

@@ -16,7 +16,7 @@ from pistage.master.api.pagination import answer_page, limit_in, page
 from pistage.master.api.views.repositories import HEAD_KINDS, RepositoryView
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.repositories import head_queries
-from pistage.master.web import browser, http
+from pistage.master.web import csrf, http
 from pistage.master.web.permissions import Permission
 
 _LAST: Final = (1 << 63) - 1  # no time and no number of the state is greater
@@ -100,7 +100,7 @@ class RepositoryStateHandlers(ClientHandlers, kw_only=False):
 
     def _view(self, request: web.Request, snapshot: Snapshot, row: Row) -> RepositoryView:
         is_public = self.callers.projects[self.callers.project_of(request)].is_public
-        public_url = browser.url_of(request) if browser.has_public_url(request) else ""
+        public_url = csrf.url_of(request) if csrf.has_public_url(request) else ""
         return RepositoryView(snapshot, row, is_public, public_url)
 
 

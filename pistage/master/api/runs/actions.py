@@ -33,7 +33,7 @@ from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.run_warnings import without_missing_secrets
 from pistage.master.api.views.runs import plan_view
 from pistage.master.planning.planner import Planner, Submission, document_in, finding_view, parse_submission
-from pistage.master.secrets.given import GivenValues
+from pistage.master.secrets.secret_inputs import GivenValues
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import action_queries
 from pistage.master.state.timestamps import rfc3339

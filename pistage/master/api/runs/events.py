@@ -8,11 +8,11 @@ from aiohttp import web
 
 from pistage.api_types.runs import RunEvent
 from pistage.core import limits
-from pistage.master.api import visitors
+from pistage.master.api import anonymous_fields
 from pistage.master.api.declaration import EVENTS, JSON, By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
-from pistage.master.api.output.request import last_run_event
-from pistage.master.api.output.streaming import SlicedResponse
+from pistage.master.api.logs.request import last_run_event
+from pistage.master.api.logs.streaming import SlicedResponse
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries
 from pistage.master.state.signals import Signals
@@ -54,7 +54,7 @@ class EventHandlers(ClientHandlers, kw_only=False):
             async with self.replica.reader.snapshot() as snapshot:
                 is_over = await run_queries.is_over(snapshot, run_id)
                 items = await _events_after(snapshot, run_id, after, _EVENTS_AT_ONCE)
-            for item in visitors.RUN_EVENT(items) if self.callers.is_visitor(request) else items:
+            for item in anonymous_fields.RUN_EVENT(items) if self.callers.is_visitor(request) else items:
                 await sender.event(str(item["id"]), item["kind"], json.dumps(item, ensure_ascii=False))
                 after = item["id"]
             await sender.flush()

@@ -11,7 +11,7 @@ from pistage.api_types.runs import Run
 from pistage.core.commands import ResumeTask
 from pistage.master.api.declaration import By, Route, summary
 from pistage.master.api.handlers import ClientHandlers, answer_run
-from pistage.master.api.request_keys import digest_of_request
+from pistage.master.api.idempotency import digest_of_request
 from pistage.master.api.views import runs
 from pistage.master.web import bodies
 from pistage.master.web.permissions import Permission

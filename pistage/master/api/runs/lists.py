@@ -13,7 +13,7 @@ from pistage.api_types.runs import PipelineRuns, TimedRun
 from pistage.core.model import Starter, State
 from pistage.core.plans.git import BRANCHES, TAGS, GitEvent
 from pistage.errors import Code, PistageError
-from pistage.master.api.output.request import time_in
+from pistage.master.api.logs.request import time_in
 from pistage.master.api.views import runs as views
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_list_queries

@@ -18,7 +18,7 @@ from pistage.master.api.handlers import ClientHandlers, answer_run
 from pistage.master.api.pagination import page
 from pistage.master.api.run_warnings import unknown_pipelines
 from pistage.master.api.views import runs
-from pistage.master.output.retention import OutputRetention
+from pistage.master.logs.retention import OutputRetention
 from pistage.master.state.queries import retention_queries, run_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission

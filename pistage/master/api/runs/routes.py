@@ -37,25 +37,25 @@ from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import DEFINITION, By, PageOf, Route, summary
 from pistage.master.api.handlers import answer_run
+from pistage.master.api.idempotency import idempotency_key
 from pistage.master.api.leader_proxy import fetch_from_leader
 from pistage.master.api.masters import Masters
 from pistage.master.api.pagination import limit_in, page
 from pistage.master.api.query_checks import refuse_in_body
 from pistage.master.api.repositories.pipelines import fetch_commit
-from pistage.master.api.request_keys import idempotency_key
 from pistage.master.api.run_warnings import missing_receivers, missing_secrets, without_missing_secrets
 from pistage.master.api.runs.lists import last_runs, list_runs, run_filter_in
 from pistage.master.api.runs.scripts import parse_script, script_finding_view, without_lines
 from pistage.master.api.triggers.setup import may_have_triggers, set_up_triggers
 from pistage.master.api.views import runs
 from pistage.master.api.views.runs import plan_view
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.planning import scheduled
 from pistage.master.planning.manual_runs import manual_submission
 from pistage.master.planning.planner import Planner, Submission, finding_view, parse_submission
-from pistage.master.planning.runners import hold_needs_editor
+from pistage.master.planning.runner_role import hold_needs_editor
 from pistage.master.repositories.watcher import Watcher
-from pistage.master.secrets.given import GivenValues
+from pistage.master.secrets.secret_inputs import GivenValues
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries

@@ -15,7 +15,7 @@ from pistage import wire
 from pistage.api_types.requests.shells import ShellBody
 from pistage.api_types.shells import Shell
 from pistage.background import running
-from pistage.client.shells.line import CLOSE_S, ShellLine
+from pistage.client.shells.connection import CLOSE_S, ShellLine
 from pistage.core import codec, limits
 from pistage.core.commands import MarkDebugged
 from pistage.core.holds import hint_without_hold
@@ -28,8 +28,8 @@ from pistage.master.api import leader_proxy
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, Route, summary
 from pistage.master.api.masters import Masters
-from pistage.master.audit.texts import printable
-from pistage.master.group.replica import Replica
+from pistage.master.audit.descriptions import printable
+from pistage.master.consensus.replica import Replica
 from pistage.master.secrets.shell_rule import refuse_shell
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries

@@ -23,7 +23,7 @@ from pistage.core.cron.timeline import Period, Timeline
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
-from pistage.master.api.request_keys import digest_of_request
+from pistage.master.api.idempotency import digest_of_request
 from pistage.master.api.views.triggers import backfill_view
 from pistage.master.planning.planner import Planner
 from pistage.master.planning.scheduled import (

@@ -39,7 +39,7 @@ from pistage.master.api.views import runs
 from pistage.master.planning.planner import finding_view
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries import notification_queries
+from pistage.master.state.queries import notice_queries
 from pistage.master.state.queries.access import dependent_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.triggers.notifier import Notifier
@@ -66,7 +66,7 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
     async def list(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         async with self.replica.reader.snapshot() as snapshot:
-            items = [await _view(snapshot, row) for row in await notification_queries.receivers(snapshot, project)]
+            items = [await _view(snapshot, row) for row in await notice_queries.receivers(snapshot, project)]
             return await page(snapshot, items)
 
     @Route(
@@ -89,7 +89,7 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
         command = PutReceiver(project=project, owner=self.callers.owner_of(request), name=name, receiver=receiver)
         await self.credentials.put_receiver(command)
         async with self.replica.reader.snapshot() as snapshot:
-            shown = await _view(snapshot, await notification_queries.receiver(snapshot, project, name))
+            shown = await _view(snapshot, await notice_queries.receiver(snapshot, project, name))
         if mistake := receiver.body and mistake_in_body(receiver.body):  # no error: it may be in a branch never taken
             finding = Finding(severity="warning", code="bad-body", message=f"the body {mistake}", path="body")
             shown["warnings"] = [finding_view(finding)]
@@ -98,7 +98,7 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
     async def _format_at(self, url: str, project: str, name: str) -> NoticeFormat:
         """A script that sets a channel again must not change what its server gets."""
         async with self.replica.reader.snapshot() as snapshot:
-            rows = [row for row in await notification_queries.receivers(snapshot, project) if row["name"] == name]
+            rows = [row for row in await notice_queries.receivers(snapshot, project) if row["name"] == name]
         old: Receiver | None = codec.from_json_or_none(Receiver, rows[0]["spec"]) if rows else None
         got_json = old and not old.body and old.format == "json" and redacted_url(old.url) == redacted_url(url)
         return format_at(url, is_new=not got_json)
@@ -145,7 +145,7 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
         name = request.match_info["name"]
         project = self.callers.project_of(request)
         async with self.replica.reader.snapshot() as snapshot:
-            row = await notification_queries.receiver(snapshot, project, name)
+            row = await notice_queries.receiver(snapshot, project, name)
             if stopped := await _stop_reason(snapshot, row):
                 raise PistageError(Code.CONFLICT, f"the receiver has stopped: {stopped}")
         receiver: Receiver = codec.from_json(Receiver, row["spec"])

@@ -18,7 +18,7 @@ from pistage.core.machine.triggers.schedules import PAUSED_BY_HAND
 from pistage.core.repositories.ref_rules import refs_text
 from pistage.core.trigger_settings import AfterRule
 from pistage.core.values.nodes import shortened
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.state.queries import after_queries, schedule_queries
 from pistage.value import Frozen
 

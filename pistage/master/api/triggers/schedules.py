@@ -34,7 +34,7 @@ from pistage.master.api.views.triggers import (
     show_schedule,
 )
 from pistage.master.planning.planner import Planner, Submission, finding_view
-from pistage.master.secrets.given import GivenValues
+from pistage.master.secrets.secret_inputs import GivenValues
 from pistage.master.state.queries import schedule_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission

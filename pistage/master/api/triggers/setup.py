@@ -17,7 +17,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.api.run_warnings import missing_receivers, missing_secrets, unknown_pipelines
 from pistage.master.api.triggers.replacements import changes_by
 from pistage.master.api.views.triggers import show_rule, show_schedule
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.planning.planner import Planner, Submission, finding_view
 from pistage.master.state.queries import after_queries, schedule_queries
 from pistage.value import replace

@@ -33,11 +33,11 @@ from pistage.master.api.triggers.webhook_delivery import (
     wrong_signature,
 )
 from pistage.master.api.triggers.webhook_runs import DELIVERY_PATH, DeliveryAnswer, DeliveryRuns, OriginalDelivery
-from pistage.master.group.freshness import until_fresh
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.freshness import until_fresh
+from pistage.master.consensus.replica import Replica
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.state.queries import webhook_queries
-from pistage.master.triggers.inbox import Inbox
+from pistage.master.triggers.webhook_inbox import Inbox
 from pistage.master.web import http
 from pistage.master.web.client_address import address_of
 from pistage.master.web.permissions import Permission

@@ -23,9 +23,9 @@ from pistage.errors import Code, PistageError
 from pistage.master.api.leader_proxy import leader_url, no_leader, post_to_leader
 from pistage.master.api.masters import Masters
 from pistage.master.api.triggers.webhook_delivery import wrong_signature
-from pistage.master.audit.texts import DELIVERY_ACTION, details_of, printable
-from pistage.master.audit.trail import AuditTrail, ChangeRow
-from pistage.master.group.replica import Replica
+from pistage.master.audit.descriptions import DELIVERY_ACTION, details_of, printable
+from pistage.master.audit.recorder import AuditTrail, ChangeRow
+from pistage.master.consensus.replica import Replica
 from pistage.master.planning import refused_run
 from pistage.master.planning.planner import Planner, Submission
 from pistage.master.secrets.credentials import Credentials

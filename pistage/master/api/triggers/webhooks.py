@@ -25,7 +25,7 @@ from pistage.core.definition.inputs import Inputs
 from pistage.core.machine.access.owners import DependentKind
 from pistage.core.machine.access.rows import makers_of
 from pistage.core.trigger_settings import Webhook
-from pistage.core.triggers.odd_filters import odd_filters
+from pistage.core.triggers.filter_warnings import odd_filters
 from pistage.core.triggers.webhooks import parse_webhook
 from pistage.core.values.json_writer import dumps
 from pistage.core.values.parameters import from_stored, to_stored
@@ -37,7 +37,7 @@ from pistage.master.api.run_warnings import missing_receivers
 from pistage.master.api.views.triggers import run_reference
 from pistage.master.planning.planner import Planner, Submission, finding_view
 from pistage.master.secrets.credentials import Credentials
-from pistage.master.secrets.given import GivenValues
+from pistage.master.secrets.secret_inputs import GivenValues
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import webhook_queries
 from pistage.master.state.queries.access import dependent_queries

@@ -36,7 +36,7 @@ from pistage.core.plans.resolved_tasks import with_late_values
 from pistage.core.plans.service_steps import service_step
 from pistage.core.plans.shared_parameters import plan_for_display, with_shared_parameters
 from pistage.core.usage import StepLoad, StepUsage, usage_hint
-from pistage.master.api import visitors
+from pistage.master.api import anonymous_fields
 from pistage.master.api.views.background_steps import background_steps
 from pistage.master.api.views.git import git_view
 from pistage.master.planning.planner import finding_view
@@ -44,7 +44,7 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import (
     approval_queries,
     hold_queries,
-    notification_queries,
+    notice_queries,
     reuse_queries,
     run_queries,
     task_queries,
@@ -170,7 +170,7 @@ async def _add_holds(snapshot: Snapshot, run_id: str, tasks: Sequence[TaskAnswer
 
 def hide_from_visitor(run: dict[str, Any]) -> None:
     """Take out of a shown run what needs a role. Call this before its ETag is made, which would confirm a guess."""
-    seen = visitors.RUN(run)
+    seen = anonymous_fields.RUN(run)
     run.clear()
     run |= seen
 
@@ -189,7 +189,7 @@ def is_waiting(approval: Approval | None) -> bool:
 async def notices_of(snapshot: Snapshot, run_id: str) -> list[NoticeOfRun]:
     """The notices of a run with their state. Of a URL only the host is shown."""
     found: list[NoticeOfRun] = []
-    for row in await notification_queries.of_run(snapshot, run_id):
+    for row in await notice_queries.of_run(snapshot, run_id):
         notifies: tuple[Notify, ...] = codec.from_json(tuple[Notify, ...], row["notifies"] or "[]")
         is_inline = row["receiver"] is None and row["notify"] < len(notifies)
         url = redacted_url(notifies[row["notify"]].url) if is_inline else None

@@ -18,11 +18,11 @@ from pistage.api_types.statistics import (
     TaskInRun,
     TaskTrend,
 )
-from pistage.core import codec, trends
+from pistage.core import codec, statistics
 from pistage.core.cron import Schedule
 from pistage.core.model import State
 from pistage.core.plans.plan import Task
-from pistage.core.trends import ReportOfRun, Timing
+from pistage.core.statistics import ReportOfRun, Timing
 from pistage.master.api.views.triggers import next_times
 from pistage.master.state.timestamps import rfc3339
 
@@ -46,8 +46,8 @@ def pipeline_view(
             for run in runs
         ],
         **_figures(timings),
-        "usual_with_hits_s": trends.usual_s([one for one, has_hits in counted if has_hits]),
-        "usual_wait_s": trends.median_s(waits),
+        "usual_with_hits_s": statistics.usual_s([one for one, has_hits in counted if has_hits]),
+        "usual_wait_s": statistics.median_s(waits),
         "next_at": next_at,
         "waiting_runs": waiting_runs,
     }
@@ -87,7 +87,11 @@ def task_trends(tasks: Sequence[Row]) -> PipelineDetails:
 
     def usual_s(name: str) -> float:
         """A task that only hit is ranked by how long it would have taken."""
-        return trends.usual_s(timings[name]) or trends.median_s([row["saved_ms"] or 0 for row in by_name[name]]) or 0
+        return (
+            statistics.usual_s(timings[name])
+            or statistics.median_s([row["saved_ms"] or 0 for row in by_name[name]])
+            or 0
+        )
 
     slowest = sorted(by_name, key=usual_s, reverse=True)
     shown: list[TaskTrend] = [
@@ -116,11 +120,11 @@ def slowest_steps(tasks: Sequence[Row], steps: Sequence[Row]) -> list[SlowStep]:
             "task": task,
             "name": name,
             "usual_s": usual_s,
-            "cpu_s": trends.median_s([row["cpu_ms"] for row in rows if row["cpu_ms"] is not None]),
+            "cpu_s": statistics.median_s([row["cpu_ms"] for row in rows if row["cpu_ms"] is not None]),
             "memory_bytes": max((row["memory_bytes"] for row in rows if row["cpu_ms"] is not None), default=None),
         }
         for (task, name, _), rows in by_name.items()
-        if (usual_s := trends.usual_s([_timing(row) for row in rows])) is not None
+        if (usual_s := statistics.usual_s([_timing(row) for row in rows])) is not None
     ]
     return sorted(found, key=lambda step: -step["usual_s"])[:_STEPS_SHOWN]
 
@@ -130,7 +134,7 @@ def flaky_tests(runs: Sequence[Row], reports: Sequence[Row]) -> list[FlakyTest]:
     subject_of: dict[str, str] = {}
     for run in reversed(runs):
         subject_of[run["id"]] = run["git_commit"] or subject_of.get(run["retry_of"], run["retry_of"] or run["id"])
-    found = trends.flaky_tests(
+    found = statistics.flaky_tests(
         ReportOfRun(run_id=run_id, subject=subject_of[run_id], task=task, summary=json.loads(summary))
         for run_id, task, _, summary in sorted(reports, key=lambda row: (row["run_id"], row["attempt"]))
     )
@@ -144,9 +148,9 @@ def flaky_tests(runs: Sequence[Row], reports: Sequence[Row]) -> list[FlakyTest]:
 
 def _figures(timings: Sequence[Timing]) -> Figures:
     return {
-        "success_rate": trends.success_rate(timings),
-        "usual_s": trends.usual_s(timings),
-        "change": trends.change(timings),
+        "success_rate": statistics.success_rate(timings),
+        "usual_s": statistics.usual_s(timings),
+        "change": statistics.change(timings),
     }
 
 

@@ -19,7 +19,7 @@ from pistage.core.cron.timeline import Timeline
 from pistage.core.machine.access.owners import DependentKind
 from pistage.core.trigger_settings import After, AfterRule
 from pistage.errors import Code, PistageError
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.planning.scheduled import last_past_time
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import after_queries, schedule_queries

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sqlite3 import Row
 
-from pistage.core.machine.placement.one_task import ONCE
+from pistage.core.machine.placement.one_task_agents import ONCE
 from pistage.core.model import Feature
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot

@@ -12,7 +12,7 @@ from pistage.core import codec
 from pistage.core.approvals import ApprovalTerms, approve_command
 from pistage.core.machine.runs import secret_versions
 from pistage.core.machine.runs.approval_requests import HAS_PEOPLE, RULES, demands_in
-from pistage.core.machine.runs.legs import HOME
+from pistage.core.machine.runs.matrix import HOME
 from pistage.core.plans import approvals
 from pistage.core.plans.plan import Task
 from pistage.core.repositories.pushes import Causes

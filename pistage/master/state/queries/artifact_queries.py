@@ -9,7 +9,7 @@ from typing import Final
 from pistage.api_types.artifacts import TestReport
 from pistage.api_types.runs import TestCounts
 from pistage.core.commands import ArtifactKey
-from pistage.core.machine.runs.legs import HOME
+from pistage.core.machine.runs.matrix import HOME
 from pistage.core.reports import passed_on_repeat
 from pistage.master.state.database import Snapshot
 from pistage.value import Frozen

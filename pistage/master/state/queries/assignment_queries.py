@@ -14,15 +14,15 @@ from pistage.core import demand as demands
 from pistage.core.approvals import variables_of
 from pistage.core.commands import Finished
 from pistage.core.commands.versions import DIGESTS_SINCE, SERVICE_LOGS_SINCE
-from pistage.core.machine.access.walls import HAS_WALLS
-from pistage.core.machine.runs.legs import SPEC
+from pistage.core.machine.access.project_isolation import HAS_WALLS
+from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.model import AgentInfo, Feature, Result, State
 from pistage.core.plans.changes import as_approved, with_date_exported, with_exports, with_shared_mounts_read_only
 from pistage.core.plans.external_names import ReservedNameError, with_external_names
-from pistage.core.plans.late_values import LateKind
 from pistage.core.plans.plan import FailureClass, Plan, Task
 from pistage.core.plans.registries import registries_of
 from pistage.core.plans.resolved_tasks import texts_of, with_late_values
+from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.plans.secrets import SECRET_OF_REGISTRY
 from pistage.core.plans.shared_parameters import with_shared_parameters
 from pistage.core.reuse.dates import date_variables

@@ -7,7 +7,7 @@ from typing import Final
 
 from pistage import wire
 from pistage.core.machine.runs.cancellation import CANCEL_REASON
-from pistage.core.machine.runs.legs import SPEC
+from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.machine.strictness import strict_sql
 from pistage.core.model import State
 from pistage.errors import Code, PistageError

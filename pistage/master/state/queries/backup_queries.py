@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
-from pistage.core.machine.cluster.admissions import IS_OPEN
+from pistage.core.machine.cluster.invitations import IS_OPEN
 from pistage.core.machine.cluster.restores import RestoreMark
 from pistage.master.state.directories import read_only_uri
 from pistage.value import Frozen

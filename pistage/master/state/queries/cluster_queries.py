@@ -9,7 +9,7 @@ from typing import Final, Literal
 
 from pistage.core.machine import meta
 from pistage.core.machine.access.owners import DependentKind
-from pistage.core.machine.placement.one_task import ONCE
+from pistage.core.machine.placement.one_task_agents import ONCE
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.access.dependent_queries import stop_reason
 

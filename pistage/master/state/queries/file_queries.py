@@ -10,10 +10,10 @@ from typing import Final
 
 from pistage.core import limits
 from pistage.core.commands import ArtifactKey, ArtifactStored, CacheKey
+from pistage.core.machine.runs.artifacts_and_caches import CACHE_KEY
 from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, cache_owner
-from pistage.core.machine.runs.kept_files import CACHE_KEY
-from pistage.core.machine.runs.legs import HOME
-from pistage.core.machine.runs.outputs import IS_READ
+from pistage.core.machine.runs.logs import IS_READ
+from pistage.core.machine.runs.matrix import HOME
 from pistage.core.model import Feature, State
 from pistage.core.plans.git import BRANCHES
 from pistage.core.plans.plan import Task

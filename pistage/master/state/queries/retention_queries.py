@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Final
 
-from pistage.core.machine.environments.deployments import IS_RELEASE
-from pistage.core.machine.runs.outputs import IS_BOUND, IS_READ, IS_REUSED
+from pistage.core.machine.deployments import IS_RELEASE
+from pistage.core.machine.runs.logs import IS_BOUND, IS_READ, IS_REUSED
 from pistage.core.machine.runs.removals import IS_FOLLOWED, IS_SHOWN, IS_UNPOSTED, KEPT_UNTIL
 from pistage.core.retention import ALL_PIPELINES, EndedRun, Kept, Retention
 from pistage.master.state.database import Snapshot

@@ -9,7 +9,7 @@ from typing import Final
 
 from pistage.api_types.explanations import TaskReuse
 from pistage.core.machine.runs.cache_owners import OWNER_OF_TASK, CacheOwner, cache_owner
-from pistage.core.machine.runs.legs import SPEC
+from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.machine.task_results import HAS_FAILED_STEP, IS_READABLE, REUSABLE
 from pistage.master.state.database import Snapshot
 

@@ -11,9 +11,9 @@ from typing import Final
 from pistage.api_types.common import RunCaption
 from pistage.api_types.shells import Debugged
 from pistage.core import codec, ids, limits
-from pistage.core.debugged import mark_in
-from pistage.core.machine.environments.deployments import IS_REPLACED
-from pistage.core.machine.runs.legs import MATRIX_NAME
+from pistage.core.debug_marks import mark_in
+from pistage.core.machine.deployments import IS_REPLACED
+from pistage.core.machine.runs.matrix import MATRIX_NAME
 from pistage.core.model import State
 from pistage.core.notices import Notify
 from pistage.core.partial_retry import EndedTask

@@ -14,7 +14,7 @@ from pistage.core import codec
 from pistage.core.cron import Schedule
 from pistage.core.cron.backfills import Backfill, TimeState
 from pistage.core.cron.timeline import BEGINNING, DRIFT_MS, END, Period, Recurrence, Timeline, inferred_period
-from pistage.core.machine.times.backfill_rows import BACKFILL, backfill_in
+from pistage.core.machine.schedule_history.backfill_rows import BACKFILL, backfill_in
 from pistage.core.repositories.commits import Commit, StoredCommit
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot

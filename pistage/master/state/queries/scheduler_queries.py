@@ -21,11 +21,11 @@ from pistage.core.changes import (
     TaskQueued,
     TaskUnqueued,
 )
-from pistage.core.machine.access.walls import HAS_WALLS
+from pistage.core.machine.access.project_isolation import HAS_WALLS
 from pistage.core.machine.cluster.agents import AGENTS, agent_in
-from pistage.core.machine.runs.project_rooms import PROJECTS, project_in
+from pistage.core.machine.runs.project_quotas import PROJECTS, project_in
 from pistage.core.machine.runs.queued_tasks import TRIED_ON, WAITING, waiting_task
-from pistage.core.machine.runs.strangers import BEGUN
+from pistage.core.machine.runs.untrusted import BEGUN
 from pistage.core.model import State
 from pistage.errors import PistageError
 from pistage.master.state.database import Snapshot

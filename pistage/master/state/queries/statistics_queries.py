@@ -8,7 +8,7 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.core.machine.repository_runs import IS_PARTIAL
-from pistage.core.machine.runs.legs import SPEC
+from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.plans.git import BRANCHES
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.reuse_queries import SAVED_MS

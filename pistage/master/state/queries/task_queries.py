@@ -8,7 +8,7 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.core import codec, limits
-from pistage.core.machine.runs.legs import HOME, MATRIX_NAME, SPEC
+from pistage.core.machine.runs.matrix import HOME, MATRIX_NAME, SPEC
 from pistage.core.model import State
 from pistage.core.plans.plan import Task
 from pistage.master.state.database import Snapshot

@@ -3,7 +3,7 @@
 import tempfile
 
 from pistage.core.model import State
-from pistage.core.plans.kept_files import Cache
+from pistage.core.plans.artifacts_and_caches import Cache
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent
 

@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from pistage.agent.attempt.environment import step_environment
+from pistage.agent.attempt.env_vars import step_environment
 from pistage.core.plans.git import Checkout, GitFacts
 from pistage.core.plans.git_variables import git_variables
 from pistage.core.plans.plan import Parameter

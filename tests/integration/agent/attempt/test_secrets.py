@@ -14,8 +14,8 @@ from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand
 from pistage.background import running
 from pistage.cli.process.diagnostics import SafeFormatter
 from pistage.core.model import HoldOutcome, State
-from pistage.core.plans.late_values import Output
 from pistage.core.plans.plan import Context, FailureClass, RegistryAuth, Step, StepSecret, Task
+from pistage.core.plans.runtime_expressions import Output
 from pistage.core.plans.secrets import KEPT_PASSWORD
 from pistage.errors import Code, PistageError
 from pistage.wire import Assign, EndHold, OpenShell, new_id

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from pistage.agent.checkout.step_settings import git_environment
+from pistage.agent.checkout.git_config import git_environment
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.core.plans.plan import FailureClass
 from tests.support.agent.checkouts import LOGIN, CheckingOut, CheckoutServer, a_checkout_server

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from pistage.agent.checkout.step_settings import git_environment
+from pistage.agent.checkout.git_config import git_environment
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.wire.git import GitRemote

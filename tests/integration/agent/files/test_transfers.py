@@ -10,14 +10,14 @@ import pytest
 from aiohttp import web
 from yarl import URL
 
-from pistage.agent.files.kept_blocks import KeptBlocks
+from pistage.agent.files.block_cache import KeptBlocks
 from pistage.agent.files.requests import FileRequests, RefusedFilesError
 from pistage.agent.files.transfers import FileTransfers
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.file_trees import Piece
 from pistage.agent.runtimes.process.directory_files import DirectoryTree
 from pistage.agent.runtimes.process.open_directories import Place
-from pistage.agent.session.access import MasterAccess
+from pistage.agent.session.authentication import MasterAccess
 from pistage.agent.session.master_calls import MasterCalls
 from pistage.core import limits
 from pistage.core.paths.selection import Selection

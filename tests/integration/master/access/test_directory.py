@@ -7,7 +7,7 @@ from pistage.core import commands as c
 from pistage.core.access import Role
 from pistage.core.commands import versions
 from pistage.master.access.directory import Directory
-from tests.support.master.group.replicas import a_group, a_run, eventually
+from tests.support.master.consensus.replicas import a_group, a_run, eventually
 
 
 async def test_a_master_that_gets_a_snapshot_learns_what_was_given_and_taken_meanwhile(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from pistage.errors import Code, PistageError
 from pistage.master.access import passwords
-from pistage.master.access.guesses import FREE_TRIES
+from pistage.master.access.login_throttle import FREE_TRIES
 from pistage.master.access.passwords import AT_ONCE, WAITING_MAX, Passwords
 from tests.support.waiting import until
 

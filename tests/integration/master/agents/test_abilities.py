@@ -7,7 +7,7 @@ import pytest
 
 from pistage import wire
 from pistage.core.model import Feature
-from pistage.master.group.members import Members
+from pistage.master.consensus.members import Members
 from tests.support.master.fakes import HELLO_YAML, a_master, an_agent
 
 #: For each thing that the first release lacks, the keys of a group that ask for it.

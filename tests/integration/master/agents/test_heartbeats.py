@@ -12,9 +12,9 @@ from pistage import raft, wire
 from pistage.background import running
 from pistage.core.commands import FoundCluster
 from pistage.master.agents.heartbeats import Heartbeats
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
+from tests.support.master.consensus.replicas import a_group, eventually
 from tests.support.master.fakes import a_master, a_replica, an_agent, an_info
-from tests.support.master.group.replicas import a_group, eventually
 
 
 async def test_a_leader_answers_many_heartbeats_with_few_confirmation_rounds(

@@ -10,7 +10,7 @@ from pistage.core import commands as c
 from pistage.core.model import LOW_DISK, Feature, Result, State
 from pistage.core.plans.plan import FailureClass
 from pistage.core.scheduler import decision, recalls
-from pistage.master.triggers.traces.spans import load_spans
+from pistage.master.traces.spans import load_spans
 from tests.support import program
 from tests.support.master.backup.clusters import context_of
 from tests.support.master.fakes import TOKEN, a_master, an_agent

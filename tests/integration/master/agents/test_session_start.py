@@ -11,7 +11,7 @@ import pytest
 from pistage import wire
 from pistage.core import limits
 from pistage.errors import Code, PistageError
-from pistage.master.group.raft_log import RaftLog
+from pistage.master.consensus.raft_log import RaftLog
 from pistage.master.state.queries import assignment_queries, attempt_queries
 from tests.support.master.fakes import a_master, an_agent, an_info
 

@@ -11,8 +11,8 @@ from pistage import wire
 from pistage.background import running
 from pistage.core import commands as c
 from pistage.core.model import Result, State
-from pistage.master.group.members import Members
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.members import Members
+from pistage.master.consensus.replica import Replica
 from tests.support.master.agents.states import until_lost
 from tests.support.master.fakes import HELLO_YAML, FakeAgent, a_master, an_agent, an_info
 

@@ -13,7 +13,7 @@ from pistage import wire
 from pistage.config.services import MasterConfig
 from pistage.core.definition.keys.json_schema import definition_schema
 from pistage.errors import Code, PistageError
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.service import Master
 from tests.support.claims import each
 from tests.support.master.fakes import HELLO_YAML, Api, a_master, an_agent
@@ -385,7 +385,7 @@ async def test_a_leader_that_cannot_confirm_its_term_does_not_list_agents(
     async def unconfirmed(replica: Replica) -> None:
         raise PistageError(Code.UNAVAILABLE, "the masters have no majority now")
 
-    monkeypatch.setattr("pistage.master.group.freshness._FRESH_WAIT_S", 0.2)
+    monkeypatch.setattr("pistage.master.consensus.freshness._FRESH_WAIT_S", 0.2)
     async with a_master(tmp_path) as api:
         monkeypatch.setattr(Replica, "read_barrier", unconfirmed)
         assert (await api.call("GET", "/api/v1/agents"))[0] == 503

@@ -14,8 +14,8 @@ from pistage.core.commands import versions
 from pistage.errors import Code, PistageError
 from pistage.master.api.access.audit import PROJECT_REMOVED
 from pistage.master.api.routes import declared_routes
-from pistage.master.audit.texts import NAMED_ACTIONS, SECRET_GIVEN_ACTION, action_of
-from pistage.master.group.replica import Replica
+from pistage.master.audit.descriptions import NAMED_ACTIONS, SECRET_GIVEN_ACTION, action_of
+from pistage.master.consensus.replica import Replica
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.wire.entries import unpack_entry
 from pistage.wire.secrets import (

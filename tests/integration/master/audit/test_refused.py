@@ -12,7 +12,7 @@ from pistage.core import commands as c
 from pistage.errors import Code, PistageError
 from pistage.master.api.routes import declared_routes
 from pistage.master.audit.refusals import KINDS_OF_SENDER_MAX
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.web.permissions import OPEN
 from tests.support.master.audit import rows_of, said, until_refusals
 from tests.support.master.fakes import HELLO_YAML, Api, a_master
@@ -67,7 +67,7 @@ async def test_a_flood_is_counted_in_few_rows_and_hides_nothing(api: Api, caplog
     assert sum(row["count"] for row in of_flood) == len(routes)
     assert len({said(row) for row in of_flood}) == KINDS_OF_SENDER_MAX + 1
     assert len(of_flood) < len(routes) / 5
-    assert [one for one in caplog.records if not one.name.startswith(("pistage.master.group", "asyncio"))] == []
+    assert [one for one in caplog.records if not one.name.startswith(("pistage.master.consensus", "asyncio"))] == []
 
 
 async def test_rows_wait_while_nothing_can_be_written(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,7 +13,7 @@ from pistage.core.repositories.commits import Commit
 from pistage.master.planning import commits
 from pistage.master.planning.commits import follow_default_branch, plan_file
 from pistage.master.state.queries.repositories import repository_queries
-from pistage.master.triggers import cron
+from pistage.master.triggers import schedules as cron
 from tests.support.core.definition.commits import EXAMPLE, a_commit
 from tests.support.git.watched import FILE, a_watched
 from tests.support.master.fakes import Api, a_master

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from pistage.core.definition import name_and_notify
-from pistage.core.since import versions_in
+from pistage.core.field_versions import versions_in
 from pistage.errors import Code, PistageError
 from pistage.master.planning.planner import Planner, Submission, parse_submission
 

@@ -13,7 +13,7 @@ from aiohttp.test_utils import RawTestServer
 from pistage.core import limits
 from pistage.core.commands import DeleteRepository
 from pistage.errors import PistageError
-from pistage.master.backup.undone import undone
+from pistage.master.backup.reverted_changes import undone
 from pistage.master.repositories.mirror import MasterMirror
 from pistage.master.state.checksums import open_read_only
 from pistage.wire.git import GitRemote

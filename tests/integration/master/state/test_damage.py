@@ -15,7 +15,7 @@ import pytest
 from pistage import raft
 from pistage.core import commands as c
 from pistage.errors import PistageError
-from pistage.master.group.raft_log import RaftLog
+from pistage.master.consensus.raft_log import RaftLog
 from pistage.master.state.checksums import DamagedError, PageSums, is_disk_full
 from pistage.master.state.database import StateDatabase
 from pistage.master.state.snapshots import Snapshots, copy_state
@@ -267,7 +267,7 @@ def test_errors_of_the_disk_or_of_permissions_are_not_reported_as_damage(
 
     a_log(tmp_path).close()
     StateDatabase(tmp_path / "state.db").close()
-    monkeypatch.setattr("pistage.master.group.raft_log.sqlite3.connect", refuse)
+    monkeypatch.setattr("pistage.master.consensus.raft_log.sqlite3.connect", refuse)
     for opened in (lambda: RaftLog(tmp_path / "raft.db"), lambda: StateDatabase(tmp_path / "state.db")):
         with pytest.raises(PistageError, match=said) as caught:
             opened()
@@ -333,7 +333,7 @@ def test_a_full_disk_under_the_mark_does_not_fail_the_write(tmp_path: Path, monk
 
     log = a_log(tmp_path)
     with monkeypatch.context() as patch:
-        patch.setattr("pistage.master.group.raft_log.os.pwrite", full)
+        patch.setattr("pistage.master.consensus.raft_log.os.pwrite", full)
         persist(log, [submitted(1)])
     persist(log, [submitted(2)])
     log.close()

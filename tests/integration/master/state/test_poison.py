@@ -124,7 +124,7 @@ async def test_a_broken_after_rule_stops_neither_the_leader_nor_other_rules(
         return await plan(planner, submission, project)
 
     monkeypatch.setattr(Planner, "plan", stumble)
-    monkeypatch.setattr("pistage.master.group.due_work._RETRY_S", 0.01)
+    monkeypatch.setattr("pistage.master.consensus.due_work._RETRY_S", 0.01)
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         await run_one(api, agent)
         for name, outcome in (("healthy", "ran"), ("bug", "failed"), ("late", "ran")):

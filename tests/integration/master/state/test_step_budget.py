@@ -10,7 +10,7 @@ import pytest
 
 from pistage import raft
 from pistage.core import commands as c
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from pistage.master.state.database import StateDatabase
 from pistage.wire.entries import pack_command
 from tests.support.core.plans import a_plan, a_task

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from pistage.background import running
-from pistage.client.trust import trusting
+from pistage.client.tls import trusting
 from pistage.errors import PistageError
 from pistage.files import load_key_pair
 from pistage.master.secrets.cluster_key import ClusterKey, make_key_file, replace_key

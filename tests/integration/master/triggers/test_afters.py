@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from pistage.errors import Code, PistageError
-from pistage.master.triggers.after_runs import AfterRunsTrigger
+from pistage.master.triggers.afters import AfterRunsTrigger
 from tests.support.master.fake_receiver import a_receiver
 from tests.support.master.fakes import Api, a_master, an_agent
 from tests.support.master.three_masters import three_masters
@@ -114,7 +114,7 @@ async def test_after_rules_are_retried_after_transient_errors_and_decided_after_
         await whole(self, command, runs)
 
     monkeypatch.setattr(AfterRunsTrigger, "_propose", refused_at_first)
-    monkeypatch.setattr("pistage.master.group.due_work._RETRY_S", 0.01)
+    monkeypatch.setattr("pistage.master.consensus.due_work._RETRY_S", 0.01)
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         await put(api)
         await run_one(api, agent)

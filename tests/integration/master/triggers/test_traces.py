@@ -19,9 +19,9 @@ from pistage.core.model import INSTANT_MAX, Feature, Result, State
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import PistageError
 from pistage.master.secrets.cluster_key import make_key_file
-from pistage.master.state.queries.traces import span_queries
-from pistage.master.triggers.traces import exporter, otlp
-from pistage.master.triggers.traces.otlp import ExportResult, OtlpEndpoint, TraceSpan
+from pistage.master.state.queries import trace_queries
+from pistage.master.traces import exporter, otlp
+from pistage.master.traces.otlp import ExportResult, OtlpEndpoint, TraceSpan
 from pistage.wire.trace_ids import traceparent_of
 from tests.support import nightly
 from tests.support.chaos.group import until
@@ -305,7 +305,7 @@ async def test_a_run_that_cannot_be_read_does_not_stop_the_export(
     api: Api, collector: FakeReceiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(span_queries, "_ATTEMPTS", "damaged")
+        patch.setattr(trace_queries, "_ATTEMPTS", "damaged")
         assert (await trace_of(collector, await a_cancelled_run(api))).shape == {}
     assert (await trace_of(collector, await a_cancelled_run(api))).shape == {"main": {}}
 
@@ -351,7 +351,7 @@ async def test_a_leader_exports_while_older_masters_cannot_record_it(
         for _ in range(2):
             await trace_of(collector, await a_cancelled_run(api))
         async with context_of(api).replica.reader.single() as snapshot:
-            assert await span_queries.cursor(snapshot) is None
+            assert await trace_queries.cursor(snapshot) is None
     assert [len(spans_in(got.body)) for got in collector.got] == [2, 2]
 
 

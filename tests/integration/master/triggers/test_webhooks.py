@@ -17,7 +17,7 @@ import pytest
 from pistage import wire
 from pistage.core import limits
 from pistage.core.commands import versions
-from pistage.core.plans.environment import environment_of
+from pistage.core.plans.env_vars import environment_of
 from pistage.errors import PistageError
 from pistage.master.api.triggers.webhook_delivery import Delivery, Proof
 from tests.support import manual

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from pistage.client.trust import trusting
-from pistage.master.group.hello import HELLO_PATH
-from pistage.master.group.replica import Replica
+from pistage.client.tls import trusting
+from pistage.master.consensus.handshake import HELLO_PATH
+from pistage.master.consensus.replica import Replica
 from pistage.master.secrets.cluster_key import make_key_file, replace_key
 from pistage.master.tls.certificates import read_authorities
 from pistage.master.web.credentials import KEY_PROOFS, credential_of, headers_of_master

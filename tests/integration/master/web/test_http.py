@@ -13,7 +13,7 @@ from pistage import wire
 from pistage.core import limits
 from pistage.errors import PistageError
 from pistage.master.web.authentication import require_token
-from pistage.master.web.browser import Login
+from pistage.master.web.csrf import Login
 from pistage.master.web.server import listening
 from tests.support.master.fakes import TOKEN, Api, FakeAgent, a_master, an_agent
 

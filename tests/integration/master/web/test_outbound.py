@@ -18,8 +18,8 @@ import trustme
 from aiohttp import web
 
 from pistage.core import limits
-from pistage.core.addresses import AddressRules
 from pistage.core.notices import NoticeState
+from pistage.core.ssrf import AddressRules
 from pistage.master.web import outbound as module
 from pistage.master.web.outbound import OutboundHttp, PostResult
 from tests.support.master.fake_receiver import FakeReceiver, a_receiver
@@ -286,7 +286,7 @@ async def test_a_compressed_answer_is_not_decompressed(monkeypatch: pytest.Monke
 #: because which authorities count is read once, from what SSL_CERT_FILE names.
 POSTS = """
 import asyncio, sys
-from pistage.core.addresses import AddressRules
+from pistage.core.ssrf import AddressRules
 from pistage.master.web.outbound import OutboundHttp
 
 async def here(host):

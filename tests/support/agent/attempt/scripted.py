@@ -9,7 +9,7 @@ from pistage.agent.attempt.runner import Runner
 from pistage.agent.files.transfers import FileTransfers
 from pistage.agent.gpus import GpuPool
 from pistage.agent.journal.entries import Journal
-from pistage.agent.output.outbox import Outbox, StreamKey
+from pistage.agent.logs.outbox import Outbox, StreamKey
 from pistage.agent.runtimes.common.contract import Exit, Sink, StepCommand
 from pistage.agent.runtimes.common.pulls import AttemptPulls
 from pistage.core.commands import AttemptEvent, Finished, StepFinished

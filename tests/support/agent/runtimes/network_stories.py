@@ -12,7 +12,7 @@ import sys
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
-from pistage.agent.runtimes.oci.holders import Holder
+from pistage.agent.runtimes.oci.namespace_holders import Holder
 from pistage.agent.runtimes.oci.network.networks import ContainerEndpoint, Networks
 from pistage.agent.runtimes.oci.network.router import TABLE_OUT, Router
 from pistage.agent.runtimes.oci.privileges import Privileges

@@ -18,8 +18,8 @@ from pistage.core.definition import Finding, lint, make_plan
 from pistage.core.definition.document.findings import LintReport
 from pistage.core.definition.source.loading import read_document
 from pistage.core.definition.source.parsing import Definition, parse_pistages
-from pistage.core.plans.late_values import LateKind
 from pistage.core.plans.plan import Step, Task
+from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.values.nodes import MapNode, ScalarNode, below
 from pistage.errors import PistageError
 from pistage.master.planning.planner import predefined_action

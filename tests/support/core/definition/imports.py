@@ -4,10 +4,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from pistage.core.definition import lint
-from pistage.core.definition.other_tools.crontab import CronMachine
+from pistage.core.definition.importers.crontab import CronMachine
 from pistage.core.definition.planner.importing import ImportedFile, imported
-from pistage.core.definition.planner.resolution import resolved
-from pistage.core.plans.environment import matrix_variable_of
+from pistage.core.definition.planner.runtime_expressions import resolved
+from pistage.core.plans.env_vars import matrix_variable_of
 from pistage.core.plans.plan import Step
 from pistage.core.plans.resolved_tasks import texts_of, with_late_values
 from pistage.core.values.parameters import loads

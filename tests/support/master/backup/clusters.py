@@ -13,9 +13,9 @@ from pistage.client import Client
 from pistage.core import commands as c
 from pistage.master import recovery
 from pistage.master.api.context import ApiContext
-from pistage.master.backup.restoring import RestoredContents, find_backup
-from pistage.master.backup.taking import TakenBackup, take_backup
-from pistage.master.output.sealed_file import BLOCK_BYTES
+from pistage.master.backup.create import TakenBackup, take_backup
+from pistage.master.backup.restore import RestoredContents, find_backup
+from pistage.master.logs.compacted_file import BLOCK_BYTES
 from pistage.master.state.checksums import open_read_only
 from tests.support.master.fakes import HELLO_YAML, TOKEN, Api, an_agent
 from tests.support.master.files.bundles import store_bundle

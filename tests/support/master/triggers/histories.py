@@ -18,22 +18,22 @@ from pistage.core import commands as c
 from pistage.core.cron import CatchUp, Schedule
 from pistage.core.cron.backfills import Backfill
 from pistage.core.machine.cluster import restores
-from pistage.core.machine.times import backfill_rows
+from pistage.core.machine.schedule_history import backfill_rows
 from pistage.core.plans.plan import Plan
 from pistage.core.repositories.commits import StoredCommit
 from pistage.core.trigger_settings import After, AfterRule
 from pistage.master.planning.scheduled import load_backfill
 from pistage.master.state.queries import schedule_queries
-from pistage.master.triggers.after_runs import AfterRunsTrigger
+from pistage.master.triggers.afters import AfterRunsTrigger
 from pistage.master.triggers.backfills import BackfillTrigger
-from pistage.master.triggers.cron import CronTrigger
+from pistage.master.triggers.schedules import CronTrigger
 from pistage.value import replace
 from tests.support.core.cron.edits import DAILY, MIXED, ZONES
 from tests.support.core.machine.cluster import DONE, FAILED, Cluster
 from tests.support.core.plans import a_plan
-from tests.support.fleet.cluster import Snapshot
 from tests.support.master import simulated_masters
 from tests.support.master.repositories import NAME, NOWHERE, Repository, a_push
+from tests.support.scheduler_simulator.cluster import Snapshot
 
 DAY_S = 86_400
 START_MS = int(datetime.fromisoformat("2025-01-10T12:00:00Z").timestamp() * 1000)

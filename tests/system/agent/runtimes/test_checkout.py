@@ -14,8 +14,8 @@ from pistage import wire
 from pistage.agent.service import AgentService
 from pistage.core.commands import StepStarted
 from pistage.core.model import State
+from pistage.core.plans.artifacts_and_caches import Artifact
 from pistage.core.plans.git import Checkout
-from pistage.core.plans.kept_files import Artifact
 from pistage.core.plans.plan import Context, FailureClass, Node, Task
 from pistage.wire.git import CheckoutAccess
 from tests.support.agent.agent_process import agent_process

@@ -9,7 +9,7 @@ import pytest
 from pistage.agent.service import AgentService
 from pistage.core.commands import ArtifactStored, CacheStored, StepStarted
 from pistage.core.model import State
-from pistage.core.plans.kept_files import Artifact, Cache, FilesFrom, KeepWhen, ReportPaths
+from pistage.core.plans.artifacts_and_caches import Artifact, Cache, FilesFrom, KeepWhen, ReportPaths
 from pistage.core.plans.plan import Node, Task
 from pistage.wire import Cancel, Evict, StoredFiles
 from tests.support import nightly

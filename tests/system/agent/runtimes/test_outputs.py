@@ -8,8 +8,8 @@ import pytest
 
 from pistage.core.commands import Finished
 from pistage.core.model import State
-from pistage.core.plans.late_values import Output
 from pistage.core.plans.plan import Compat, FailureClass, Step, When
+from pistage.core.plans.runtime_expressions import Output
 from pistage.wire.trace_ids import traceparent_of
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, nothing_left

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from pistage.cli.local.starters import STARTERS
+from pistage.cli.local.init_templates import STARTERS
 from pistage.cli.root import execute
 from tests.support.agent.runtimes.oci import oci_settings
 from tests.support.cli.projects import PROJECTS, Project
@@ -18,7 +18,7 @@ from tests.support.cli.toolchains import TOOLCHAINS
 from tests.support.engine import REAL, REAL_TOOLS, require_engine
 from tests.support.git.server import WorkingTree
 
-pytestmark = [pytest.mark.engine, pytest.mark.nightly("tests/integration/cli/local/test_starters.py")]
+pytestmark = [pytest.mark.engine, pytest.mark.nightly("tests/integration/cli/local/test_init_templates.py")]
 
 ENGINE = os.environ.get("DOCKER_HOST", "")  # each test begins without it
 Call = Callable[..., tuple[int, str]]

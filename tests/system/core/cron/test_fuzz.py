@@ -5,7 +5,7 @@ import time
 from zoneinfo import ZoneInfo
 
 from pistage.core.cron import Cron, CronError, next_after, parse_cron, zone_named
-from pistage.core.cron.nominal import days_in
+from pistage.core.cron.local_times import days_in
 from tests.support import nightly
 from tests.support.core.cron.naive import invented
 

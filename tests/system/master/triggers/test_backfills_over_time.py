@@ -14,9 +14,9 @@ from pistage.core.cron import Schedule, days
 from pistage.core.cron.backfills import Backfill
 from pistage.core.definition import make_plan
 from pistage.core.machine.cluster import restores
-from pistage.core.machine.times import backfill_rows
+from pistage.core.machine.schedule_history import backfill_rows
 from pistage.master.triggers.backfills import BackfillTrigger
-from pistage.master.triggers.cron import CronTrigger
+from pistage.master.triggers.schedules import CronTrigger
 from tests.support import nightly
 from tests.support.master import simulated_masters
 

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from pistage.core.cron import timeline
-from pistage.core.machine.times import followers, former_schedules
-from pistage.master.group import due_work
-from pistage.master.triggers import cron
+from pistage.core.machine.schedule_history import removed_schedules, schedule_followers
+from pistage.master.consensus import due_work
+from pistage.master.triggers import schedules
 from tests.support import nightly
 from tests.support.master.triggers.histories import DAY_S, START_MS, History
 
@@ -16,7 +16,7 @@ from tests.support.master.triggers.histories import DAY_S, START_MS, History
 @pytest.fixture(autouse=True)
 def steady_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the leader sleep until something happens: the simulated clock is never set, and no wake-up may be lost."""
-    monkeypatch.setattr(cron, "_CHECK_EVERY_S", 30.0 * DAY_S)
+    monkeypatch.setattr(schedules, "_CHECK_EVERY_S", 30.0 * DAY_S)
     monkeypatch.setattr(due_work, "_CHECK_EVERY_S", 30.0 * DAY_S)
 
 
@@ -56,10 +56,14 @@ def test_a_regular_run_costs_no_more_after_a_long_history() -> None:
     assert count_steps(5_000) <= 1.02 * count_steps(5)
 
 
-_note_end = followers.note_end
+_note_end = schedule_followers.note_end
 FAULTS: dict[str, tuple[Any, str, Any]] = {
-    "a rename loses the history": (former_schedules, "find", lambda *_: None),
-    "followers do not count": (followers, "note_end", lambda tx, run_id, state, _: _note_end(tx, run_id, state, ())),
+    "a rename loses the history": (removed_schedules, "find", lambda *_: None),
+    "followers do not count": (
+        schedule_followers,
+        "note_end",
+        lambda tx, run_id, state, _: _note_end(tx, run_id, state, ()),
+    ),
     "gaps are not reported": (timeline.Timeline, "_uncovered", lambda *_: None),
     "a date may run twice": (timeline, "_is_daily", lambda _: False),
 }

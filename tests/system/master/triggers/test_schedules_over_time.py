@@ -15,7 +15,7 @@ from pistage.core.cron import CatchUp, Overlap, Schedule, zone_named
 from pistage.core.definition import parse_schedule
 from pistage.core.plans.plan import Concurrency
 from pistage.errors import Code, PistageError
-from pistage.master.triggers.cron import CronTrigger
+from pistage.master.triggers.schedules import CronTrigger
 from tests.support import nightly
 from tests.support.core.cron.clocks import instant
 from tests.support.core.cron.naive import walk

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from pistage import wire
-from pistage.agent.attempt.environment import step_environment
+from pistage.agent.attempt.env_vars import step_environment
 from pistage.agent.attempt.hints import of_reuse
 from pistage.core.cron.days import logical_time
 from pistage.core.plans.git import GitEvent, GitFacts, PullRequest

@@ -6,8 +6,8 @@ import logging
 
 import pytest
 
-from pistage.agent.output import masked_log
-from pistage.agent.output.masking import Masks
+from pistage.agent.logs import masked_log
+from pistage.agent.logs.masking import Masks
 from pistage.cli.process.diagnostics import SafeFormatter
 from pistage.cli.process.json_log import JsonFormatter
 

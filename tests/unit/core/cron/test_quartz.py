@@ -12,7 +12,7 @@ from datetime import date, timedelta
 import pytest
 
 from pistage.core.cron import parse_cron
-from pistage.core.cron.nominal import days_in
+from pistage.core.cron.local_times import days_in
 from tests.support.core.cron.clocks import firings
 
 #: Expression, zone, a local time, and the local times that follow; where fewer follow than the row asks for, it ends.

@@ -7,10 +7,10 @@ import pytest
 
 from pistage.core.codec import from_json, to_json
 from pistage.core.definition import lint
-from pistage.core.definition.planner.resolution import NeededTask, ResolutionError, ResolvedTask, resolved
+from pistage.core.definition.planner.runtime_expressions import NeededTask, ResolutionError, ResolvedTask, resolved
 from pistage.core.definition.readers.outputs import values_in
 from pistage.core.model import State
-from pistage.core.plans.environment import environment_of
+from pistage.core.plans.env_vars import environment_of
 from pistage.core.plans.plan import Constraint, Plan, Step, Task
 from pistage.core.plans.resolved_tasks import with_late_values
 from pistage.core.plans.shared_parameters import with_shared_parameters

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from pistage.core.definition.planner.resolution import NeededTask, ResolutionError, ResolvedTask, resolved
+from pistage.core.definition.planner.runtime_expressions import NeededTask, ResolutionError, ResolvedTask, resolved
 from pistage.core.demand import constraint_text
 from pistage.core.model import State
 from pistage.core.plans.plan import Task

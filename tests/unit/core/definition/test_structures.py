@@ -11,11 +11,11 @@ from pistage.core import commands as c
 from pistage.core.codec import from_json, to_json
 from pistage.core.commands.versions import version_of
 from pistage.core.definition import Planned, lint, make_plan
-from pistage.core.definition.planner.resolution import NeededTask, ResolutionError, ResolvedTask, resolved
+from pistage.core.definition.planner.runtime_expressions import NeededTask, ResolutionError, ResolvedTask, resolved
 from pistage.core.demand import demand_with
-from pistage.core.inner_secrets import with_inner_secrets
 from pistage.core.model import Feature, State
-from pistage.core.plans.environment import environment_of
+from pistage.core.nested_secrets import with_inner_secrets
+from pistage.core.plans.env_vars import environment_of
 from pistage.core.plans.plan import Constraint, Plan
 from pistage.core.plans.resolved_tasks import with_late_values
 from pistage.core.plans.shared_parameters import with_shared_parameters

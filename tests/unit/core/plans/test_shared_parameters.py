@@ -7,7 +7,7 @@ import pytest
 from pistage.core.codec import from_json, to_json
 from pistage.core.definition import make_plan
 from pistage.core.limits import PARAMETERS_MAX, PLAN_BYTES_MAX
-from pistage.core.plans.environment import environment_of
+from pistage.core.plans.env_vars import environment_of
 from pistage.core.plans.plan import Parameter, Plan, Task
 from pistage.core.plans.shared_parameters import plan_for_display, with_shared_parameters
 from pistage.errors import PistageError

@@ -8,10 +8,9 @@ from typing import Any
 import pytest
 
 from pistage.core.plans.approvals import Approval
+from pistage.core.plans.artifacts_and_caches import Artifact, Cache, FilesFrom, ReportPaths
 from pistage.core.plans.git import Checkout
-from pistage.core.plans.kept_files import Artifact, Cache, FilesFrom, ReportPaths
 from pistage.core.plans.languages import DEFAULTS
-from pistage.core.plans.late_values import LateKind, LateText, LateValue, Matrix, Output
 from pistage.core.plans.plan import (
     Attachment,
     Compat,
@@ -35,6 +34,7 @@ from pistage.core.plans.plan import (
     WorkspaceLink,
 )
 from pistage.core.plans.reuse import Reuse
+from pistage.core.plans.runtime_expressions import LateKind, LateText, LateValue, Matrix, Output
 from pistage.core.reuse.keys import KEYED, NOT_KEYED, TaskInputs, changed_inputs, key_of
 from pistage.core.runtimes import PullPolicy
 from pistage.value import Frozen, replace

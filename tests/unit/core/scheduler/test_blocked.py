@@ -5,7 +5,7 @@ from tests.support.core.scheduler.views import Desk, needs_label
 
 
 def test_room_that_became_free_without_waiting_tasks_is_used_by_the_next_one() -> None:
-    """Found by tests.support.fleet, in a version that looked only at those who waited when the room came."""
+    """Found by the simulator, in a version that looked only at those who waited when the room came."""
     desk = Desk()
     desk.agent("a1")
     first = desk.task("first", constraints=needs_label("ssd"))

@@ -14,7 +14,7 @@ OOM = Result(state=State.FAILED, failure=FailureClass.OOM, exit_code=137, reason
 
 
 def test_a_gang_moves_to_an_agent_with_the_memory_that_one_task_needs() -> None:
-    """Found by tests.support.fleet: one went where the grown one could never follow."""
+    """Found by tests.support.scheduler_simulator: one went where the grown one could never follow."""
     cluster = Cluster()
     growing = replace(retrying(oom=1), memory=MemoryGrowth(factor=4.0))
     big = a_task("big", retry=growing, resources=Resources(memory_bytes=GIB), gang="g")

@@ -5,7 +5,7 @@ from tests.support.core.scheduler.views import Desk
 
 
 def test_a_run_over_the_limit_stays_blocked_while_its_placements_are_refused() -> None:
-    """Found by tests.support.fleet: each task kept the run's place open for the next, and all were refused for ever."""
+    """Found by the simulator: each task kept the run's place open for the next, and all were refused for ever."""
     desk = Desk()
     desk.agent(slots=4)
     desk.take(ch.QueueChanged(ch.QueueSettings(name="q", limit=2)))

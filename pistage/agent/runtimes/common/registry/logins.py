@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from pistage.agent.output.masking import MASK, Masks
+from pistage.agent.logs.masking import MASK, Masks
 from pistage.agent.runtimes.common.contract import ExecutionError, FetchLogin
 from pistage.core.plans.plan import FailureClass, RegistryAuth
 from pistage.core.plans.registries import DOCKER_HUB, registry_of

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.oci.network import names
-from pistage.agent.runtimes.oci.network.members import NetworkMember, NetworkMembers
+from pistage.agent.runtimes.oci.network import name_resolution
+from pistage.agent.runtimes.oci.network.endpoints import NetworkMember, NetworkMembers
 from pistage.agent.runtimes.oci.network.router import FIRST_NUMBER, RESOLVER, Router
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.tools import ToolError
@@ -93,7 +93,7 @@ class Networks:
         for network, own in networks:
             aliases.setdefault(network, []).extend(own)
         for name in [hostname, *(alias for own in aliases.values() for alias in own)]:
-            if not names.HOST_NAME.fullmatch(name):
+            if not name_resolution.HOST_NAME.fullmatch(name):
                 raise ExecutionError(FailureClass.REFUSED, f"{name!r} cannot be the name of a host")
         try:
             router = await self._ready()
@@ -179,7 +179,7 @@ class Networks:
             aliases=aliases,
         )
         try:
-            self._members.add(member, names.container_resolver_settings(str(router.subnet[RESOLVER])))
+            self._members.add(member, name_resolution.container_resolver_settings(str(router.subnet[RESOLVER])))
             if member.tables:
                 await router.join(number, member.tables.values())
             self._members.record(member)

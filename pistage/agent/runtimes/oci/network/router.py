@@ -17,7 +17,7 @@ from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final
 
-from pistage.agent.runtimes.oci.holders import Holder, holding
+from pistage.agent.runtimes.oci.namespace_holders import Holder, holding
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.tools import ToolError, call_tool, find_tool
 from pistage.background import run_in_thread

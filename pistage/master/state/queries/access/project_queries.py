@@ -9,7 +9,7 @@ from typing import Final
 from msgspec import convert
 
 from pistage.api_types.projects import ProjectUse
-from pistage.core.machine.runs.project_rooms import RESERVING
+from pistage.core.machine.runs.project_quotas import RESERVING
 from pistage.core.quotas import Quota
 from pistage.master.state.database import Snapshot
 from pistage.value import Frozen, field

@@ -5,7 +5,7 @@ from __future__ import annotations
 from sqlite3 import Row
 from typing import Final
 
-from pistage.core.machine.runs.legs import SPEC
+from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.machine.strictness import strict_sql
 from pistage.master.state.database import Snapshot
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pistage.core.machine.access import group_lapse
+from pistage.core.machine.access import group_expiry
 from pistage.core.machine.access.rows import IS_NAME_OF_USER
 from pistage.master.state.database import Snapshot
 
@@ -20,4 +20,4 @@ async def is_taken(snapshot: Snapshot, name: str) -> bool:
 
 async def has_lapsed_groups(snapshot: Snapshot, at: int) -> bool:
     """Whether `LapseGroups` would end a role at this time."""
-    return await snapshot.row(group_lapse.DUE, (None, at)) is not None
+    return await snapshot.row(group_expiry.DUE, (None, at)) is not None

@@ -6,7 +6,7 @@ import json
 from sqlite3 import Row
 from typing import Final
 
-from pistage.core.machine.runs.legs import SPEC
+from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.machine.strictness import strict_sql
 from pistage.core.plans.secrets import secret_uses_of
 from pistage.master.state.database import Snapshot

@@ -7,7 +7,7 @@ from typing import Final
 
 from pistage.api_types.environments import Deployment, Environment, ShownEnvironment
 from pistage.core import codec, limits
-from pistage.core.machine.environments.deployments import WAITING
+from pistage.core.machine.deployments import WAITING
 from pistage.core.model import State
 from pistage.core.repositories.environments import EnvironmentRule
 from pistage.errors import Code, PistageError

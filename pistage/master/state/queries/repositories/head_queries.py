@@ -10,7 +10,7 @@ from pistage.core import codec
 from pistage.core.machine.commit_statuses import HAS_DEPLOYMENTS
 from pistage.core.model import State
 from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts, PullRequest
-from pistage.core.repositories.gates import check_without_gates
+from pistage.core.repositories.approval_gates import check_without_gates
 from pistage.core.repositories.head_states import HeadRun
 from pistage.core.repositories.statuses import context_of
 from pistage.master.state.database import Snapshot

@@ -6,8 +6,8 @@ import json
 from collections.abc import Sequence
 from typing import Final
 
-from pistage.core.definition.planner.skips import LastResult
-from pistage.core.machine.environments.deployments import IS_REPLACED
+from pistage.core.definition.planner.path_filters import LastResult
+from pistage.core.machine.deployments import IS_REPLACED
 from pistage.core.machine.last_passes import ANY_REF
 from pistage.core.plans.git import BRANCHES, GitFacts
 from pistage.master.state.database import Snapshot

@@ -10,7 +10,7 @@ from typing import Final
 
 from pistage.core.machine.commit_statuses import CHECKED_TASKS, HAS_DEPLOYMENTS, IS_AT_HEAD
 from pistage.core.model import State
-from pistage.core.repositories.gates import CheckedTask
+from pistage.core.repositories.approval_gates import CheckedTask
 from pistage.core.repositories.statuses import TESTS_NAMED_MAX, RefStanding, RunStanding
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries

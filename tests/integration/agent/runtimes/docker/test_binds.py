@@ -12,7 +12,7 @@ import pytest
 
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.docker.binds import BindPolicy
-from pistage.config.opened import close_paths, open_paths, opened_paths
+from pistage.config.local_mounts import close_paths, open_paths, opened_paths
 from pistage.core.plans.plan import FailureClass
 from pistage.wire import new_id
 

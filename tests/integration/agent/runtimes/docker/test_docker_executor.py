@@ -12,7 +12,7 @@ import pytest
 from pistage.agent.gpus import GpuPool
 from pistage.agent.journal.entries import Journal
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.docker.engine import shortages
+from pistage.agent.runtimes.docker.engine import resource_exhaustion
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.executor import DockerExecutor
 from pistage.agent.runtimes.docker.policy import ContainerSpec
@@ -226,13 +226,13 @@ class ShortEngine(SlowEngine):
 async def test_a_shortage_of_the_machine_is_waited_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, message: str
 ) -> None:
-    monkeypatch.setattr(shortages, "_AGAIN_S", 0.0)
+    monkeypatch.setattr(resource_exhaustion, "_AGAIN_S", 0.0)
     engine = ShortEngine(call, message, times=3)
     async with resources(tmp_path, engine) as there:
         place, _ = await there.place(SERVED)
         await place.prepare()
         assert (engine.times, len(engine.networks), len(engine.containers)) == (0, 1, 1)
-        monkeypatch.setattr(shortages, "PATIENCE_S", 0.0)
+        monkeypatch.setattr(resource_exhaustion, "PATIENCE_S", 0.0)
         engine.times = 1
         place, _ = await there.place(SERVED)
         with pytest.raises(ExecutionError, match=f"the engine is out of something: {message}") as caught:

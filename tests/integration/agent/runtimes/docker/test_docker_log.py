@@ -9,9 +9,9 @@ from typing import Any, cast
 
 import pytest
 
-from pistage.agent.attempt.output import StepOutput
-from pistage.agent.output.masking import Masks
-from pistage.agent.output.outbox import Outbox
+from pistage.agent.attempt.step_logs import StepOutput
+from pistage.agent.logs.masking import Masks
+from pistage.agent.logs.outbox import Outbox
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError
 from pistage.agent.runtimes.docker.container_log import ContainerLog, Heard
 from pistage.agent.runtimes.docker.engine.client import Engine

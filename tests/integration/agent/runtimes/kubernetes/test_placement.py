@@ -11,8 +11,8 @@ from pistage.agent.runtimes.kubernetes import specs
 from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi
 from pistage.agent.runtimes.kubernetes.api.kubeconfig import ApiAccess, ServerEntry, UserEntry
 from pistage.agent.runtimes.kubernetes.api.pod_states import ContainerState, PodState, state_of
+from pistage.agent.runtimes.kubernetes.namespace import PodSite
 from pistage.agent.runtimes.kubernetes.placement import PodPlacement
-from pistage.agent.runtimes.kubernetes.site import PodSite
 from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import FailureClass
 from tests.support.agent.fake_master import an_assign, script, task

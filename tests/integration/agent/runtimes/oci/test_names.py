@@ -8,8 +8,8 @@ from random import Random
 import pytest
 
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.oci.network.members import NetworkMember, NetworkMembers
-from pistage.agent.runtimes.oci.network.names import container_resolver_settings, resolver_settings
+from pistage.agent.runtimes.oci.network.endpoints import NetworkMember, NetworkMembers
+from pistage.agent.runtimes.oci.network.name_resolution import container_resolver_settings, resolver_settings
 from pistage.agent.runtimes.oci.network.networks import Networks
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.config.services import AgentConfig

@@ -14,8 +14,8 @@ from pistage.master.api.declaration import By, Route
 from pistage.master.api.routes import served
 from pistage.master.web.console import console_routes
 from pistage.master.web.credentials import credential_of
+from tests.support.access_simulator import table
 from tests.support.claims import assert_none
-from tests.support.guards import table
 from tests.support.master.fakes import TOKEN, Api, a_master
 from tests.support.master.invited import a_line, join
 from tests.support.master.people import a_cookie, a_project, a_token, a_user, propose

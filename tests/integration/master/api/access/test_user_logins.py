@@ -12,7 +12,7 @@ from pistage.core import limits
 from pistage.core.access import UserKind
 from pistage.core.commands import versions
 from pistage.master.access import passwords
-from pistage.master.access.guesses import FREE_TRIES
+from pistage.master.access.login_throttle import FREE_TRIES
 from tests.support.master.api.browsers import SESSION, a_browser, log_in
 from tests.support.master.audit import rows_of, said, until_refusals
 from tests.support.master.fakes import TOKEN, Api, a_master

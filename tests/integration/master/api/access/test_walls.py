@@ -11,7 +11,7 @@ from pistage import wire
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.model import State
-from pistage.master.api import visitors
+from pistage.master.api import anonymous_fields
 from pistage.master.api.routes import declared_routes
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.web.permissions import LEAST_ROLE
@@ -291,7 +291,7 @@ async def test_no_route_or_stream_shows_a_visitor_a_parameter(api: Api) -> None:
 
 def test_a_new_field_is_hidden_from_visitors() -> None:
     run = {"id": "r", "new": 1, "tasks": [{"name": "t", "new": 1, "attempts": [{"new": 1}]}], "git": {"new": 1}}
-    assert visitors.RUN(run) == {"id": "r", "tasks": [{"name": "t", "attempts": [{}]}], "git": {}}
+    assert anonymous_fields.RUN(run) == {"id": "r", "tasks": [{"name": "t", "attempts": [{}]}], "git": {}}
 
 
 async def test_the_cluster_names_no_projects_of_others(api: Api) -> None:

@@ -15,7 +15,7 @@ from pistage.core import limits
 from pistage.errors import Code, PistageError
 from pistage.master.api.feed import recent_changes
 from pistage.master.api.feed.cluster_feed import ClusterFeed
-from pistage.master.group.replica import Replica
+from pistage.master.consensus.replica import Replica
 from tests.support.e2e.processes import until
 from tests.support.master.api.feed.listener import Heard, Listener, listening
 from tests.support.master.fakes import HELLO_YAML, TOKEN, a_log, a_master, an_agent

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from pistage.core.commands import versions
-from pistage.master.api import visitors
+from pistage.master.api import anonymous_fields
 from tests.support.master.fakes import Api, a_master
 
 SALES = """\
@@ -45,7 +45,7 @@ async def test_a_run_its_list_its_approval_and_its_retry_have_its_caption(tmp_pa
         _, run = await api.call("POST", "/api/v1/runs", json={"definition": SALES, "with": {"day": "monday"}})
         answers = [run, await first_of(api, "runs"), await first_of(api, "approvals"), await retry_of(api, run)]
         assert [caption_in(one) for one in answers] == [CAPTION] * 4
-        assert "monday" not in str(visitors.RUN(run))
+        assert "monday" not in str(anonymous_fields.RUN(run))
         await api.call("POST", "/api/v1/runs/batch", json={"definition": SALES, "runs": [{"with": {"day": "friday"}}]})
         assert (await first_of(api, "runs"))["title"] == "Sales of friday"
 

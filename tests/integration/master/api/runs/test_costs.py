@@ -13,10 +13,10 @@ import pytest
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core.model import Result, State
-from pistage.master.group.clock import MasterClock
+from pistage.master.consensus.clock import MasterClock
+from tests.support.master.consensus.replicas import eventually
 from tests.support.master.costs import costs_of, without_clocks
 from tests.support.master.fakes import HELLO_YAML, Api, FakeAgent, a_master, an_agent
-from tests.support.master.group.replicas import eventually
 
 RUNS = 40  # what a master does once, after its start, is less than one for each of so many
 NOWHERE_YAML = HELLO_YAML + "agent: {zone: nowhere}\n"

@@ -12,7 +12,7 @@ from pistage.core.model import Feature, HoldOutcome, Result, State
 from pistage.core.plans.plan import FailureClass
 from pistage.core.plans.reuse import ObservedInputs
 from pistage.core.usage import StepUsage
-from pistage.master.api import visitors
+from pistage.master.api import anonymous_fields
 from pistage.master.state.queries import statistics_queries as queries
 from tests.support.core.machine.cluster import FAILED
 from tests.support.databases import open_database
@@ -103,7 +103,7 @@ async def test_hits_are_counted_with_the_time_saved_and_in_no_other_figure(api: 
     [task] = only_hits["tasks"]
     assert (task["reuse"]["hits"], task["usual_s"], task["success_rate"]) == (2, None, None)
     assert (only_hits["success_rate"], only_hits["usual_s"], only_hits["slowest_steps"]) == (1, None, [])
-    assert visitors._PIPELINE(only_hits) == only_hits
+    assert anonymous_fields._PIPELINE(only_hits) == only_hits
 
 
 async def test_what_was_mended_in_a_shell_is_no_success_and_no_flaky_test(api: Api) -> None:

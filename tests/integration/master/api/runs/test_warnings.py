@@ -11,7 +11,7 @@ from pistage.core import limits
 from pistage.core.commands import versions
 from pistage.core.model import State
 from pistage.core.repositories.statuses import RunStanding, state_and_description
-from pistage.master.api import visitors
+from pistage.master.api import anonymous_fields
 from tests.support.chaos.group import until
 from tests.support.git.watched import FILE, a_watched
 from tests.support.master.fakes import Api, a_master, an_agent
@@ -52,7 +52,7 @@ async def test_runs_of_submissions_retries_and_triggers_have_the_warnings(tmp_pa
         assert len({one["started_by"]["kind"] for one in runs}) == 5
         assert [places(one) for one in runs] == [[("gate", 2)]] * 6
         assert places((await api.call("GET", f"/api/v1/runs/{run['id']}/why"))[1]) == [("gate", 2)]
-        assert "gate" not in str(visitors.RUN(runs[0]))
+        assert "gate" not in str(anonymous_fields.RUN(runs[0]))
 
 
 async def test_stored_warnings_are_bounded(tmp_path: Path) -> None:

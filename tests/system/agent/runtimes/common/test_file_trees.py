@@ -17,7 +17,7 @@ from pistage.agent.runtimes.process.open_directories import Place
 from pistage.background import running
 from pistage.config.services import AgentConfig
 from pistage.core.paths.selection import Selection
-from pistage.core.plans.kept_files import Cache
+from pistage.core.plans.artifacts_and_caches import Cache
 from pistage.core.plans.plan import Task
 from pistage.core.runtimes import WITH_IMAGES
 from pistage.wire import new_id

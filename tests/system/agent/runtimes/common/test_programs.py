@@ -17,7 +17,7 @@ from pistage.agent.runtimes.common.packages import Packages
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.process.interpreters import Interpreters
 from pistage.agent.runtimes.process.scripts import ProcessPrograms
-from pistage.agent.runtimes.process.trees import remove_tree
+from pistage.agent.runtimes.process.tree_removal import remove_tree
 from pistage.agent.service import AgentService
 from pistage.config.services import AgentConfig, Interpreter
 from pistage.core import limits

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from aiodocker.stream import Stream
 
-from pistage.agent.attempt.stop import Brake, Stop
+from pistage.agent.attempt.cancellation import Brake, Stop
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.service import AgentService
 from pistage.core import limits

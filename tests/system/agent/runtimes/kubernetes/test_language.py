@@ -8,9 +8,8 @@ import pytest
 
 from pistage.core.commands import Finished
 from pistage.core.model import State
-from pistage.core.plans.kept_files import Artifact, Cache
+from pistage.core.plans.artifacts_and_caches import Artifact, Cache
 from pistage.core.plans.languages import Installer
-from pistage.core.plans.late_values import Output
 from pistage.core.plans.plan import (
     Attachment,
     Constraint,
@@ -26,6 +25,7 @@ from pistage.core.plans.plan import (
     Step,
     Volume,
 )
+from pistage.core.plans.runtime_expressions import Output
 from pistage.core.plans.service_steps import service_step
 from pistage.wire import Release, StoredFiles, new_id
 from tests.support.agent.fake_master import FakeMaster, info_of, program, script, task

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from pistage.agent.attempt.output import StepOutput
+from pistage.agent.attempt.step_logs import StepOutput
 from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError
 from pistage.agent.runtimes.kubernetes.api.kubeconfig import find_access

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from pistage.agent.runtimes.oci.holders import Holder
+from pistage.agent.runtimes.oci.namespace_holders import Holder
 from pistage.agent.runtimes.oci.tools import find_tool
 from tests.support.live_files import files_in
 from tests.support.ordinary_user import as_ordinary_user

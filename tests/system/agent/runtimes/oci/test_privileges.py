@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from pistage.agent.runtimes.oci.holders import Holder, holding
+from pistage.agent.runtimes.oci.namespace_holders import Holder, holding
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.tools import ToolError
 from tests.support.ordinary_user import FIRST_SUBORDINATE_ID, USER, as_ordinary_user

@@ -21,7 +21,7 @@ from pistage.agent.runtimes.process.guarded_child import GuardedProcess
 from pistage.agent.runtimes.process.namespaces import SYSTEM
 from pistage.agent.runtimes.process.shell_child import ShellChild
 from pistage.agent.runtimes.supervisor.frames import FrameReader, SupervisorAnswer, SupervisorOrder, order
-from pistage.agent.runtimes.supervisor.orders import file_orders
+from pistage.agent.runtimes.supervisor.requests import file_orders
 from pistage.agent.runtimes.supervisor.shell import SupervisedShell
 from pistage.wire import ShellTerminal
 from tests.support.paths import ROOT

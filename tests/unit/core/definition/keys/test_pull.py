@@ -3,9 +3,9 @@
 import pytest
 
 from pistage.core import demand
+from pistage.core.field_versions import versions_in
 from pistage.core.model import Feature
 from pistage.core.plans.untrusted import confined
-from pistage.core.since import versions_in
 from tests.support.core.definition.commits import a_commit, plan_at
 from tests.support.core.definition.documents import only_task, plan_of, refused
 from tests.support.core.definition.imports import converted, said

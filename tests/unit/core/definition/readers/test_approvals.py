@@ -10,7 +10,7 @@ from pistage.core.definition import lint
 from pistage.core.definition.readers.approvals import checked_inputs, declared_inputs
 from pistage.core.notices import End, Notify
 from pistage.core.plans.approvals import Approval
-from pistage.core.plans.late_values import LateKind
+from pistage.core.plans.runtime_expressions import LateKind
 from pistage.errors import PistageError
 from tests.support.core.definition.documents import only_task, plan_of, planned, refused
 from tests.support.paths import ROOT

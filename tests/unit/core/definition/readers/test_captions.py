@@ -7,9 +7,9 @@ import pytest
 
 from pistage.core import codec, limits
 from pistage.core.definition import lint, make_plan
+from pistage.core.field_versions import versions_in
 from pistage.core.plans.captions import Caption
 from pistage.core.plans.plan import Plan
-from pistage.core.since import versions_in
 from pistage.core.values.lines import short_line
 
 HEAD = "name: Sales\nimage: alpine\nrun: 'true'\n"

@@ -5,7 +5,13 @@ import json
 import pytest
 
 from pistage.core.definition import lint, make_plan
-from pistage.core.definition.planner.resolution import EndedLeg, NeededTask, ResolutionError, ResolvedTask, resolved
+from pistage.core.definition.planner.runtime_expressions import (
+    EndedLeg,
+    NeededTask,
+    ResolutionError,
+    ResolvedTask,
+    resolved,
+)
 from pistage.core.model import State
 from pistage.core.plans.plan import Task
 from pistage.core.plans.resolved_tasks import texts_of, with_late_values

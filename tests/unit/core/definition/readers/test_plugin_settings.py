@@ -2,7 +2,7 @@
 
 import pytest
 
-from pistage.core.definition.planner.resolution import resolved
+from pistage.core.definition.planner.runtime_expressions import resolved
 from pistage.core.plans.plan import StepSecret
 from pistage.core.plans.resolved_tasks import with_late_values
 from tests.support.core.definition.documents import only_step, only_task, plan_of, refused

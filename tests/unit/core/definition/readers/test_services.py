@@ -6,7 +6,8 @@ import pytest
 
 from pistage.core import codec, demand, limits
 from pistage.core.definition.planner.local_runs import within_secrets
-from pistage.core.definition.planner.resolution import resolved
+from pistage.core.definition.planner.runtime_expressions import resolved
+from pistage.core.field_versions import versions_in
 from pistage.core.model import Feature, Trait
 from pistage.core.plans import changes
 from pistage.core.plans.external_names import with_external_names
@@ -14,7 +15,6 @@ from pistage.core.plans.plan import Mount, Resources, Service, ServicePort, Task
 from pistage.core.plans.resolved_tasks import with_late_values
 from pistage.core.plans.secrets import secret_uses_of
 from pistage.core.plans.untrusted import confined
-from pistage.core.since import versions_in
 from tests.support.core.definition.documents import only_task, plan_of, planned, refused
 
 NEW_KEYS = ("ports: [80]", "user: '7'", "volumes: ['d:/d']", "volumes: ['./d:/d']", "secrets: {A: a}")

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from pistage.core.definition import lint
-from pistage.core.definition.planner.resolution import resolved
+from pistage.core.definition.planner.runtime_expressions import resolved
 from pistage.core.demand import demands_of
 from pistage.core.plans.compat import EVENTS
 from pistage.core.plans.git import GitEvent

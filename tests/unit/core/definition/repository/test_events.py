@@ -3,7 +3,7 @@
 import pytest
 
 from pistage.core.definition import lint, make_plan
-from pistage.core.definition.source.starts import reason_for_no_run
+from pistage.core.definition.source.event_matching import reason_for_no_run
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.plan import FailureClass, Retry
 from tests.support.core.definition.commits import EXAMPLE, a_commit, errors_at, of_pull_request, of_tag, plan_at

@@ -5,7 +5,7 @@ import shlex
 import pytest
 
 from pistage.core.definition import lint
-from pistage.core.definition.planner.resolution import resolved
+from pistage.core.definition.planner.runtime_expressions import resolved
 from tests.support.core.definition.commits import a_commit, errors_at, of_pull_request, plan_at
 from tests.support.core.definition.documents import only_task
 

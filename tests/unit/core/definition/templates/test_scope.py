@@ -2,7 +2,7 @@
 
 import pytest
 
-from pistage.core.plans.environment import environment_of
+from pistage.core.plans.env_vars import environment_of
 from tests.support.core.definition.documents import only_step, only_task, plan_of, refused
 
 ACTION = "name: Say\nimage: alpine\nrun: echo {{ .x }}\nwith: {x: action}\n"

@@ -13,8 +13,8 @@ from pistage.core.machine.cluster import restores
 from pistage.core.model import State
 from pistage.core.partial_retry import EndedTask, kept_when_retrying_failed, kept_when_rolling_back
 from pistage.core.plans.approvals import Approval
-from pistage.core.plans.late_values import Matrix
 from pistage.core.plans.plan import Concurrency, Task, When
+from pistage.core.plans.runtime_expressions import Matrix
 from pistage.core.retention import Drop
 from pistage.errors import Code, PistageError
 from pistage.master.state.queries import retention_queries, run_queries

@@ -13,8 +13,8 @@ from pistage.core import machine
 from pistage.core.access import Role, UserKind
 from pistage.core.notices import End, Notify, Receiver
 from pistage.core.plans.approvals import Approval
-from pistage.core.plans.late_values import Matrix
 from pistage.core.plans.plan import Concurrency, Overflow, Plan, Task, When
+from pistage.core.plans.runtime_expressions import Matrix
 from pistage.core.retention import Drop
 from pistage.core.trigger_settings import After, AfterRule, Ending
 from pistage.errors import Code

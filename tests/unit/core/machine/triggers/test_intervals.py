@@ -7,7 +7,7 @@ import pytest
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.cron import Schedule
-from pistage.core.machine.times.former_schedules import identity_of
+from pistage.core.machine.schedule_history.removed_schedules import identity_of
 from pistage.core.plans.scheduled_time import ScheduledTime
 from tests.support.core.machine.cluster import Cluster
 from tests.support.core.plans import a_plan

@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from pistage.core import commands as c
-from pistage.core.plans.kept_files import Artifact, FilesFrom
-from pistage.core.plans.late_values import Matrix
+from pistage.core.plans.artifacts_and_caches import Artifact, FilesFrom
 from pistage.core.plans.plan import Task
+from pistage.core.plans.runtime_expressions import Matrix
 from pistage.master.state.queries.assignment_queries import assignments
 from pistage.master.state.queries.file_queries import StoringAttempt, best_cache, directory_of_leg
 from pistage.master.state.queries.retention_queries import oldest, oldest_runs

@@ -1,0 +1,118 @@
+"""The environment of a step: its own variables, and those that describe the run, the task and the attempt."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import UTC, datetime
+
+from pistage.agent.checkout.git_config import git_environment
+from pistage.core.ids import is_id, time_of
+from pistage.core.plans.compat import compat_variables, is_fact_of_run
+from pistage.core.plans.env_vars import environment_of, matrix_variable_of, omitted_parameters, variable_of
+from pistage.core.plans.git import GitEvent
+from pistage.core.plans.git_variables import git_variables
+from pistage.core.plans.plan import Step, Task, When
+from pistage.core.plans.plugin_variables import OF_COMMITS, OF_STEPS, PluginFacts, plugin_variables
+from pistage.core.reuse.dates import date_variables
+from pistage.value import replace
+from pistage.wire import Assign
+from pistage.wire.trace_ids import traceparent_of
+
+_RESERVED = "PISTAGE_"
+_NOTED_MAX = 10
+
+
+def notes_of(task: Task) -> tuple[str, ...]:
+    """Notes about parameters that are too long for the environment, for the person who looks at the attempt."""
+    names = dict.fromkeys(parameter.name for step in task.steps() for parameter in omitted_parameters(step))
+    return tuple(
+        f"the parameter {name!r} is too long for the environment of steps, so {variable_of(name)} is not set there"
+        for name in list(names)[:_NOTED_MAX]
+    )
+
+
+def step_environment(
+    assign: Assign,
+    step: Step,
+    agent: str,
+    *,
+    now_ms: int,
+    has_failed: bool = False,
+    handed: Mapping[str, str] | None = None,
+    has_several_users: bool = False,
+) -> Mapping[str, str]:
+    """The variables to add to those of the image. PISTAGE_* is reserved: such names in the definition are ignored.
+
+    `has_failed` says whether a step before it has. `handed` is what earlier steps have left for it.
+    """
+    own = {name: value for name, value in step.env.items() if not name.startswith(_RESERVED)}
+    facts = _of_plugin(assign, step, now_ms, has_failed=has_failed) if step.is_plugin else {}
+    own |= {name: value for name, value in (handed or {}).items() if name not in facts}
+    is_reusable = assign.task.reuse is not None  # then it gets nothing that its key does not cover
+    fixed = OF_COMMITS if step.is_plugin and assign.git is not None and not is_reusable else frozenset()
+    own = facts | {name: value for name, value in own.items() if name not in fixed}
+    if assign.is_traced and not is_reusable:
+        own.setdefault("TRACEPARENT", traceparent_of(assign.run_id, assign.attempt_id, step.id))
+    known = {"PISTAGE_TASK": assign.task.name, "PISTAGE_STEP": step.name}
+    known |= {matrix_variable_of(name): value for name, value in assign.matrix.items()}
+    known |= {} if assign.git is None else {"CI": "true"}
+    known |= {} if is_reusable else _of_run(assign, agent, own, has_several_users=has_several_users)
+    known |= _of_date(assign)
+    if step.compat is not None:
+        theirs = compat_variables(step.compat, assign.git, known).items()
+        own = {name: text for name, text in theirs if not (is_reusable and is_fact_of_run(step.compat, name))} | own
+        known.pop("CI", None)  # both systems let a file override it
+    return environment_of(replace(step, env=own)) | known
+
+
+def _of_run(assign: Assign, agent: str, own: Mapping[str, str], *, has_several_users: bool) -> dict[str, str]:
+    """The variables of the run, its commit, and of the attempt."""
+    known = {
+        "PISTAGE_RUN_ID": assign.run_id,
+        "PISTAGE_RUN_NUMBER": str(assign.run_number),
+        "PISTAGE_RUN_NAME": assign.run_name.partition("/")[2] if assign.git and assign.git.tree else assign.run_name,
+        "PISTAGE_ATTEMPT": str(assign.number),
+        "PISTAGE_FENCE": str(assign.fence),
+        "PISTAGE_AGENT": agent,
+    }
+    if assign.run_url:
+        known["PISTAGE_RUN_URL"] = assign.run_url
+    if assign.git is not None:
+        known |= git_variables(assign.git)
+    if assign.task.checkout is not None:
+        is_local = assign.git is not None and assign.git.event is GitEvent.LOCAL  # it has the files as they are
+        has_lfs = assign.task.checkout.has_lfs or is_local
+        known |= git_environment(own, has_lfs=has_lfs, has_several_users=has_several_users)
+    return known
+
+
+def _of_date(assign: Assign) -> dict[str, str]:
+    """Return the variables of the run's logical date. The key of a task with `reuse` covers those that it gets."""
+    if assign.task.reuse is not None:
+        known = date_variables(assign.task, assign.scheduled, assign.git)
+    else:
+        known = {} if assign.scheduled is None else assign.scheduled.variables
+    if assign.scheduled_at is not None:
+        moment = datetime.fromtimestamp(assign.scheduled_at / 1000, UTC)
+        known["PISTAGE_SCHEDULED_AT"] = moment.isoformat(timespec="seconds").replace("+00:00", "Z")
+    return known
+
+
+def _of_plugin(assign: Assign, step: Step, now_ms: int, *, has_failed: bool) -> dict[str, str]:
+    """What images read that were made as plugins of other tools."""
+    created_ms = time_of(assign.run_id) if is_id(assign.run_id) else now_ms
+    facts = PluginFacts(
+        run_name=assign.run_name,
+        run_number=assign.run_number,
+        task=assign.task.name,
+        step=step.name,
+        workspace=step.workdir,
+        created_at=created_ms // 1000,
+        started_at=now_ms // 1000,
+        is_scheduled=assign.scheduled_at is not None,
+        has_failed=has_failed or assign.task.when is When.FAILURE,
+        run_url=assign.run_url,
+        git=assign.git,
+    )
+    variables = plugin_variables(facts, {parameter.name: parameter.value for parameter in step.parameters})
+    return {name: text for name, text in variables.items() if assign.task.reuse is None or name in OF_STEPS}

@@ -1,0 +1,174 @@
+"""The output of one step: masks, counts and hashes both streams on their way into the outbox.
+
+Offsets of the engine count what one command printed. Offsets of the stream count what is sent: the masked output of all
+commands of the step, one after the other. This file translates the first into the second.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Iterable
+
+from pistage.agent.logs.masking import Masker, Masks
+from pistage.agent.logs.outbox import Outbox, StreamKey
+from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError
+from pistage.core import limits
+from pistage.core.model import StreamEnd
+from pistage.core.plans.plan import FailureClass
+from pistage.value import Frozen
+from pistage.wire import GapReason
+
+_TAIL_BYTES = 1_000  # searched for why a step failed
+
+
+class OutputPlace(Frozen):
+    """How far the master holds a step's output after some `commands`; each tuple is of stdout and stderr."""
+
+    commands: int
+    kept: tuple[tuple[int, int], ...]  # the length, and the bytes of it that are missing
+    last_bytes: tuple[bytes, ...]
+
+
+class StepOutput:
+    """The streams of a step. Each of its commands (a retry, a hook) writes the next part."""
+
+    is_discarding = False
+
+    def __init__(self, outbox: Outbox, attempt_id: str, step: str, *, is_new: bool, masks: Masks) -> None:
+        self._outbox = outbox
+        self._masks = masks
+        self.commands = 0  # that were started or found again
+        self.is_cut_off = False  # what one of them printed last may be missing
+        self._streams = {number: _Stream(StreamKey(attempt_id, step, number)) for number in (STDOUT, STDERR)}
+        for stream in self._streams.values():
+            outbox.open(stream.key, is_new=is_new)
+
+    @property
+    def keys(self) -> Iterable[StreamKey]:
+        return [stream.key for stream in self._streams.values()]
+
+    def begin_part(self) -> None:
+        """Begin the output of the next command."""
+        for stream in self._streams.values():
+            stream.taken, stream.gap_at = 0, -1
+            stream.masker = Masker(self._masks) if self._masks else None
+
+    async def end_part(self) -> None:
+        """End the command's output: what was held back, in case it began a secret, is sent."""
+        for stream in self._streams.values():
+            async with stream.lock:
+                if stream.masker is not None:
+                    await self._send(stream, stream.masker.finish())
+
+    async def place(self) -> OutputPlace:
+        """Where the output stands between two commands, once it is `kept`."""
+        await self.kept()
+        return OutputPlace(
+            commands=self.commands,
+            kept=tuple(self._outbox.kept_of(key) for key in self.keys),
+            last_bytes=tuple(stream.tail[-1:] for stream in self._streams.values()),
+        )
+
+    def skip_to(self, place: OutputPlace) -> None:
+        """Go on at the `place` of an earlier agent process. Call it before anything is written."""
+        self.commands = place.commands
+        for stream, kept, last in zip(self._streams.values(), place.kept, place.last_bytes, strict=True):
+            self._outbox.open(stream.key, is_new=False, kept=kept)
+            stream.length, stream.tail, stream.is_hashed = kept[0], last, not kept[0]
+
+    async def say(self, line: str) -> None:
+        """Write a line of ours to stderr between two commands; readers get it before what the next one prints."""
+        for stream in self._streams.values():
+            if stream.tail[-1:] not in {b"", b"\n"}:
+                await self._send(stream, b"\n")
+        await self._send(self._streams[STDERR], f"{self._masks.in_text(line)}\n".encode())
+        await self.kept()
+        for key in self.keys:
+            self._outbox.reopen(key)
+
+    def length_of(self, stream: int) -> int:
+        """How many bytes of the current command's `stream` were accepted."""
+        return self._streams[stream].taken
+
+    async def write(self, stream: int, offset: int, chunk: bytes) -> None:
+        """Accept output of the current command from byte `offset` on; bytes already accepted are skipped."""
+        target = self._streams[stream]
+        async with target.lock:
+            skipped = target.taken - offset
+            if skipped < 0:
+                raise ExecutionError(FailureClass.LOST, f"the container engine lost {-skipped} bytes of the step's log")
+            fresh = chunk[skipped:] if skipped else chunk
+            target.taken += len(fresh)
+            await self._send(target, target.masker.feed(fresh) if target.masker is not None else fresh)
+
+    async def note_gap(self, stream: int, offset: int) -> None:
+        """Record that the engine was away after the command had printed `offset` bytes; a repeat is skipped."""
+        target = self._streams[stream]
+        async with target.lock:
+            if target.gap_at < offset == target.taken:
+                target.gap_at = offset
+                # Placed before output that masking holds back, so that the stream is the same for an agent that sees no
+                # gap.
+                self._outbox.note_gap(target.key, target.length, GapReason.ENGINE)
+
+    async def complete(self, *, commands: int) -> None:
+        """As `kept`, with a gap at the end unless all was read that the step's `commands` printed."""
+        await self.kept()
+        is_behind = any(self._outbox.kept_of(stream.key)[0] > stream.length for stream in self._streams.values())
+        if self.is_cut_off or is_behind or self.commands < commands:
+            await self.note_cut_off()
+            await self.kept()
+
+    async def note_cut_off(self) -> None:
+        """Record that output may be missing at the end."""
+        await self.kept()  # only the master knows how far the streams went
+        ends = {key: self._outbox.kept_of(key)[0] for key in self.keys}
+        for key in [key for key, end in ends.items() if end] or list(ends)[:1]:
+            self._outbox.note_gap(key, ends[key], GapReason.ENGINE)
+
+    def last_words(self) -> str:
+        """The end of the output on stderr."""
+        return self._streams[STDERR].tail.decode(errors="replace")
+
+    async def _send(self, target: _Stream, data: bytes) -> None:
+        target.tail = (target.tail + data[-_TAIL_BYTES:])[-_TAIL_BYTES:]
+        for at in range(0, len(data), limits.FRAME_BYTES_MAX):
+            part = data[at : at + limits.FRAME_BYTES_MAX]
+            await self._outbox.put(target.key, target.length, part)
+            target.length += len(part)
+            target.digest.update(part)
+
+    async def kept(self) -> None:
+        """Wait until the master holds all it will hold of both streams; OutputRefusedError if it will not."""
+        for key in self.keys:
+            self._outbox.end(key)
+        for key in self.keys:
+            await self._outbox.kept(key)
+
+    def ends(self) -> tuple[StreamEnd, StreamEnd]:
+        """Length, checksum and missing bytes of stdout and stderr."""
+        stdout, stderr = (self._end(self._streams[number]) for number in (STDOUT, STDERR))
+        return stdout, stderr
+
+    def _end(self, stream: _Stream) -> StreamEnd:
+        kept_to, missing = self._outbox.kept_of(stream.key)
+        if kept_to > stream.length:
+            # An earlier agent process read more than could be read again, so the full output is not known.
+            return StreamEnd(length=kept_to, sha256="", missing=missing)
+        missing += stream.length - kept_to
+        sha256 = stream.digest.hexdigest() if stream.is_hashed else ""
+        return StreamEnd(length=stream.length, sha256=sha256, missing=missing)
+
+
+class _Stream:
+    def __init__(self, key: StreamKey) -> None:
+        self.key = key
+        self.taken = 0  # bytes the current command has printed
+        self.gap_at = -1  # offset of the newest gap among those
+        self.length = 0  # bytes sent, of all commands
+        self.digest = hashlib.sha256()
+        self.is_hashed = True  # `digest` has seen all of them
+        self.tail = b""  # the last bytes sent
+        self.masker: Masker | None = None
+        self.lock = asyncio.Lock()

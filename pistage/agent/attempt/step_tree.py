@@ -1,0 +1,87 @@
+"""Walks the tree of a task's steps and decides which of them run, given earlier failures and stops.
+
+Steps after an `async` one start at once, and see its failure only if it has failed by then. If only steps with `when:
+failure` are left, they wait for the `async` ones, whose failure they could not see otherwise.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from pistage.agent.attempt import results
+from pistage.agent.attempt.cancellation import NO_CASES, Brake, Cases
+from pistage.agent.attempt.holds import AttemptHolds
+from pistage.agent.attempt.step import StepRunner
+from pistage.core.model import State
+from pistage.core.plans.plan import Block, Node, Step, When
+
+
+class AttemptWalk:
+    """Runs the tree of an attempt's steps, once."""
+
+    def __init__(self, steps: StepRunner, brake: Brake, holds: AttemptHolds | None = None) -> None:
+        self._holds = holds
+        self._steps = steps
+        self._brake = brake
+
+    async def through(self, block: Block, cases: Cases = NO_CASES) -> bool:
+        """Run a block that itself runs in these cases; returns whether nothing in it failed."""
+        if block.kind == "sequence":
+            return await self._in_order(block.children, cases)
+        async with asyncio.TaskGroup() as group:
+            branches = [group.create_task(self._node(child, cases, has_failed=False)) for child in block.children]
+        return all(branch.result() for branch in branches)
+
+    async def _in_order(self, children: Sequence[Node], cases: Cases) -> bool:
+        has_failed = has_begun = False
+        background: list[asyncio.Task[bool]] = []
+        async with asyncio.TaskGroup() as group:
+            for place, child in enumerate(children):
+                if background and not has_failed and all(later.when is When.FAILURE for later in children[place:]):
+                    await asyncio.wait(background)
+                has_failed |= await self._wait_for_holds(children, place)
+                has_failed = has_failed or any(task.done() and not task.result() for task in background)
+                # Cleanup comes after other work: a first step with `when: always` is stopped like any other.
+                node = self._node(child, cases | {child.when} if has_begun else cases, has_failed=has_failed)
+                if child.is_async and not self._steps.has_ended(child):
+                    background.append(group.create_task(node))
+                elif not await node:
+                    has_failed = True
+                has_begun = has_begun or self._steps.has_begun(child)
+        return not has_failed and all(task.result() for task in background)
+
+    async def _wait_for_holds(self, children: Sequence[Node], place: int) -> bool:
+        """Wait before a child while a step is held, unless an earlier agent process had passed it.
+
+        Returns whether one before it was left to fail meanwhile: if that is `async`, it may not have ended yet.
+        """
+        if self._holds is None or not self._holds.is_pausing:
+            return False
+        if self._steps.has_ended(children[place]) or any(map(self._steps.has_begun, children[place:])):
+            return False
+        await self._holds.wait_unpaused()
+        return any(map(self._holds.is_left_to_fail, children[:place]))
+
+    async def _node(self, node: Node, cases: Cases, *, has_failed: bool) -> bool:
+        reason = self._reason_to_skip(node.when, has_failed=has_failed)
+        if reason is not None and results.unmet(node.when, has_failed=has_failed) is None and self._steps.is_due(node):
+            self._steps.note_stop()  # or a timeout while no command runs would end as a success
+        match node:
+            case Step():
+                return await self._steps.run(node, skip_reason=reason, cases=cases)
+            case Block() if reason is not None:
+                for step in node.steps():
+                    await self._steps.run(step, skip_reason=reason)
+                return True
+            case Block():
+                return await self.through(node, cases) or (node.may_fail and self._steps.excuse(node))
+
+    def _reason_to_skip(self, when: When, *, has_failed: bool) -> str | None:
+        stop = self._brake.stop
+        if stop is None:
+            return results.unmet(when, has_failed=has_failed)
+        # After a timeout, or without a container, the attempt has failed, even if no step has.
+        has_failed = has_failed or stop.state is State.FAILED
+        reason = results.unmet(when, has_failed=has_failed)
+        return stop.reason if reason is not None and has_failed else reason

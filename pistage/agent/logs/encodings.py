@@ -1,0 +1,105 @@
+"""Encodings: the forms in which a secret may appear in output, by the usual ways to encode, quote and wrap it."""
+
+from __future__ import annotations
+
+import base64
+import html
+import json
+import re
+from collections.abc import Iterator
+from itertools import product
+from urllib.parse import quote, quote_plus
+
+from pistage.agent.logs.secret_parts import parts_of
+from pistage.core import limits
+
+#: Characters that the usual URL encoders leave unchanged, besides letters, digits and `_.-~`.
+_URL_SAFE = ("", "/", "!'()*", ";,/?:@&=+$!'()*#")
+_HEX_ESCAPE = re.compile(r"%[0-9A-F]{2}")
+_SHELL_SPECIAL = re.compile(r"""([ \t'"\\|&;()<>!{}*\[\]?^$`])""")
+_DOUBLE_QUOTED_SPECIAL = re.compile(r'([\\"$`])')
+_HTML_IN_JSON = str.maketrans({"<": "\\u003c", ">": "\\u003e", "&": "\\u0026"})
+_TO_URL_SAFE = str.maketrans("+/", "-_")
+#: How many leading characters of base64 also depend on the 0, 1 or 2 bytes before the secret.
+_FOREIGN_CHARS = (0, 2, 3)
+_BASE64_WIDTHS = (64, 76)  # line lengths: PEM (RFC 7468) and openssl, MIME (RFC 2045) and coreutils
+
+
+def encodings_of(secret: str) -> frozenset[bytes]:
+    """Every encoding of the secret and of its secret parts."""
+    encodings = (encoding for part in parts_of(secret) for encoding in _encodings(part))
+    return frozenset(encoding.encode() for encoding in encodings if len(encoding) >= limits.MASK_CHARS_MIN)
+
+
+def _encodings(value: str) -> Iterator[str]:
+    raw = value.encode()
+    yield value
+    yield raw.hex()
+    yield raw.hex().upper()
+    yield from _in_base64(raw)
+    yield from _in_urls(value)
+    yield from _in_json(value)
+    yield from _in_shells(value)
+    yield from _in_markup(value)
+    yield repr(value)[1:-1]
+    yield repr(raw)[2:-1]
+    yield " ".join(value.split())  # as in a message of one line, or an attribute of XML
+
+
+def _in_base64(raw: bytes) -> Iterator[str]:
+    """The part of the base64 of any text around the secret that depends on the secret alone.
+
+    Includes the end of the encoding, for text that ends with the secret.
+    """
+    for before, foreign in enumerate(_FOREIGN_CHARS):
+        padded = base64.b64encode(bytes(before) + raw).decode()[foreign:]
+        whole = padded.rstrip("=")
+        own = whole[:-1] if padded != whole else whole
+        for text in {own, whole, padded}:
+            yield text
+            yield text.translate(_TO_URL_SAFE)
+        for text in {own, padded}:
+            yield from _in_lines(text, foreign)
+
+
+def _in_lines(text: str, foreign: int) -> Iterator[str]:
+    """The same text wrapped into lines as tools do it, for every column at which it can begin."""
+    for width in _BASE64_WIDTHS:
+        for column in range(foreign, width, 4):
+            first, rest = text[: width - column], text[width - column :]
+            if rest:
+                lines = [first, *(rest[at : at + width] for at in range(0, len(rest), width))]
+                yield "\n".join(lines)
+                yield "\r\n".join(lines)
+
+
+def _in_urls(value: str) -> Iterator[str]:
+    for encoded in (quote_plus(value), *(quote(value, safe=safe) for safe in _URL_SAFE)):
+        yield encoded
+        yield _HEX_ESCAPE.sub(lambda escape: escape[0].lower(), encoded)
+
+
+def _in_json(value: str) -> Iterator[str]:
+    for is_ascii in (False, True):
+        text = json.dumps(value, ensure_ascii=is_ascii)[1:-1]
+        yield text
+        yield text.replace("/", "\\/")
+        yield text.translate(_HTML_IN_JSON)
+
+
+def _in_markup(value: str) -> Iterator[str]:
+    """In XML and HTML, whose writers differ in how they spell quotes."""
+    text = html.escape(value, quote=False)
+    for double, single in product(('"', "&quot;", "&#34;"), ("'", "&apos;", "&#39;", "&#039;", "&#x27;")):
+        yield text.replace('"', double).replace("'", single)
+
+
+def _in_shells(value: str) -> Iterator[str]:
+    """As quoted by a shell's trace or by `printf %q`."""
+    yield value.replace("'", "'\\''")
+    yield value.replace("'", "'\"'\"'")
+    yield _DOUBLE_QUOTED_SPECIAL.sub(r"\\\1", value)
+    backslashed = _SHELL_SPECIAL.sub(r"\\\1", value)
+    yield backslashed
+    yield backslashed.replace(",", "\\,")
+    yield value.replace("\\", "\\\\").replace("'", "\\'").replace("\n", "\\n")

@@ -1,0 +1,215 @@
+"""Masking: replaces secrets in a stream of bytes by `***`, even if a secret is split between chunks."""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from functools import cached_property
+from itertools import accumulate
+from typing import Any
+
+import re2
+
+from pistage.agent.logs.encodings import encodings_of
+from pistage.core import limits
+from pistage.core.values.plaintext import to_plain_text
+
+MASK = b"***"
+_KEY_BYTES = limits.MASK_CHARS_MIN  # no encoding is shorter
+#: Length of the prefixes searched for. Most encodings are no longer; a match is then compared with the whole.
+_SOUGHT_BYTES = 64
+#: Limit for all prefixes together: above it they are shortened, so that the automaton stays within its memory. It
+#: builds its states lazily: in text without secrets, a few hundred.
+_PROGRAM_BYTES = 1 * limits.MIB
+_AUTOMATON_BYTES_MAX = 256 * limits.MIB
+#: Who cuts a text of a step writes this sign (`beginning_of`, `end_of`), since a piece of a secret may be beside it.
+_CUT = re.compile(" ?… ?".encode())
+_PIECE_BYTES_MIN = 4  # shorter ones tell next to nothing, and fit any text
+#: Colours, which grep and diffs put into the middle of a word, and which readers of output do not see.
+_COLOURS = re.compile(rb"(\x1b(?:\[[0-9;:]{0,40}[mK]|\(B)(?:\x1b(?:\[[0-9;:]{0,40}[mK]|\(B))*)")
+_COLOURS_BYTES_MAX = 256  # a longer row of them ends a secret, so that little is held back
+_BEGUN_COLOUR = re.compile(rb"\x1b(?:\[[0-9;:]{0,40}|\()?\Z")
+
+_Span = tuple[int, int]
+
+
+class Masks:
+    """The secrets to mask, compiled for searching; any number of streams may share them."""
+
+    def __init__(self, secrets: Iterable[str]) -> None:
+        self._secrets = {encoding: secret for secret in secrets for encoding in encodings_of(secret)}
+        encodings = set(self._secrets)
+        self._longest = max(map(len, encodings), default=0)
+        by_key: defaultdict[bytes, list[bytes]] = defaultdict(list)
+        for encoding in sorted(encodings, key=lambda one: (-len(one), one)):
+            by_key[encoding[:_KEY_BYTES]].append(encoding)
+        self._by_key = {key: tuple(longest_first) for key, longest_first in by_key.items()}
+        #: The first bytes of all encodings, indexed by length.
+        self._beginnings = tuple(frozenset(key[:length] for key in by_key) for length in range(_KEY_BYTES))
+        if encodings:
+            self._sought = _any_of(_sought_of(encodings))
+            self._keys = _any_of(set(by_key))
+
+    def __bool__(self) -> bool:
+        return bool(self._longest)
+
+    def in_text(self, text: str, *, is_cut: bool = False) -> str:
+        """`text` with secrets masked, also those that show without its control sequences, and pieces beside a `…`.
+
+        `is_cut` says that the text was truncated without that sign, perhaps in the middle of a secret.
+        """
+        if not self:
+            return text
+        masked = self._in_sentence(text, is_cut=is_cut)
+        plain = to_plain_text(masked)
+        return self._in_sentence(plain, is_cut=False) if plain != masked and self.secret_in(plain) else masked
+
+    def secret_in(self, text: str) -> str | None:
+        """The secret of which `text` shows something, with or without its control sequences; None if there is none."""
+        for shown in (text, to_plain_text(text)) if self else ():
+            data = shown.encode(errors="replace")
+            for start, stop in self._find(data, is_last=True)[0]:
+                return self._secrets[data[start:stop]]
+        return None
+
+    def scan(self, text: bytes, *, is_last: bool) -> tuple[bytes, bytes]:
+        """Mask `text`. Returns the masked part, and the rest unmasked: the beginning of what may be a secret.
+
+        If secrets overlap, the leftmost one is replaced, and the longest of those that begin there.
+        """
+        spans, end = self._find(text, is_last=is_last)
+        return _replaced(text[:end], spans), text[end:]
+
+    def scan_coloured(self, text: bytes, *, is_last: bool) -> tuple[bytes, bytes]:
+        """As `scan`, for secrets with colours between their characters. Those colours follow the mask."""
+        begun = None if is_last else _BEGUN_COLOUR.search(text, max(0, text.rfind(b"\x1b")))
+        whole = text[: begun.start()] if begun else text
+        pieces = _COLOURS.split(whole)  # text, colours, text, …
+        if max(map(len, pieces[1::2]), default=0) > _COLOURS_BYTES_MAX:
+            pieces = _with_long_rows_as_text(pieces)
+        plain_ends, colour_bytes = list(accumulate(map(len, pieces[::2]))), [0, *accumulate(map(len, pieces[1::2]))]
+
+        def place(plain_at: int) -> int:
+            return plain_at + colour_bytes[min(bisect_right(plain_ends, plain_at), len(colour_bytes) - 1)]
+
+        spans, end = self._find(b"".join(pieces[::2]), is_last=is_last)
+        spans = [(place(start), place(stop - 1) + 1) for start, stop in spans]
+        return _replaced(text[: place(end)], spans, keeps_colours=True), text[place(end) :]
+
+    def _find(self, text: bytes, *, is_last: bool) -> tuple[list[_Span], int]:
+        """Where the secrets are, and up to where that is certain."""
+        spans: list[_Span] = []
+        at = 0
+        end = len(text) if is_last else self._unfinished(text, 0)
+        while (found := self._sought.search(text, at)) is not None and (start := found.start()) < end:
+            known = self._by_key[text[start : start + _KEY_BYTES]]
+            encoding = next((one for one in known if text.startswith(one, start)), None)
+            if encoding is None:
+                at = start + 1
+                continue
+            at = start + len(encoding)
+            spans.append((start, at))
+            if end < at:
+                end = self._unfinished(text, at)
+        return spans, end
+
+    def _in_sentence(self, text: str, *, is_cut: bool) -> str:
+        data = text.encode(errors="replace")
+        spans, end = self._find(data, is_last=not is_cut)
+        return _replaced(data[:end], sorted([*spans, *self._beside_cuts(data[:end])])).decode(errors="replace")
+
+    def _beside_cuts(self, text: bytes) -> Iterator[_Span]:
+        """The beginnings of secrets before a cut, and their ends behind one."""
+        borders = [0, *(border for cut in _CUT.finditer(text) for border in cut.span()), len(text)]
+        for start, stop in zip(borders[::2], borders[1::2], strict=True):
+            piece = text[start:stop]
+            if stop < len(text) and len(piece) - (at := self._unfinished(piece, 0)) >= _PIECE_BYTES_MIN:
+                yield start + at, stop
+            for length in range(min(len(piece), self._longest), _PIECE_BYTES_MIN - 1, -1) if start else ():
+                known = self._by_end.get(piece[length - _PIECE_BYTES_MIN : length], ())
+                if any(one.endswith(piece[:length]) for one in known):
+                    yield start, start + length
+                    break
+
+    @cached_property
+    def _by_end(self) -> dict[bytes, list[bytes]]:
+        by_end: defaultdict[bytes, list[bytes]] = defaultdict(list)
+        for encoding in self._secrets:
+            by_end[encoding[-_PIECE_BYTES_MIN:]].append(encoding)
+        return by_end
+
+    def _unfinished(self, text: bytes, start: int) -> int:
+        """The first position from `start` on where an encoding may begin that extends beyond the end of `text`."""
+        at = max(start, len(text) - self._longest + 1)
+        while (found := self._keys.search(text, at)) is not None:
+            at = found.start()
+            rest = text[at:]
+            if any(len(one) > len(rest) and one.startswith(rest) for one in self._by_key[rest[:_KEY_BYTES]]):
+                return int(at)
+            at += 1
+        for length in range(min(_KEY_BYTES - 1, len(text) - start), 0, -1):
+            if text[-length:] in self._beginnings[length]:
+                return len(text) - length
+        return len(text)
+
+
+class Masker:
+    """Masks one stream. The result does not depend on how the stream was cut into chunks."""
+
+    def __init__(self, masks: Masks) -> None:
+        self._masks = masks
+        self._held = self._held_coloured = b""
+
+    def feed(self, data: bytes) -> bytes:
+        """The output that is certain by now. What may begin a secret is held back."""
+        return self._masked(data, is_last=False)
+
+    def finish(self) -> bytes:
+        """The output held back: the stream ends here, and another may begin."""
+        return self._masked(b"", is_last=True)
+
+    def _masked(self, data: bytes, *, is_last: bool) -> bytes:
+        masked, self._held = self._masks.scan(self._held + data if self._held else data, is_last=is_last)
+        # The beginning of a secret is held until the colour behind it has come, so both get here together.
+        if self._held_coloured or b"\x1b" in masked:
+            masked, self._held_coloured = self._masks.scan_coloured(self._held_coloured + masked, is_last=is_last)
+        return masked
+
+
+def _replaced(text: bytes, spans: list[_Span], *, keeps_colours: bool = False) -> bytes:
+    """The text with a mask for each span, or for several that overlap. They are sorted."""
+    pieces: list[bytes] = []
+    done = 0
+    for start, stop in spans:
+        if start >= done:
+            pieces += (text[done:start], MASK, *(_COLOURS.findall(text, start, stop) if keeps_colours else ()))
+        done = max(done, stop)
+    return b"".join([*pieces, text[done:]]) if pieces else text
+
+
+def _with_long_rows_as_text(pieces: list[bytes]) -> list[bytes]:
+    joined = pieces[:1]
+    for colours, text in zip(pieces[1::2], pieces[2::2], strict=True):
+        joined += (b"", colours + text) if len(colours) > _COLOURS_BYTES_MAX else (colours, text)
+    return joined
+
+
+def _sought_of(encodings: set[bytes]) -> set[bytes]:
+    """The prefixes to search for, as long as memory allows. Many encodings share one and differ later."""
+    length = _SOUGHT_BYTES
+    while True:
+        sought = {encoding[:length] for encoding in encodings}
+        if length == _KEY_BYTES or sum(map(len, sought)) <= _PROGRAM_BYTES:
+            return sought
+        length = max(_KEY_BYTES, length // 2)
+
+
+def _any_of(literals: set[bytes]) -> Any:
+    options = re2.Options()
+    options.encoding = re2.Options.Encoding.LATIN1
+    options.never_capture = True
+    options.log_errors = False
+    options.max_mem = _AUTOMATON_BYTES_MAX
+    return re2.compile(b"|".join(map(re2.escape, sorted(literals))), options=options)

@@ -1,0 +1,292 @@
+"""The outbox: output waiting for the master's acknowledgement, bounded over all attempts of the agent.
+
+If it is full, `put` waits. Then nobody reads the engine or the pipe, and in the end the command itself waits
+(back-pressure). Nothing is dropped except what the master will not keep: if a stream exceeds its limit, only its last
+bytes are held here (the tail) until the step ends. Tails are bounded over all attempts, too. A stream is identified by
+attempt, step and number.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import logging
+import math
+import time
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from itertools import count
+
+from pistage.agent.logs.stream import OutputStream, StreamKey
+from pistage.core import limits
+from pistage.value import Mutable
+from pistage.wire import GapReason, OutputAck, OutputFrame, OutputGap, OutputRefused, now_ms
+
+__all__ = ["Outbox", "OutputRefusedError", "StreamKey"]
+
+log = logging.getLogger(__name__)
+
+_RETRY_REFUSED_S = 1.0
+
+
+class OutputRefusedError(Exception):
+    """No master accepted a stream for too long, or none ever will; the message is the master's reason."""
+
+
+class _WaitingPut(Mutable, kw_only=False, eq=False):
+    """A call of `put` that waits for room; the room is reserved once `is_in`."""
+
+    key: StreamKey
+    length: int
+    is_in: bool = False
+
+
+class Outbox:
+    """The output of all attempts, until it is acknowledged.
+
+    At most `bytes_max` are held, and `tails_bytes_max` of tails. A step fails once a master has refused its output for
+    `wait_s`.
+    """
+
+    def __init__(
+        self,
+        *,
+        wait_s: float,
+        bytes_max: int = limits.OUTBOX_BYTES_MAX,
+        tails_bytes_max: int = limits.LOG_TAILS_BYTES_MAX,
+    ) -> None:
+        self._wait_s = wait_s
+        self._bytes_max = bytes_max
+        self._tails_bytes_max = tails_bytes_max
+        self._held = 0  # includes the room reserved for waiting calls
+        self._streams: dict[StreamKey, OutputStream] = {}
+        self._full: dict[StreamKey, OutputStream] = {}  # streams that have a tail
+        self._waiting_puts: deque[_WaitingPut] = deque()  # in order of arrival
+        self._waiters: defaultdict[StreamKey, list[asyncio.Future[None]]] = defaultdict(list)
+        # Streams with something to send now; they take turns.
+        self._ready: OrderedDict[StreamKey, OutputStream] = OrderedDict()
+        self._alarms: list[tuple[float, int, OutputStream]] = []  # when a stream will have something to send
+        self._alarm_of: dict[StreamKey, float] = {}
+        self._numbers = count()
+        self._has_work = asyncio.Event()  # wakes the pump
+
+    @property
+    def held_bytes(self) -> int:
+        """Bytes that wait for acknowledgement, without the tails."""
+        return self._held
+
+    # --- called by attempts ------------------------------------------------------------------------------------
+
+    def open(self, key: StreamKey, *, is_new: bool, kept: tuple[int, int] = (0, 0)) -> None:
+        """Begin a stream. If not `is_new`, the master may already have part of it, and is asked how much.
+
+        `kept` is what `kept_of` said to an earlier agent process: the stream goes on from there.
+        """
+        self._streams[key] = OutputStream(key, is_new=is_new, kept=kept)
+
+    def reopen(self, key: StreamKey) -> None:
+        """More follows in a stream that has ended."""
+        if stream := self._streams.get(key):
+            stream.is_ended = False
+
+    def drop(self, keys: Iterable[StreamKey]) -> None:
+        """Drop streams and all output they hold."""
+        for key in keys:
+            if stream := self._streams.pop(key, None):
+                self._held -= stream.held
+                self._full.pop(key, None)
+                self._ready.pop(key, None)
+                self._alarm_of.pop(key, None)
+                self._wake(key)
+        self._admit_waiting()
+
+    async def put(self, key: StreamKey, offset: int, data: bytes) -> None:
+        """Accept `data`, which begins at byte `offset` of the stream; waits while the outbox is full."""
+        stream = self._checked(key)
+        reserved = 0
+        if not stream.takes_all and (self._waiting_puts or not self._has_room(len(data))):
+            reserved = await self._enter(stream, len(data))
+        held = stream.held + reserved
+        if stream.add(offset, data, at=now_ms(), now=time.monotonic()) or stream.is_full or reserved:
+            self._changed(stream, held)
+        else:  # the common case: data is added to a frame that is not due yet
+            self._held += stream.held - held
+
+    def note_gap(self, key: StreamKey, offset: int, reason: GapReason) -> None:
+        """Record that an unknown amount of output is missing at `offset`, the end of the stream so far."""
+        stream = self._checked(key)
+        stream.add_gap(offset, reason, at=now_ms())
+        self._changed(stream, stream.held)
+
+    def end(self, key: StreamKey) -> None:
+        """The stream is complete."""
+        if stream := self._streams.get(key):
+            held, stream.is_ended = stream.held, True
+            self._changed(stream, held)
+
+    async def kept(self, key: StreamKey) -> None:
+        """Wait until the master holds durably all it will hold of the stream; OutputRefusedError if it will not."""
+        self.end(key)
+        while not (stream := self._checked(key)).is_settled:
+            await self._change_of(stream)
+
+    def kept_of(self, key: StreamKey) -> tuple[int, int]:
+        """How far the master is known to hold the stream, and how many bytes before that are missing."""
+        stream = self._streams.get(key)
+        return (stream.acked, stream.missing) if stream else (0, 0)
+
+    def _checked(self, key: StreamKey) -> OutputStream:
+        stream = self._streams.get(key)
+        if stream is None:
+            raise OutputRefusedError("the attempt was given up")
+        if stream.is_hopeless or (stream.refusal and self._left_s(stream) <= 0):
+            raise OutputRefusedError(stream.refusal)
+        return stream
+
+    def _left_s(self, stream: OutputStream) -> float:
+        return stream.refused_since + self._wait_s - time.monotonic()
+
+    async def _enter(self, stream: OutputStream, length: int) -> int:
+        """Wait for room, in order of arrival; returns how many bytes were reserved."""
+        waiting = _WaitingPut(stream.key, length)
+        self._waiting_puts.append(waiting)
+        try:
+            while not waiting.is_in and not stream.takes_all:
+                await self._change_of(stream)
+            self._checked(stream.key)
+        except BaseException:
+            self._held -= length if waiting.is_in else 0
+            raise
+        finally:
+            if not waiting.is_in:
+                self._waiting_puts.remove(waiting)
+            self._admit_waiting()
+        return length if waiting.is_in else 0
+
+    async def _change_of(self, stream: OutputStream) -> None:
+        self._checked(stream.key)
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        waiters = self._waiters[stream.key]
+        waiters.append(waiter)
+        try:
+            async with asyncio.timeout(max(0.0, self._left_s(stream)) if stream.refusal else None):
+                await waiter
+        except TimeoutError:
+            raise OutputRefusedError(stream.refusal) from None
+        finally:
+            if waiter in waiters:
+                waiters.remove(waiter)
+
+    def _wake(self, key: StreamKey) -> None:
+        """Wake all calls that wait for a change of this stream."""
+        for waiter in self._waiters.pop(key, ()):
+            if not waiter.done():
+                waiter.set_result(None)
+
+    def _has_room(self, length: int) -> bool:
+        return not self._held or self._held + length <= self._bytes_max
+
+    def _admit_waiting(self) -> None:
+        while self._waiting_puts and self._has_room(self._waiting_puts[0].length):
+            waiting = self._waiting_puts.popleft()
+            waiting.is_in = True
+            self._held += waiting.length
+            self._wake(waiting.key)
+
+    def _changed(self, stream: OutputStream, held: int) -> None:
+        """Update totals and turns after a change to a stream, which held `held` bytes before."""
+        if stream.is_full:
+            self._bound_tail(stream)
+        else:
+            self._full.pop(stream.key, None)
+        self._held += stream.held - held
+        self._schedule(stream, time.monotonic())
+        if self._waiting_puts:
+            self._admit_waiting()
+
+    def _bound_tail(self, stream: OutputStream) -> None:
+        is_new = stream.key not in self._full
+        self._full[stream.key] = stream
+        bytes_max = min(limits.LOG_TAIL_BYTES_MAX, self._tails_bytes_max // len(self._full))
+        for one in list(self._full.values()) if is_new else [stream]:
+            one.trim_tail(bytes_max)
+        if stream.is_ended:
+            stream.end_tail(now_ms())
+            del self._full[stream.key]
+
+    # --- called by the session ---------------------------------------------------------------------------------
+
+    def begin_session(self) -> None:
+        """Begin with a new master: ask again how much it has of every stream."""
+        for stream in self._streams.values():
+            stream.begin_session()
+            self._schedule(stream, time.monotonic())
+
+    async def pump(self, send: Callable[[OutputFrame | OutputGap], Awaitable[None]]) -> None:
+        """Send what is due until cancelled; `send` waits while the socket is full."""
+        while True:
+            self._has_work.clear()
+            if (message := self._next_message(time.monotonic())) is not None:
+                await send(message)
+                continue
+            first = self._alarms[0][0] if self._alarms else None
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None if first is None else max(0.0, first - time.monotonic())):
+                    await self._has_work.wait()
+
+    def _next_message(self, now: float) -> OutputFrame | OutputGap | None:
+        while self._alarms and self._alarms[0][0] <= now:
+            _, _, stream = heapq.heappop(self._alarms)
+            if self._streams.get(stream.key) is stream:
+                self._alarm_of.pop(stream.key, None)
+                self._schedule(stream, now)
+        while self._ready:
+            _, stream = self._ready.popitem(last=False)
+            due = stream.due()
+            message = stream.take(at=now_ms(), now=now) if due is not None and due <= now else None
+            self._schedule(stream, now)
+            if message is not None:
+                return message
+        return None
+
+    def _schedule(self, stream: OutputStream, now: float) -> None:
+        """Queue a stream for sending, now or when something of it is due."""
+        if stream.key in self._ready or (due := stream.due()) is None:
+            return
+        if due <= now:
+            self._ready[stream.key] = stream
+        elif due < self._alarm_of.get(stream.key, math.inf):
+            self._alarm_of[stream.key] = due
+            heapq.heappush(self._alarms, (due, next(self._numbers), stream))
+        else:
+            return
+        self._has_work.set()
+
+    def on_ack(self, ack: OutputAck) -> None:
+        """Take an acknowledgement: how much the master holds, and whether it wants more."""
+        stream = self._streams.get(StreamKey(ack.attempt_id, ack.step, ack.stream))
+        if stream is None:
+            return
+        held, acked, was_free = stream.held, stream.acked, stream.takes_all
+        stream.on_ack(ack, at=now_ms())
+        if stream.acked < acked:
+            log.warning(
+                "attempt=%s step=%s the masters lost %d bytes of the log", *stream.key[:2], acked - stream.acked
+            )
+        if stream.takes_all and not was_free:
+            log.info(
+                "attempt=%s step=%s the log exceeds its limit: from here on only its end is stored",
+                *stream.key[:2],
+            )
+        self._changed(stream, held)
+        self._wake(stream.key)
+
+    def on_refused(self, refused: OutputRefused) -> None:
+        """The master cannot keep the stream at the moment: retry until `wait_s` has passed."""
+        stream = self._streams.get(StreamKey(refused.attempt_id, refused.step, refused.stream))
+        if stream is None:
+            return
+        stream.on_refused(refused.reason, is_final=refused.is_final, now=time.monotonic(), retry_s=_RETRY_REFUSED_S)
+        self._changed(stream, stream.held)
+        self._wake(stream.key)

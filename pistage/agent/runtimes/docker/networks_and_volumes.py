@@ -1,0 +1,122 @@
+"""Networks and volumes of runs in the engine, created once and found by their labels."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
+from typing import Any
+
+from pistage.agent.runtimes.docker.engine.client import Engine
+from pistage.agent.runtimes.docker.engine.errors import EngineError
+from pistage.agent.runtimes.docker.engine.resource_exhaustion import retry_during_shortage
+from pistage.core import ids
+from pistage.wire.orphans import WorkOwner
+
+_NOT_FOUND = 404
+
+
+class Objects:
+    """Creates and removes networks and volumes; touches only those with the labels that it is given.
+
+    `whole` completes a call even if its caller is cancelled: otherwise its result could not be removed.
+    """
+
+    def __init__(self, engine: Engine, whole: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]]) -> None:
+        self._engine = engine
+        self._whole = whole
+        self._locks: dict[str, asyncio.Lock] = {}
+
+    async def make_network(self, name: str, driver: str, labels: Mapping[str, str]) -> None:
+        """Create a network if missing. Tasks of a run take turns, since engines allow two networks of one name."""
+        async with self._locks.setdefault(name, asyncio.Lock()):
+            known = await self._engine.listed("networks", _filters(labels))
+            if any(network["Name"] == name for network in known):
+                return
+            body = {"Name": name, "Driver": driver, "CheckDuplicate": True, "Labels": dict(labels)}
+            await retry_during_shortage(lambda: self._whole(self._engine.create_network(body)))
+
+    async def network_names(self) -> set[str]:
+        """The names of all networks of the engine."""
+        return {network["Name"] for network in await self._engine.listed("networks", ())}
+
+    async def make_volume(self, name: str, driver: str, labels: Mapping[str, str]) -> None:
+        """Create a volume if missing."""
+        body = {"Name": name, "Driver": driver, "Labels": dict(labels)}
+        await retry_during_shortage(lambda: self._whole(self._engine.create_volume(body)))
+
+    async def join(self, network: str, container: str, aliases: Sequence[str]) -> None:
+        """Connect a container, before its start, to another network."""
+        body = {"Container": container, "EndpointConfig": {"Aliases": list(aliases)}}
+        await self._engine.connect_network(network, body)
+
+    async def release(self, labels: Mapping[str, str]) -> None:
+        """Remove all networks and volumes with these labels; raises the last error if some remain."""
+        labels = {f"pistage.{key}": value for key, value in labels.items()}
+        await self._remove("networks", labels, lambda _: True)
+        await self._remove("volumes", labels, lambda _: True)
+
+    async def sweep(self, labels: Mapping[str, str], attempts: Collection[str], runs: Collection[str]) -> None:
+        """Remove everything that belongs to none of these attempts and runs."""
+        labels = {f"pistage.{key}": value for key, value in labels.items()}
+        for container in await self._engine.listed("containers", _filters(labels)):
+            if container["Labels"].get("pistage.attempt") not in attempts:
+                await self._engine.remove(container["Id"])
+        for kind in ("networks", "volumes"):
+            await self._remove(kind, labels, lambda has: not _is_live(has, attempts, runs))
+
+    async def fetch_owners(self, cluster_id: str) -> set[WorkOwner]:
+        """The owners of all containers, networks and volumes of a cluster."""
+        return {
+            owner
+            for kind in ("containers", "networks", "volumes")
+            for known in await self._engine.listed(kind, [f"pistage.cluster={cluster_id}"])
+            if ids.is_id((owner := _owner_in(known["Labels"])).agent_id) and ids.is_id(owner.run_id)
+            if kind != "containers" or _has_our_name(known)
+        }
+
+    async def remove_owned(self, owner: WorkOwner) -> None:
+        """Remove all that has exactly this owner."""
+        labels = {"pistage.run": owner.run_id}
+        for container in await self._engine.listed("containers", _filters(labels)):
+            if _owner_in(container["Labels"]) == owner and _has_our_name(container):
+                await self._engine.remove(container["Id"])
+        for kind in ("networks", "volumes"):
+            await self._remove(kind, labels, lambda has: _owner_in(has) == owner)
+
+    async def _remove(
+        self, kind: str, labels: Mapping[str, str], is_wanted: Callable[[Mapping[str, str]], bool]
+    ) -> None:
+        refusal: EngineError | None = None
+        for known in await self._engine.listed(kind, _filters(labels)):
+            if not is_wanted(known.get("Labels") or {}):
+                continue
+            try:
+                if kind == "networks":
+                    await self._engine.remove_network(known["Id"])
+                else:
+                    await self._engine.remove_volume(known["Name"])
+            except EngineError as error:
+                if error.status != _NOT_FOUND:
+                    refusal = error  # in use; the others can still be removed
+        if refusal is not None:
+            raise refusal
+
+
+def _owner_in(labels: Mapping[str, str]) -> WorkOwner:
+    keys = ("cluster", "agent", "run", "attempt")
+    return WorkOwner(**{f"{key}_id": labels.get(f"pistage.{key}", "") for key in keys})
+
+
+def _has_our_name(container: Mapping[str, Any]) -> bool:
+    """Somebody else's container has our labels if its image was committed from one of ours."""
+    return any(name.lstrip("/").startswith("pistage-") for name in container.get("Names") or ())
+
+
+def _is_live(labels: Mapping[str, str], attempts: Collection[str], runs: Collection[str]) -> bool:
+    if (attempt := labels.get("pistage.attempt")) is not None:
+        return attempt in attempts
+    return labels.get("pistage.run") in runs
+
+
+def _filters(labels: Mapping[str, str]) -> list[str]:
+    return [f"{key}={value}" for key, value in labels.items()]

@@ -1,0 +1,159 @@
+"""Files in containers where the supervisor takes orders (attend.c): it lists, reads and writes them."""
+
+from __future__ import annotations
+
+import os
+from abc import abstractmethod
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from pathlib import Path
+from typing import Final, Protocol
+
+from pistage.agent.runtimes.common import output_files
+from pistage.agent.runtimes.common.contract import FileChangedError
+from pistage.agent.runtimes.common.file_trees import Piece
+from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, frame, order
+from pistage.agent.runtimes.supervisor.listed_files import ListedTree, VerbOutput
+from pistage.agent.runtimes.supervisor.requests import PIECE_BYTES, file_orders
+from pistage.background import run_in_thread
+from pistage.core import limits
+from pistage.core.paths.selection import Selection
+from pistage.value import replace
+from pistage.wire.bundles import BundleEntry, FileKind
+
+_READS_AGAIN: Final = 3
+_UNCONFIRMED_BYTES: Final = 8 * limits.MIB
+_UNCONFIRMED_ORDERS: Final = 3_000
+
+
+class SupervisorLink(Protocol):
+    """A connection to the supervisor in a container."""
+
+    async def carry_out(self, *orders: bytes) -> None:
+        """Send orders, and wait until all are carried out. ExecutionError if one fails."""
+
+    async def turn_into(self, *words: str, before: bytes = b"") -> None:
+        """From here on the link is the streams of a verb for files."""
+
+    async def read_out(self) -> VerbOutput:
+        """What the verb prints next."""
+
+    async def write_in(self, data: bytes) -> None:
+        """Write to the verb's input."""
+
+
+class AttendedTree(ListedTree):
+    """See `FileTree`: what is below `top` in a container. `become` is the order by which files get their user.
+
+    `spools` is the supervisor's own directory there.
+    """
+
+    def __init__(self, top: str, *, spools: str, become: bytes = b"") -> None:
+        super().__init__(top)
+        self._spools = spools
+        self._become = become
+        self._home = ""
+
+    @abstractmethod
+    def linked(self) -> AbstractAsyncContextManager[SupervisorLink]:
+        """A link for a block."""
+
+    @asynccontextmanager
+    async def listing(self, words: Sequence[str]) -> AsyncIterator[SupervisorLink]:
+        async with self.linked() as link:
+            await link.turn_into("list", *words)
+            yield link
+
+    @asynccontextmanager
+    async def reading(self, rows: bytes) -> AsyncIterator[SupervisorLink]:
+        name = f"{self._spools}/{os.urandom(8).hex()}"
+        async with self.linked() as link:
+            await link.turn_into("contents", name, before=b"".join(file_orders(name, rows)))
+            yield link
+
+    async def home(self) -> str:
+        if not self._home:
+            async with self.linked() as link:
+                await link.turn_into("who", before=self._become)
+                text = b""
+                while not text.endswith(b"\0") and len(text) < PIECE_BYTES:
+                    text += (await link.read_out()).data
+            self._home = os.fsdecode(text[:-1].split(b" ", 2)[-1]) or "/"
+        return self._home
+
+    async def write_by(
+        self, link: SupervisorLink, entries: Sequence[BundleEntry], contents: AsyncIterator[Piece]
+    ) -> None:
+        """`FileTree.write`, by this link."""
+        batch, size = [self._become], 0
+        async for one in self._orders(entries, _ContentCutter(contents)):
+            batch.append(one)
+            if (size := size + len(one)) >= _UNCONFIRMED_BYTES or len(batch) >= _UNCONFIRMED_ORDERS:
+                await link.carry_out(*batch)
+                batch, size = [], 0
+        await link.carry_out(*batch)
+
+    async def _orders(self, entries: Sequence[BundleEntry], contents: _ContentCutter) -> AsyncIterator[bytes]:
+        for entry in entries:
+            path = f"{self._top}/{entry.path}"
+            match entry.kind:
+                case FileKind.DIRECTORY:
+                    yield order(SupervisorOrder.DIRECTORY, path)
+                case FileKind.LINK:
+                    yield order(SupervisorOrder.LINK, path, entry.target)
+                case FileKind.FILE:
+                    yield order(SupervisorOrder.FILE, path)
+                    left = entry.size
+                    while left:
+                        left -= len(piece := await contents.next(min(left, PIECE_BYTES)))
+                        yield frame(SupervisorOrder.APPEND, piece)
+                    yield self._mode(entry)
+        await contents.finish()
+        for entry in reversed(
+            entries
+        ):  # last, and inner ones first: they may be closed, and writing changes their time
+            if entry.kind is FileKind.DIRECTORY:
+                yield self._mode(entry)
+
+    def _mode(self, entry: BundleEntry) -> bytes:
+        time = divmod(max(0, entry.mtime_ns), 10**9)
+        return order(SupervisorOrder.MODE, f"{self._top}/{entry.path}", entry.mode, *time)
+
+    async def small_files(self, variable: str) -> dict[str, bytes]:
+        """The plain files at its top, as `output_files` reads those of the directory that steps know as `variable`."""
+        for _ in range(_READS_AGAIN):
+            with suppress(FileChangedError):  # a step beside it is writing there
+                return await self._small_files(variable)
+        return await self._small_files(variable)
+
+    async def _small_files(self, variable: str) -> dict[str, bytes]:
+        found = await self.find(Selection(["*"]))
+        files = [one for one in found.entries if one.kind is FileKind.FILE and "/" not in one.path]
+        output_files.refuse_if_too_many(len(files), variable)
+        most = output_files.FILE_BYTES_MAX
+        filled = [replace(one, size=min(one.size, most), is_growing=True) for one in files if one.size]
+        if sum(one.size for one in filled) > output_files.TAR_BYTES_MAX:
+            raise output_files.too_large(variable)
+        contents = [bytes(piece) async for piece in self.read(filled, [one.size for one in filled])]
+        return {one.path: b"" for one in files} | {one.path: data for one, data in zip(filled, contents, strict=True)}
+
+
+class _ContentCutter:
+    """Cuts the contents of files, which come in any pieces."""
+
+    def __init__(self, contents: AsyncIterator[Piece]) -> None:
+        self._contents = contents
+        self._rest = memoryview(b"")
+
+    async def next(self, most: int) -> memoryview:
+        while not self._rest:
+            piece = await anext(self._contents, None)
+            assert piece is not None, "a file has no contents"
+            self._rest = memoryview(await run_in_thread(piece.read_bytes) if isinstance(piece, Path) else piece)
+        part, self._rest = self._rest[:most], self._rest[most:]
+        return part
+
+    async def finish(self) -> None:
+        """Let the source get to its end, where it may check what it has given."""
+        async for piece in self._contents:
+            assert not piece, "there are more contents than files"

@@ -1,0 +1,77 @@
+"""How an agent is let in by the masters: its token, and TLS that trusts their certificates."""
+
+from __future__ import annotations
+
+import ssl
+from typing import Any, Final, Self
+
+import aiohttp
+from yarl import URL
+
+from pistage.client.aio import through_proxy
+from pistage.client.network import untrusted
+from pistage.client.tls import trusting
+from pistage.config.layers import read_authority
+from pistage.config.services import AgentConfig
+from pistage.value import Frozen, Hidden
+
+_JOIN: Final = "start it with --join and a new join token from `pistage agent token`"
+_NO_PROXY: Final = "list the masters in NO_PROXY to reach them directly"
+
+
+class MasterAccess(Frozen):
+    """Credentials for all connections of an agent. Without `tls` the system says whose certificates are good."""
+
+    token: Hidden[str | None] = None
+    tls: ssl.SSLContext | None = None
+
+    @classmethod
+    def of(cls, settings: AgentConfig, token: str | None) -> Self:
+        """As the settings say; PistageError `usage` for a `tls_ca` that is no certificate."""
+        authorities = read_authority(settings)
+        return cls(token=token, tls=trusting(authorities) if authorities else None)
+
+    def http(self, **options: Any) -> aiohttp.ClientSession:
+        """A new session for requests with these credentials, which the caller closes."""
+        headers = {"Authorization": f"Bearer {self.token}"} if self.token else {}
+        connector = aiohttp.TCPConnector(ssl=self.tls or True)
+        return aiohttp.ClientSession(headers=headers, connector=connector, middlewares=[_through_tunnel], **options)
+
+    def explain(self, error: Exception) -> str:
+        """Why a master did not take a connection, and what to do if that is known."""
+        match error:
+            case aiohttp.WSServerHandshakeError():
+                return self._explain_refusal(error)
+            case aiohttp.ClientConnectorCertificateError(certificate_error=ssl.SSLCertVerificationError() as cause):
+                refusal = untrusted(error.host, cause.verify_message)
+                return f"{refusal}; {refusal.hint}"
+            case aiohttp.ClientHttpProxyError():
+                return f"the proxy of HTTPS_PROXY answered {error.status} {error.message}; {_NO_PROXY}"
+            case aiohttp.ClientProxyConnectionError():
+                return f"the proxy of HTTPS_PROXY, {error.host}:{error.port}, does not answer; {_NO_PROXY}"
+            case TimeoutError():
+                return "it did not answer in time"
+            case _:
+                return str(error) or type(error).__name__
+
+    def _explain_refusal(self, error: aiohttp.WSServerHandshakeError) -> str:
+        match error.status:
+            case 400 if error.request_info.url.scheme in {"http", "ws"}:
+                return "it answered 400; if it accepts only TLS, set masters to https:// URLs, and set tls_ca"
+            case 401:
+                how = "the token is not accepted" if self.token else "it asks for a token and none is configured"
+                return f"{how}: set token_file to the cluster's token; if this agent used a join token, {_JOIN}"
+            case 403:
+                return f"it does not let this agent in: it was revoked, or its token is not for agents; {_JOIN}"
+            case status:
+                return f"it answered {status}"
+
+
+def url_at(master: URL, path: str) -> URL:
+    """Where a master has `path`. Its URL may have a path of its own, behind a proxy."""
+    return master.join(URL(master.raw_path.rstrip("/") + path))
+
+
+async def _through_tunnel(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+    """Use a proxy with TLS alone: without it there is no tunnel, and proxies do not pass the session's WebSocket."""
+    return await (through_proxy(request, send) if request.is_ssl() else send(request))

@@ -1,0 +1,65 @@
+"""The verb `audit`."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, Final
+
+import click
+
+from pistage.cli.arguments import options
+from pistage.cli.arguments.timestamps import moment_option, second_of
+from pistage.cli.connection import ask
+from pistage.cli.screen import stdio
+from pistage.client import Client
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
+from pistage.core import limits
+
+_ROWS_DEFAULT: Final = 50
+_COLUMNS: Final[dict[str, stdio.Cell]] = {
+    "TIME": lambda row: second_of(row["at"]),
+    "USER": lambda row: row["user"] or "-",
+    "ADDRESS": lambda row: row["address"] or "-",
+    "PROJECT": lambda row: row["project"] or "-",
+    "ACTION": lambda row: row["action"],
+    "OUTCOME": lambda row: row["outcome"] + f" {row['count']} times" * (row["count"] > 1),
+    "DETAILS": lambda row: " ".join([row["target"], *(f"{key}={value}" for key, value in row["details"].items())]),
+}
+
+
+@click.command(
+    "audit",
+    help="""Show the audit log, newest first: changes, logins, denied requests and uses of secrets.
+
+    Cluster administrators see all entries. Project admins see the entries of their project.
+    """,
+)
+@moment_option("--since", "since", "Only entries since this time: 2026-01-31T09:30:00Z, or an age such as 7d.")
+@moment_option("--until", "until", "Only entries before this time.")
+@click.option("--user", metavar="NAME", help="Only entries of this user, agent:NAME or webhook:NAME.")
+@click.option("--action", metavar="ACTION", help="Only this action, such as login or secrets.give.")
+@click.option("--outcome", type=click.Choice(["done", "refused", "failed"]), help="Only this outcome.")
+@click.option(
+    "--limit", type=click.IntRange(min=1), help=f"Maximum rows. Default: {_ROWS_DEFAULT}, or all with --since."
+)
+@stdio.format_option("table", "json", "yaml")
+@options.client_options
+def audit_verb(*, limit: int | None, fmt: str, config: Config[ClientConfig], **wanted: str | None) -> None:
+    most = limit or (math.inf if wanted["since"] else _ROWS_DEFAULT)
+    rows, has_more = ask(config, lambda client: _fetch(client, wanted, most))
+    stdio.print_items(rows, _COLUMNS, fmt=fmt)
+    if has_more:
+        stdio.say(f"these are the newest {len(rows)} rows; --since or --limit shows more")
+
+
+async def _fetch(client: Client, wanted: dict[str, str | None], most: float) -> tuple[list[Any], bool]:
+    """Up to `most` rows, and whether there are more."""
+    rows: list[Any] = []
+    cursor = None
+    while True:
+        limit = int(min(most - len(rows), limits.PAGE_MAX))
+        page = await client.fetch_audit(**wanted, limit=limit, cursor=cursor)
+        rows += page["items"]
+        if (cursor := page["next"]) is None or len(rows) >= most:
+            return rows, cursor is not None

@@ -1,0 +1,195 @@
+"""The verbs `login` and `logout`: get a token of one's own and keep it, or revoke it."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+from urllib.parse import urlsplit
+
+import click
+
+from pistage.cli.arguments import options
+from pistage.cli.commands.open import has_display
+from pistage.cli.connection import client_of
+from pistage.cli.process import signals
+from pistage.cli.screen import stdio, terminal
+from pistage.config.addresses import is_loopback
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config, read_authority
+from pistage.config.saved_tokens import KeptLogin, login_for, origin_of_login, read_logins, write_logins
+from pistage.core import limits
+from pistage.errors import Code, PistageError
+from pistage.files import read_text
+
+if TYPE_CHECKING:
+    from pistage.api_types.logins import TerminalToken
+    from pistage.client import Client
+
+_LINK: Final = re.compile(r"(?P<server>https?://[^#\s]+)/login#(?P<code>[\w-]+)(/\S*)?")
+
+
+@click.command(
+    "login",
+    help="""Log in to a cluster and save a personal token for later commands.
+
+    Prints a code that you confirm in a browser. To log in without a browser, pass --user and enter your password, or
+    pass the LINK of an invitation and choose a password. The password can also be read from standard input.
+
+    The token is valid for all your projects, unless --project names one.
+    """,
+)
+@click.argument("link", required=False)
+@click.option("-u", "--user", metavar="NAME", help="Log in with the password of this user.")
+@click.option("--browser/--no-browser", "has_browser", default=None, help="Start a browser, or only print the URL.")
+@options.client_options
+def login_verb(*, link: str | None, user: str | None, has_browser: bool | None, config: Config[ClientConfig]) -> None:
+    if link is not None and user is not None:
+        raise click.UsageError("--user cannot be used with an invitation link")
+    file = options.logins_file()
+    servers, invitation = _invited_by(link, config) if link is not None else (_servers_in(config), None)
+    before = login_for(servers, read_logins(file))
+    is_configured = config.origins["tls_ca"] not in {"default", origin_of_login(file)}
+    authorities = read_authority(config.settings) if is_configured else before.tls_ca if before else ""
+    project = config.settings.project if config.origins["project"] == "flag" else None
+    write_logins(file, read_logins(file))  # if that fails, then before an invitation is used up
+
+    async def ask() -> TerminalToken:
+        async with client_of(servers, None, authorities) as client:
+            await _refuse_unless_users(client)
+            if invitation is None and user is None:
+                return await _by_code(client, project, has_browser=has_browser)
+            _warn_if_in_clear(servers)
+            password = _new_password() if user is None else _password(f"Password of {terminal.one_line(user)}: ")
+            return await client.log_in(password, user=user, invitation=invitation, project=project)
+
+    made = signals.run(ask())
+    login = KeptLogin(servers, authorities, made["user"], made["id"], made["token"])
+    replaced = [one for one in read_logins(file) if set(one.servers) <= set(servers)]
+    write_logins(file, [login, *(one for one in read_logins(file) if one not in replaced)])
+    _tell_of(login, made)
+    for one in replaced:
+        try:
+            signals.run(_revoke(one._replace(tls_ca=authorities)))
+        except PistageError as error:
+            stdio.say(f"note: {error}", fg="yellow")
+
+
+@click.command("logout", help="Revoke and delete the token that `pistage login` saved for a cluster.")
+@options.client_options
+def logout_verb(*, config: Config[ClientConfig]) -> None:
+    file, servers = options.logins_file(), config.settings.server
+    logins = read_logins(file)
+    if (login := login_for(servers, logins)) is None:
+        stdio.say(f"you are not logged in to {', '.join(servers)}" if servers else "you are not logged in")
+        return
+    write_logins(file, [one for one in logins if one is not login])
+    signals.run(_revoke(login._replace(tls_ca=read_authority(config.settings))))
+    stdio.say(f"{login.user} is logged out of {', '.join(login.servers)}")
+    if config.origins["server"] == origin_of_login(file) and (left := read_logins(file)):
+        stdio.say(f"note: commands go to {', '.join(left[0].servers)} now, where you are also logged in")
+
+
+def _servers_in(config: Config[ClientConfig]) -> list[str]:
+    if not config.settings.server:
+        hint = "`pistage login --server URL`; `pistage dev` and a local run need no login"
+        raise PistageError(Code.USAGE, "no server is configured", hint=hint)
+    return [server.rstrip("/") for server in config.settings.server]
+
+
+def _invited_by(link: str, config: Config[ClientConfig]) -> tuple[list[str], str]:
+    """The masters of an invitation, and its code. Configured ones count if the link names one, or a flag names them."""
+    if (found := _LINK.fullmatch(link.strip())) is None:
+        raise PistageError(
+            Code.USAGE,
+            "expected an invitation link, such as https://ci.example.org/login#CODE",
+            hint="quote the link; use --server for a server and --user for a user",
+        )
+    configured = [server.rstrip("/") for server in config.settings.server]
+    is_meant = found["server"] in configured or (configured and config.origins["server"] == "flag")
+    return configured if is_meant else [found["server"]], found["code"]
+
+
+async def _refuse_unless_users(client: Client) -> None:
+    try:
+        offered = await client.fetch_login_options()
+    except PistageError as error:
+        if error.code not in {Code.UNAUTHENTICATED, Code.NOT_FOUND}:
+            raise
+        hint = "upgrade its masters; until then set token_file to the cluster's token"
+        raise PistageError(Code.NOT_FOUND, f"{client.server} does not support user accounts", hint=hint) from None
+    if not offered["needs_login"]:
+        raise PistageError(
+            Code.USAGE, f"{client.server} does not require a login", hint="pass --server to other commands"
+        )
+    if not (offered["takes_passwords"] or offered["sso"]):
+        hint = "add a user with the cluster token: `pistage user add NAME`"
+        raise PistageError(Code.CONFLICT, f"{client.server} has no user who can log in", hint=hint)
+
+
+async def _by_code(client: Client, project: str | None, *, has_browser: bool | None) -> TerminalToken:
+    asked = await client.begin_device_login(project)
+    url = terminal.one_line(asked.get("url") or client.server + asked["path"])
+    stdio.say(f"your code is {asked['code']}", bold=True)
+    stdio.say(f"confirm it within {asked['expires_in_s'] // 60} minutes at {url}")
+    if has_browser or (has_browser is None and has_display(os.environ, sys.platform)):
+        import webbrowser
+
+        if not webbrowser.open(url):
+            stdio.say("could not start a browser: open the URL yourself")
+    while (made := await client.fetch_device_token(asked["secret"])) is None:
+        await client.pause(asked["interval_s"])
+    return made
+
+
+def _warn_if_in_clear(servers: Sequence[str]) -> None:
+    urls = [urlsplit(server) for server in servers]
+    if any(url.scheme == "http" and not is_loopback(url.hostname or "") for url in urls):
+        stdio.say("note: without https://, the password crosses the network unencrypted", fg="yellow")
+
+
+def _new_password() -> str:
+    password = _password(f"New password, at least {limits.PASSWORD_CHARS_MIN} characters: ")
+    if sys.stdin.isatty() and _password("Repeat the password: ") != password:
+        raise PistageError(Code.USAGE, "the two passwords differ", hint="try again; the invitation is still valid")
+    return password
+
+
+def _password(prompt: str) -> str:
+    if sys.stdin.isatty():
+        import getpass
+
+        try:
+            password = getpass.getpass(prompt)
+        except EOFError:
+            password = ""
+    else:
+        password = read_text("-").removesuffix("\n").removesuffix("\r")
+    if not password or "\n" in password:
+        raise PistageError(Code.USAGE, "expected a password in one line", hint="type it, or write it to standard input")
+    return password
+
+
+def _tell_of(login: KeptLogin, made: TerminalToken) -> None:
+    scope = f"project {made['project']}" if made["project"] else "all your projects"
+    until = f", until {ends[:10]}" if (ends := made["expires_at"]) else ""
+    stdio.say(f"logged in to {', '.join(login.servers)} as {login.user}, for {scope}{until}")
+    usual = options.load_client(None, {})
+    if login_for(usual.settings.server, [login]) is None or not usual.settings.server:
+        stdio.say(f"note: commands are configured for another cluster; add --server {login.servers[0]}", fg="yellow")
+    elif usual.settings.token != login.token:
+        key = "token" if usual.settings.token else "token_file"
+        stdio.say(f"note: commands use another token, from {usual.origins[key]}", fg="yellow")
+
+
+async def _revoke(login: KeptLogin) -> None:
+    """Revoke its token, unless that has ended. PistageError if it stays valid."""
+    try:
+        async with client_of(login.servers, login.token, login.tls_ca) as client:
+            await client.revoke_token(login.token_id)
+    except PistageError as error:
+        if error.code is not Code.UNAUTHENTICATED:
+            message = f"the token {login.token_id} was deleted locally, but not revoked: {error.message}"
+            raise PistageError(error.code, message, hint=f"`pistage token rm {login.token_id}` revokes it") from None

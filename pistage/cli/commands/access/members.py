@@ -1,0 +1,79 @@
+"""The verbs `member add|ls|rm`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import click
+
+from pistage.cli import completion
+from pistage.cli.arguments import options
+from pistage.cli.arguments.command_group import CommandGroup
+from pistage.cli.commands.access.offboarding import for_each_leaver
+from pistage.cli.commands.access.requests import ROLE_CHOICE, ask
+from pistage.cli.screen import stdio
+from pistage.client import Client, all_items
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
+
+if TYPE_CHECKING:
+    from pistage.api_types.access import UserDependent
+
+member_verb = CommandGroup("member", help="Manage the members of a project and their roles.")
+
+
+@member_verb.command(
+    "add",
+    help="""Give a user a role in the project, or change their role.
+
+    The viewer role can read. The runner role can also run registered actions, and cancel and retry runs. The editor
+    role can also run any pipeline, and manage actions, triggers and secrets. The admin role can also manage members.
+    """,
+)
+@click.argument("name", shell_complete=completion.complete_user)
+@click.option("--role", type=ROLE_CHOICE, required=True, help="The user's role in the project.")
+@stdio.result_option
+@options.client_options
+def add_member(*, name: str, role: str, config: Config[ClientConfig], fmt: str = "table") -> None:
+    member = ask(config, lambda client: client.put_member(name, role))
+    stdio.say(f"{name}: {member['role']} of {member['project']}")
+    if member["is_operator"]:
+        stdio.say(f"{name} is a cluster administrator and has all permissions regardless of the role", fg="yellow")
+    stdio.print_result(member, fmt=fmt)
+
+
+@member_verb.command(
+    "ls", help="List the members of the project. Cluster administrators have access without being members."
+)
+@stdio.format_option()
+@options.client_options
+def list_members(*, fmt: str, config: Config[ClientConfig]) -> None:
+    columns: dict[str, stdio.Cell] = {
+        "MEMBER": lambda one: str(one["name"]),
+        "KIND": lambda one: str(one["kind"]),
+        "ROLE": lambda one: f"{one['role']}{', from a group' * one['is_by_group']}{', operator' * one['is_operator']}",
+    }
+    stdio.print_items(ask(config, lambda client: all_items(client.fetch_members)), columns, fmt=fmt, name="name")
+
+
+@member_verb.command(
+    "rm",
+    help="""Remove users from the project.
+
+    First lists what will stop working, as `user rm` does. A role that comes from a single sign-on (SSO) group remains
+    until the user leaves that group.
+    """,
+)
+@click.argument("names", nargs=-1, required=True, shell_complete=completion.complete_member)
+@for_each_leaver(Client.fetch_member_dependents)
+async def remove_members(client: Client, name: str, heir: str | None) -> Sequence[UserDependent]:
+    if heir is not None:
+        transferred = await client.transfer_member(name, heir)
+        stdio.say(f"{name}: the directly assigned role is removed")
+        return transferred
+    if left := await client.remove_member(name):
+        stdio.say(f"{name}: still {left['role']}, through an SSO group", fg="yellow")
+    else:
+        stdio.say(f"{name}: removed from the project")
+    return []

@@ -1,0 +1,103 @@
+"""What `user rm` and `member rm` share: they list what will stop, ask, and can hand it over."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from pistage.cli import completion
+from pistage.cli.arguments import options
+from pistage.cli.commands.access.requests import ask
+from pistage.cli.screen import stdio, terminal
+from pistage.client import Client
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
+from pistage.errors import Code, PistageError
+
+if TYPE_CHECKING:
+    from pistage.api_types.access import UserDependent
+
+
+def for_each_leaver(fetch_dependents: Callable[[Client, str], Awaitable[Sequence[UserDependent]]]) -> options.Decorator:
+    """Make a verb of `async def remove(client, name, heir)`. It is called for each of `names`, after a preview.
+
+    `remove` returns what the heir has got.
+    """
+
+    def decorate(remove: Callable[..., Awaitable[Sequence[UserDependent]]]) -> Callable[..., Any]:
+        @click.option(
+            "--transfer-to",
+            "heir",
+            metavar="USER",
+            shell_complete=completion.complete_user,
+            help="Transfer triggers and service account tokens to this user, and print their new secrets.",
+        )
+        @click.option("--dry-run", "is_dry_run", is_flag=True, help="Only list what would stop.")
+        @click.option("--yes", "-y", "is_sure", is_flag=True, help="Do not ask for confirmation.")
+        @stdio.result_option
+        @options.client_options
+        @functools.wraps(remove)
+        def verb(
+            *, names: tuple[str, ...], heir: str | None, fmt: str, config: Config[ClientConfig], **flags: bool
+        ) -> None:
+            result: dict[str, list[Any]] = {"removed": [], "dependents": [], "transferred": []}
+
+            async def remove_all(client: Client) -> None:
+                for name in names:
+                    result["dependents"] += await _announce(name, fetch_dependents(client, name), heir, **flags)
+                    if not flags["is_dry_run"]:
+                        transferred = await remove(client, name, heir)
+                        result["removed"].append(name)
+                        result["transferred"] += transferred
+                        print_renewed(transferred, fmt=fmt)
+
+            try:
+                ask(config, remove_all)
+            finally:  # also after an error: new secrets cannot be fetched again
+                stdio.print_result(result, fmt=fmt)
+
+        return verb
+
+    return decorate
+
+
+async def _announce(
+    name: str, fetching: Awaitable[Sequence[UserDependent]], heir: str | None, *, is_dry_run: bool, is_sure: bool
+) -> Sequence[UserDependent]:
+    """List and return what depends on a user. PistageError if a person at a terminal says no."""
+    try:
+        dependents = await fetching
+    except PistageError as error:
+        if error.code is not Code.NOT_FOUND or is_dry_run or heir is not None:
+            raise
+        return []  # older masters have no such list, and for a wrong name the removal has the error
+    for one in dependents:
+        fate = f"goes to {heir}" if heir and one["is_transferable"] else "will stop"
+        stdio.say(f"{name}: {_described(one)} {fate}", fg="yellow")
+    if heir is None and any(one["is_transferable"] for one in dependents):
+        stdio.say("--transfer-to USER transfers triggers and the tokens of service accounts")
+    if is_dry_run:
+        stdio.say(f"{name}: not removed{'' if dependents else '; nothing would stop'}")
+        if heir is not None:
+            stdio.say(f"a dry run does not check that {heir} exists and has the required roles")
+    elif dependents and not is_sure and terminal.is_interactive() and not terminal.confirms(f"Remove {name}?"):
+        raise PistageError(Code.CONFLICT, f"{name} was not removed")
+    return dependents
+
+
+def print_renewed(transferred: Sequence[UserDependent], *, fmt: str = "table") -> None:
+    """Print the new credentials. PistageError, afterwards, if something has got none."""
+    for one in transferred:
+        if "secret" in one and fmt == "table":
+            stdio.say(f"{_described(one)} has a new secret, which is not shown again:")
+            terminal.echo(terminal.one_line(f"{one['kind']} {one['project'] or '-'} {one['name']} {one['secret']}"))
+    if failed := [f"{_described(one)}: {one['problem']}" for one in transferred if "problem" in one]:
+        raise PistageError(Code.CONFLICT, f"no new secret for {'; '.join(failed)}", hint="set each of them up again")
+
+
+def _described(one: UserDependent) -> str:
+    place = f" in {one['project']}" if one["project"] else ""
+    return f"the {one['kind'].replace('_', ' ')} {one['name']}{place}" + (f" ({one['url']})" if "url" in one else "")

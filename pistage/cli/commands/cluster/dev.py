@@ -1,0 +1,189 @@
+"""The verb `dev`: a master and an agent in one process, which the other verbs find by its data directory."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+import signal
+import time
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import click
+
+from pistage.cli import run_follower
+from pistage.cli.arguments import options
+from pistage.cli.connection import Connection
+from pistage.cli.local import embedded
+from pistage.cli.local.home import Home
+from pistage.cli.process import signals
+from pistage.cli.process.background import beside
+from pistage.cli.screen import stdio
+from pistage.client import Client
+from pistage.client.sockets import SocketNetwork
+from pistage.config.addresses import DEFAULT_PORT
+from pistage.config.client import ClientConfig
+from pistage.config.converters import expand_home
+from pistage.config.layers import Config, read_token
+from pistage.core.runtimes import RUNTIMES
+from pistage.errors import Code, PistageError
+
+_STOP_CHECK_S = 0.1
+
+
+@click.command(
+    "dev",
+    help="""Start a local server for one user: a master, an agent and the web console in one process.
+
+    The data, the address and a generated token are stored in --data-dir, where other commands find them. Ctrl-C stops
+    the server. Runs are kept, and unfinished runs continue at the next start.
+    """,
+)
+@click.option(
+    "--listen",
+    help=f"Address and port; port 0 picks a free one. Default: PISTAGE_LISTEN, else 127.0.0.1:{DEFAULT_PORT}.",
+)
+@click.option("--demo", is_flag=True, help="Run a demo pipeline, then keep running.")
+@click.option("--exit", "is_left", is_flag=True, help="With --demo: exit after the demo, with its exit code.")
+@click.option("--plain", is_flag=True, help="Print plain lines instead of the live view.")
+@click.option(
+    "--runtime",
+    type=click.Choice(RUNTIMES),
+    help="Runtime for steps. Default: the first of docker, oci and sandbox that works.",
+)
+@click.option(
+    "--bind-paths",
+    metavar="PATHS",
+    default="",
+    help="Comma-separated host directories that steps may mount.",
+)
+@click.option("-v", "--verbose", count=True, help="Log more to stderr.")
+@options.local_options
+def dev_verb(
+    *,
+    listen: str | None,
+    demo: bool,
+    is_left: bool,
+    plain: bool,
+    runtime: str | None,
+    bind_paths: str,
+    verbose: int,
+    config: Config[ClientConfig],
+) -> int:
+    from pistage.cli.process.diagnostics import start_logging
+    from pistage.cli.process.memory import long_lived
+
+    with long_lived():
+        embedded.load_services(needs_agent=True)
+    start_logging(verbose, quiet=True)
+    home = Home(config.settings.data_dir)
+    try:
+        open_paths = [str(expand_home(Path(path.strip())).resolve()) for path in bind_paths.split(",") if path.strip()]
+    except ValueError as error:
+        raise PistageError(Code.USAGE, f"--bind-paths: {error}") from None
+
+    def choose() -> embedded.RuntimeChoice:
+        return asyncio.run(embedded.choose_runtime(runtime, may_wait=True, open_paths=open_paths, home=home))
+
+    return signals.run(
+        _dev(home, config, choose, listen=embedded.dev_address(listen), has_demo=demo, is_left=is_left, is_plain=plain)
+    )
+
+
+async def _dev(
+    home: Home,
+    config: Config[ClientConfig],
+    choose: Callable[[], embedded.RuntimeChoice],
+    *,
+    listen: str,
+    has_demo: bool,
+    is_left: bool,
+    is_plain: bool,
+) -> int:
+    given = read_token(config.settings)
+    stops: list[object] = []  # no Event: a second signal may come while the handler of the first holds its lock
+    network = SocketNetwork()
+
+    def stop(failure: BaseException) -> None:
+        stops.append(failure)
+        network.cut(failure)
+
+    async with AsyncExitStack() as stack:
+        await _own(stack, home)
+        choice = choose()
+        service = embedded.cluster(home, choice=choice, listen=listen, token=given, is_lasting=True)
+        cluster = stack.enter_context(beside(service, when_failed=stop))
+        _greet(home, cluster, choice, is_demo=has_demo)
+        if not is_left:
+            await _show_link(cluster)
+        if has_demo:
+            async with Client((cluster.url,), cluster.token, network=network) as client:
+                code = await _demo(client, is_plain=is_plain)
+            if is_left:
+                return code
+            stdio.say(f"pistage dev keeps running at {cluster.url} (Ctrl-C stops it)")
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, lambda number, _: stops.append(number))
+        while not stops:  # a signal that another thread receives does not wake this one
+            time.sleep(_STOP_CHECK_S)  # noqa: ASYNC251 - the cluster has a thread of its own
+        stdio.say("stopping")
+    return 0
+
+
+async def _own(stack: AsyncExitStack, home: Home) -> None:
+    """Become the owner of `home`; waits for an owner that only reads."""
+    while not stack.enter_context(home.lock()):
+        if endpoint := await home.endpoint(needs_agent=True):
+            raise PistageError(
+                Code.CONFLICT,
+                f"{home.path} is in use: process {endpoint.pid} runs a cluster there, at {endpoint.url}",
+                hint="other commands find that cluster automatically; use another --data-dir for a second cluster",
+            )
+
+
+def _greet(home: Home, cluster: embedded.Cluster, choice: embedded.RuntimeChoice, *, is_demo: bool) -> None:
+    stdio.say(f"pistage dev: {cluster.url}, runtime {choice.runtime}, data in {home.path}", bold=True)
+    if choice.note:
+        stdio.say(f"note: {choice.note}", fg="yellow", bold=True)
+    stdio.say(f"the token is in {home.token_file}")
+    if not is_demo:
+        from pistage.config.client import ClientConfig
+
+        if home.path != ClientConfig().data_dir:
+            stdio.say(f"for other commands to find it: export PISTAGE_DATA_DIR={shlex.quote(str(home.path))}")
+        stdio.say(f"{NEXT_COMMANDS}\n{_over_http(cluster.url, home)}")
+
+
+async def _show_link(cluster: embedded.Cluster) -> None:
+    async with Client((cluster.url,), cluster.token, network=SocketNetwork()) as client:
+        try:
+            url = (await client.make_login_link())["url"]
+        except PistageError as error:  # a full disk, where reading still works
+            stdio.say(f"note: no link to the console: {error}", fg="yellow", bold=True)
+            return
+    stdio.say(f"open {url}", fg="cyan", bold=True)
+    stdio.say("  this login link works once, within ten minutes; `pistage open` creates a new one")
+
+
+NEXT_COMMANDS = """in another terminal:
+  pistage run FILE        run a pipeline
+  pistage open            open the web console
+  pistage ps              list runs
+  pistage action ls       list reusable actions
+  pistage --help          everything else"""
+
+
+def _over_http(url: str, home: Home) -> str:
+    token = f"Authorization: Bearer $(cat {shlex.quote(str(home.token_file))})"
+    return f'or over HTTP:\n  curl -H "{token}" --data-binary @FILE {url}/api/v1/runs'
+
+
+async def _demo(client: Client, *, is_plain: bool) -> int:
+    from pistage.cli.follow_options import FollowOptions
+    from pistage.cli.foreground import follow_to_end
+    from pistage.predefined import example
+
+    run = await client.submit_run({"definition": example("demo").text})
+    ended = await follow_to_end(Connection(client=client, is_embedded=True), run, FollowOptions(is_plain=is_plain))
+    return run_follower.print_result(ended)

@@ -1,0 +1,426 @@
+"""The verb `cluster`: most of it asks the masters; `init|key|authority|join|restore|recover` work offline.
+
+The last three work on the data directory of a stopped master, on its machine and with its configuration.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from pistage.cli import cluster_status as group_status
+from pistage.cli.arguments import options
+from pistage.cli.arguments.command_group import CommandGroup
+from pistage.cli.connection import ask, connected
+from pistage.cli.process import signals
+from pistage.cli.screen import stdio, terminal
+from pistage.client import Client
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config, load, read_token
+from pistage.config.services import MasterConfig
+from pistage.errors import Code, PistageError
+
+if TYPE_CHECKING:
+    from pistage.master.backup.create import TakenBackup
+    from pistage.master.recovery import MasterFiles
+
+_BACKUPS_SINCE: Final = 4  # the version of commands; earlier masters give only snapshots
+
+
+cluster_verb = CommandGroup(
+    "cluster",
+    help="""Set up, inspect, repair, back up and restore the masters of a cluster.
+
+    MASTER is an ID, an ID prefix, a URL, or an address such as 10.0.0.1:8470.
+    """,
+)
+
+
+@cluster_verb.command(
+    "status",
+    help="Show the leader, the voters, their replication lag, and how many masters can fail.",
+)
+@stdio.format_option("table", "json", "yaml")
+@connected()
+async def cluster_status(client: Client, *, fmt: str) -> None:
+    picture = await group_status.fetch_group_status(client)
+    if fmt != "table":
+        stdio.print_value(picture, fmt=fmt)
+        return
+    stdio.print_items(picture["masters"], group_status.columns(picture["masters"]), fmt=fmt)
+    stdio.say(group_status.outlook(picture))
+    if picture["restore"]:
+        stdio.say(group_status.restore_note(picture["restore"]), fg="yellow")
+
+
+@cluster_verb.command("transfer", help="Transfer leadership to MASTER. Default: the most up-to-date master.")
+@click.argument("master", default="")
+@stdio.result_option
+@connected()
+async def transfer(client: Client, *, master: str, fmt: str = "table") -> None:
+    leads = await client.transfer_leadership(master)
+    stdio.say(f"master {leads['leader']} at {leads['leader_url']} is the leader")
+    stdio.print_result(leads, fmt=fmt)
+
+
+@cluster_verb.command(
+    "remove",
+    help="""Remove MASTER from the cluster permanently.
+
+    A leader transfers leadership first. The command fails if the remaining masters would have no quorum.
+    """,
+)
+@click.argument("master")
+@stdio.result_option
+@connected()
+async def remove(client: Client, *, master: str, fmt: str = "table") -> None:
+    answer = await client.remove_master(master)
+    gone, left = answer["removed"], sum(one["is_voter"] for one in answer["masters"])
+    stdio.say(f"master {gone['id']} at {gone['url'] or 'an unknown address'} is removed; voters left: {left}")
+    stdio.say("stop the master if it is running; `pistage cluster join` on its machine adds it again as a new member")
+    stdio.print_result(answer, fmt=fmt)
+
+
+@cluster_verb.command(
+    "backup",
+    help="""Back up the cluster's state, logs and artifacts to DIRECTORY.
+
+    The cluster keeps working during the backup. Each backup is a complete subdirectory with a timestamp as its name.
+    Files that are unchanged since the previous backup take no extra space. If data cannot be read, the command lists it
+    and fails. Restore with `pistage cluster restore`.
+    """,
+)
+@click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
+@stdio.result_option
+@options.client_options
+def backup(*, directory: Path, config: Config[ClientConfig], fmt: str = "table") -> None:
+    from pistage.master.backup.create import take_backup
+
+    async def take(client: Client) -> tuple[TakenBackup, list[str]]:
+        cluster = await client.fetch_cluster()
+        if cluster["command_version"] < _BACKUPS_SINCE:
+            raise PistageError(
+                Code.CONFLICT,
+                "some masters do not support backups yet",
+                hint="use `pistage cluster snapshot`, and upgrade the masters",
+            )
+        return await take_backup(client, directory), cluster["cluster_keys"]
+
+    if not directory.absolute().parent.is_dir():
+        raise PistageError(Code.USAGE, f"there is no directory {directory.absolute().parent}")
+    taken, keys = ask(config, take)
+    counts = {"runs": taken.runs, "artifacts": taken.artifacts, "fetched_bytes": taken.fetched_bytes}
+    result = {"path": str(taken.path), **counts, "unreadable": list(map(str, taken.unreadable)), "cluster_keys": keys}
+    unreadable = "\n".join(terminal.one_line(f"cannot read {one}") for one in taken.unreadable)
+    stdio.print_result(result, fmt=fmt, text=unreadable or None)
+    holds = f"the state, the logs of {taken.runs} runs, {taken.artifacts} artifacts"
+    stdio.say(f"{taken.path}: {holds}; {stdio.size(taken.fetched_bytes)} were fetched")
+    _print_keys(keys)
+    if taken.unreadable:
+        raise PistageError(
+            Code.STORAGE,
+            f"the backup is incomplete: {len(taken.unreadable)} listed items could not be read",
+            hint="the rest can be restored; remove the lost items with `pistage rm` or `pistage artifact rm`",
+        )
+
+
+@cluster_verb.command(
+    "confirm",
+    help="""Confirm a restore or recovery, so that old data is deleted again.
+
+    Until you confirm, retention is suspended and no stored or archived file is deleted. Before you confirm, pin the
+    runs that were pinned after the backup.
+    """,
+)
+@click.option("--new-environments", is_flag=True, help="Also let new environments be deployed to without an admin.")
+@stdio.result_option
+@connected()
+async def confirm(client: Client, fmt: str = "table", *, new_environments: bool = False) -> None:
+    from pistage.client.backup import BackupCalls
+
+    is_confirmed = await BackupCalls(client).confirm_restore(new_environments=new_environments)
+    stdio.say("confirmed: retention deletes old data again" if is_confirmed else "there is no restore to confirm")
+    if new_environments:
+        stdio.say("the first deployment to a new environment needs no admin's approval")
+    stdio.print_result({"is_confirmed": is_confirmed}, fmt=fmt)
+
+
+@cluster_verb.command(
+    "snapshot",
+    help="""Save a verified snapshot of the cluster's state to FILE.
+
+    The cluster keeps working meanwhile. A snapshot contains runs, actions and agents, but no logs or artifacts; use
+    `pistage cluster backup` to include those. Restore with `pistage cluster restore`.
+    """,
+)
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.option(
+    "--stale",
+    is_flag=True,
+    help="Use the master that responds, even if it is behind. Works without a leader.",
+)
+@stdio.result_option
+@options.client_options
+def snapshot(*, file: Path, stale: bool, config: Config[ClientConfig], fmt: str = "table") -> None:
+    async def save(client: Client) -> tuple[int, list[str]]:
+        size = await client.save_snapshot(file, is_stale=stale)
+        return size, (await client.fetch_cluster()).get("cluster_keys") or []
+
+    if not file.absolute().parent.is_dir():
+        raise PistageError(Code.USAGE, f"there is no directory {file.absolute().parent}")
+    size, keys = ask(config, save)
+    stdio.say(f"{file}: {stdio.size(size)}")
+    _print_keys(keys)
+    stdio.print_result({"file": str(file), "size": size, "cluster_keys": keys}, fmt=fmt)
+
+
+def _print_keys(keys: list[str]) -> None:
+    if keys:
+        stdio.say(f"secrets are encrypted with the cluster key {' and '.join(keys)}: back up the key file too")
+
+
+@cluster_verb.command(
+    "init",
+    help="""Write the configuration of a new cluster, with TLS, to DIRECTORY.
+
+    Creates a token, a cluster key, a configuration file for each master, and one for clients. Copy the token, the key
+    and the master's own file to the same directory on each master.
+    """,
+)
+@click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
+@click.option(
+    "--master",
+    "masters",
+    multiple=True,
+    metavar="ADDRESS",
+    help="Address of a master, such as 10.0.0.1; repeatable.",
+)
+def init(*, directory: Path, masters: tuple[str, ...]) -> None:
+    from pistage.cli.commands.cluster.init_files import write_configuration
+
+    write_configuration(directory, masters)
+
+
+@cluster_verb.command(
+    "key",
+    help="""Generate a cluster key in FILE.
+
+    The masters encrypt secrets with this key. Copy the file to every master and set cluster_key_file. Keep a copy
+    separate from your backups: without the key, the secrets are lost. Agents never need the key.
+    """,
+)
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.option("--replace", is_flag=True, help="Rotate: add a new key in front of the key in FILE.")
+@stdio.result_option
+def make_key(*, file: Path, replace: bool, fmt: str = "table") -> None:
+    from pistage.master.secrets import cluster_key
+
+    key = cluster_key.replace_key(file) if replace else cluster_key.make_key_file(file)
+    stdio.say(f"{file}: cluster key {key.fingerprint}")
+    if replace:
+        stdio.say("copy the file to every master and restart them one at a time; then run `pistage secret rotate-key`")
+        stdio.say(f"with TLS, set tls_ca on agents and clients to the output of `pistage cluster authority {file}`")
+        stdio.say("after that, remove the file's second line on every master, and restart them one at a time")
+    stdio.print_result({"file": str(file), "fingerprint": key.fingerprint}, fmt=fmt)
+
+
+# --- offline, on the machine of a stopped master -----------------------------------------------------------------
+
+
+def master_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options of `serve --role master`; they arrive resolved, as `settings`."""
+
+    @functools.wraps(function)
+    def resolved(*args: Any, config_file: Path | None, flags: Mapping[str, object], **kwargs: Any) -> Any:
+        return function(*args, settings=load(MasterConfig, flags=flags, file=config_file).settings, **kwargs)
+
+    return options.config_file_option(options.keys_as_options("master")(resolved))
+
+
+def _authorities(settings: MasterConfig) -> str:
+    """What connections to the other masters trust."""
+    if settings.tls == "off" or settings.cluster_key_file is None:
+        return ""
+    from pistage.master.tls.certificates import read_authorities
+
+    return read_authorities(settings.cluster_key_file)
+
+
+@cluster_verb.command(
+    "authority",
+    help="""Print the CA certificate that is derived from the cluster key in FILE.
+
+    The certificate is not secret. With `tls: on`, this CA signs the certificates of all masters. Set tls_ca on agents
+    and clients to the output.
+    """,
+)
+@click.argument("file", type=click.Path(dir_okay=False, exists=True, path_type=Path))
+@click.option("--pem", "is_pem", is_flag=True, help="Print PEM, for curl, Prometheus and browsers.")
+@stdio.result_option
+def print_authority(*, file: Path, is_pem: bool, fmt: str = "table") -> None:
+    from pistage.master.tls.certificates import read_authorities
+
+    authorities = read_authorities(file)
+    if is_pem:
+        import base64
+        import ssl
+
+        pem = "".join(ssl.DER_cert_to_PEM_cert(base64.b64decode(one)) for one in authorities.split())
+        authorities = pem.rstrip("\n")
+    stdio.print_result({"authority": authorities}, fmt=fmt, text=authorities)
+
+
+@cluster_verb.command(
+    "join",
+    help="""Prepare the master on this machine to join the cluster of its `peers`.
+
+    Stop the master first, and pass the same configuration as to `pistage serve --role master`. The old state is moved
+    aside, and logs are kept. At its next start, the master joins as a new member and replaces its former membership.
+    """,
+)
+@click.option("--replace", is_flag=True, help="Replace the data even if it is intact.")
+@master_options
+def join(*, replace: bool, settings: MasterConfig) -> None:
+    from pistage.master import recovery
+    from pistage.master.consensus.bootstrap import advertised_url, peer_urls
+
+    own = advertised_url(settings)
+    others = sorted(peer_urls(settings) - {own})
+    if not others:
+        raise PistageError(
+            Code.USAGE, "peers names no other master to join", hint="set peers to the URLs of the cluster's masters"
+        )
+    with recovery.hold(settings.data_dir):
+        group_id, members = signals.run(group_status.fetch_group(others, read_token(settings), _authorities(settings)))
+        made = recovery.join(
+            settings.data_dir, recovery.GroupDescription(group_id=group_id, members=members), is_replaced=replace
+        )
+    _print_backup_location(made.aside)
+    stdio.say(f"{settings.data_dir} is ready: master {made.identity.node_id} joins the cluster when it starts")
+    stdio.say("now start it: `pistage serve --role master` with this configuration")
+
+
+@cluster_verb.command(
+    "restore",
+    help="""Restore a backup as a cluster with one master.
+
+    FILE is a backup, a directory of backups (the newest is used), or a snapshot. Pass the same configuration as to
+    `pistage serve --role master`, with an empty data directory. The command lists the changes that the restore reverts
+    and the data that cannot be read.
+
+    The cluster keeps its ID, so agents reconnect. The former masters do not: add masters with `pistage cluster join`.
+    If the original cluster is still running, the command performs a test restore.
+    """,
+)
+@click.argument("file", type=click.Path(exists=True, path_type=Path))
+@click.option(
+    "--trial", is_flag=True, help="Test restore: the master starts no runs, sends no notifications and deletes nothing."
+)
+@click.option("--replace", is_flag=True, help="Move existing data in the data directory aside.")
+@click.option("--cancel-unfinished", is_flag=True, help="Cancel runs that were unfinished at the time of the backup.")
+@click.option(
+    "--skip-numbers",
+    type=click.IntRange(0, 10**9),
+    metavar="N",
+    help="Run and version numbers to skip. Default: 10,000 plus 10 for each second since the backup.",
+)
+@click.option("--without-key", is_flag=True, help="Restore even though the cluster key, and so the secrets, are lost.")
+@master_options
+def restore(
+    *,
+    file: Path,
+    without_key: bool,
+    settings: MasterConfig,
+    trial: bool = False,
+    replace: bool = False,
+    cancel_unfinished: bool = False,
+    skip_numbers: int | None = None,
+) -> None:
+    from pistage.cli.commands.cluster.restore import restore_backup
+    from pistage.master.recovery import RestoreChoices
+
+    if trial and replace:
+        raise click.UsageError("--trial cannot be used with --replace: give the test restore its own --data-dir")
+    choices = RestoreChoices(
+        is_trial=trial, is_replacing=replace, cancels_unfinished=cancel_unfinished, skipped_numbers=skip_numbers
+    )
+    restore_backup(file, settings, choices, authorities=_authorities(settings), is_key_lost=without_key)
+
+
+@cluster_verb.command(
+    "recover",
+    help="""Recover from a permanent loss of quorum by making a surviving master a cluster of one.
+
+    Stop the master first, and pass its configuration. If several masters survive, recover only the most up-to-date one.
+    """,
+)
+@click.option(
+    "--force-new", is_flag=True, help="Confirm the recovery. Changes that this master never received are lost."
+)
+@master_options
+def recover(*, force_new: bool, settings: MasterConfig) -> None:
+    from pistage.cli.commands.cluster.restore import tell_next_steps, tell_of_undone
+    from pistage.master import recovery
+    from pistage.master.consensus.bootstrap import advertised_url
+
+    own = advertised_url(settings)
+    if not settings.data_dir.is_dir():
+        raise recovery.no_master_in(settings.data_dir)
+    with recovery.hold(settings.data_dir):
+        holding = _recoverable(settings.data_dir)
+        others = {url for url in (*holding.masters.values(), *settings.peers) if url.rstrip("/") != own}
+        end = (holding.last_term, holding.last_index)
+        group_id, token = holding.identity.group_id, read_token(settings)
+        signals.run(group_status.refuse_if_alive(sorted(others), group_id, end, token, _authorities(settings)))
+        _explain_recovery(settings.data_dir, holding)
+        if not force_new:
+            raise PistageError(
+                Code.USAGE,
+                "nothing was changed",
+                hint="if the other masters are lost permanently, confirm with --force-new; if they can be brought back,"
+                " start them instead",
+            )
+        made = recovery.recover(settings.data_dir, own)
+    _print_backup_location(made.aside)
+    stdio.say(f"{settings.data_dir} is master {made.identity.node_id} now, the only master of its cluster")
+    tell_of_undone(settings.data_dir)
+    tell_next_steps()
+
+
+def _recoverable(data_dir: Path) -> MasterFiles:
+    from pistage.master import recovery
+
+    try:
+        holding = recovery.inspect_directory(data_dir)
+    except PistageError as error:
+        raise PistageError(
+            error.code,
+            error.message,
+            hint="recover another master that survived, or use a snapshot: `pistage cluster restore`",
+        ) from None
+    if holding is None or not holding.membership.members:
+        raise recovery.no_master_in(data_dir)
+    return holding
+
+
+def _explain_recovery(data_dir: Path, holding: MasterFiles) -> None:
+    stdio.say(
+        f"{data_dir} holds master {holding.identity.node_id}, one of {len(holding.membership.voters)} voters;"
+        f" its log ends at {holding.last_index}, its state is at {holding.applied_index}"
+    )
+    stdio.say(
+        "warning: --force-new makes this master the only voter. Changes committed without it are lost, even if they"
+        " were acknowledged; changes that it received but that were never acknowledged take effect. Masters of the"
+        " old cluster must never run again except through `pistage cluster join`",
+        fg="yellow",
+        bold=True,
+    )
+
+
+def _print_backup_location(aside: Path | None) -> None:
+    if aside is not None:
+        stdio.say(f"the old data is in {aside}; delete it when you no longer need it")

@@ -1,0 +1,125 @@
+"""What `pistage cluster restore` does and says, on the machine of a stopped master."""
+
+from __future__ import annotations
+
+import shlex
+import sqlite3
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+
+from pistage.cli import cluster_status
+from pistage.cli.screen import stdio, terminal
+from pistage.config.layers import read_token
+from pistage.config.services import MasterConfig
+from pistage.core.machine import meta
+from pistage.errors import Code, PistageError
+from pistage.master import recovery
+from pistage.master.backup.restore import RestoredContents, find_backup
+from pistage.master.backup.reverted_changes import undone
+from pistage.master.consensus.bootstrap import advertised_url
+from pistage.master.secrets.cluster_key import read_cluster_keys
+from pistage.master.secrets.needed_keys import needed_keys, try_keys
+from pistage.master.state.layout import find_states
+from pistage.master.state.queries import backup_queries
+from pistage.master.state.queries.restore_queries import CONFIRM
+from pistage.value import replace
+
+
+def restore_backup(
+    path: Path, settings: MasterConfig, choices: recovery.RestoreChoices, *, authorities: str, is_key_lost: bool
+) -> None:
+    """Restore the backup at `path`. PistageError `storage` if a trial was asked for, and could not read all."""
+    own, source = advertised_url(settings), find_backup(path)
+    if not recovery.has_checksum(source.snapshot):
+        stdio.say(f"warning: {source.snapshot} has no checksum, so damage may go unnoticed", fg="yellow")
+    contents = RestoredContents(settings.data_dir, source.directory, settings.archive, reads_all=choices.is_trial)
+    with recovery.hold(settings.data_dir):
+        alive = None if choices.is_trial else _living_master(source.snapshot, settings, authorities)
+        if alive and choices.is_replacing:
+            raise PistageError(
+                Code.CONFLICT,
+                f"the cluster of this backup is running at {alive}",
+                hint="stop all its masters first; if a master lost its data, use `pistage cluster join`",
+            )
+        made = recovery.restore(
+            settings.data_dir,
+            source.snapshot,
+            own,
+            choices=replace(choices, is_trial=choices.is_trial or bool(alive)),
+            check=partial(_try_cluster_key, settings=settings, is_lost=is_key_lost),
+            fill=contents.bring_back,
+        )
+        _tell_of_contents(settings.data_dir, source.directory or source.snapshot, contents)
+        tell_of_undone(settings.data_dir)
+    if made.aside is not None:
+        stdio.say(f"the old data is in {made.aside}; delete it when you no longer need it")
+    if alive:
+        stdio.say(f"warning: the cluster of this backup is running at {alive}, so this is a test restore", fg="yellow")
+    if not (choices.is_trial or alive):
+        return tell_next_steps()
+    serve = f"pistage serve --role master --data-dir {shlex.quote(str(settings.data_dir))}"
+    stdio.say(f"to inspect the test restore: `{serve}` with this configuration, and its own --listen and --advertise")
+    stdio.say(f"it starts no runs, sends no notifications and deletes nothing; remove {settings.data_dir} afterwards")
+    if choices.is_trial and contents.unreadable:
+        raise PistageError(
+            Code.STORAGE, f"the test restore could not read everything: {len(contents.unreadable)} listed"
+        )
+
+
+def tell_of_undone(data_dir: Path) -> None:
+    """Say what the restore or recovery of the master in this locked directory has undone."""
+    (state,) = find_states(data_dir)
+    with closing(backup_queries.open_snapshot(state)) as db:
+        for line in undone(db):
+            stdio.say(line)
+
+
+def tell_next_steps() -> None:
+    """Say how a group of one becomes a cluster at work."""
+    stdio.say("now start it: `pistage serve --role master` with this configuration")
+    stdio.say("then, for each other master: `pistage cluster join --replace` with its configuration, and start it")
+    stdio.say(f"then check the cluster: {CONFIRM}")
+
+
+def _tell_of_contents(data_dir: Path, source: Path, contents: RestoredContents) -> None:
+    for one in contents.unreadable:
+        terminal.echo(terminal.one_line(f"cannot read {one}"))
+    stdio.say(f"{data_dir} holds {source}, as a cluster with one master")
+    stdio.say(f"intact: the logs of {contents.runs} runs, and {contents.artifacts} artifacts")
+    if contents.unreadable:
+        stdio.say(f"warning: {len(contents.unreadable)} listed items could not be read", fg="yellow")
+    if contents.later_runs:
+        stdio.say(
+            f"warning: {contents.later_runs} later runs have logs here: is there a newer backup?",
+            fg="yellow",
+        )
+
+
+def _living_master(snapshot: Path, settings: MasterConfig, authorities: str) -> str | None:
+    """The URL of a master of the snapshot at which the same cluster has a leader; None if there is none."""
+    try:
+        with closing(backup_queries.open_snapshot(snapshot)) as db:
+            cluster_id = meta.get(db, "cluster_id") or ""
+            urls = sorted(set(backup_queries.master_urls(db).values()))
+    except sqlite3.Error:
+        return None  # the restore says what is wrong with it
+    return cluster_status.find_alive(urls, cluster_id, read_token(settings), authorities)
+
+
+def _try_cluster_key(state: Path, *, settings: MasterConfig, is_lost: bool) -> None:
+    """PistageError `usage` unless the configured cluster key opens the secrets in a state, if it has any."""
+
+    if settings.cluster_key_file is not None and not is_lost:
+        try_keys(state, read_cluster_keys(settings.cluster_key_file), lost=settings.lost_cluster_keys)
+    elif needed := needed_keys(state):
+        if not is_lost:
+            raise PistageError(
+                Code.USAGE,
+                f"the backup's secrets need the cluster key {' and '.join(needed)}, and cluster_key_file is not set",
+                hint="name the file with that key; if it is lost, add --without-key",
+            )
+        stdio.say(
+            f"the secrets are lost: start the master with a new key and lost_cluster_keys: {','.join(needed)}",
+            fg="yellow",
+        )

@@ -1,0 +1,189 @@
+"""The verb `serve`: a master or an agent in the foreground, until SIGTERM or SIGINT."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import resource
+import signal
+import sys
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, nullcontext
+from pathlib import Path
+from typing import Final
+
+import click
+
+from pistage.cli.arguments import options
+from pistage.cli.local.system import refuse_unless_linux
+from pistage.cli.process import signals
+from pistage.cli.process.diagnostics import start_logging
+from pistage.cli.process.memory import keep_freed_memory, long_lived
+from pistage.cli.screen.exit_errors import INTERRUPTED, expected_error
+from pistage.config.addresses import is_loopback, split_address
+from pistage.config.layers import load, peek, read_token
+from pistage.config.services import AgentConfig, MasterConfig
+from pistage.errors import Code, PistageError
+
+log = logging.getLogger("pistage")
+#: For output files, connections of agents and readers (`limits.READERS_MAX`), and the files these read.
+MASTER_FILES: Final = 16_384
+
+
+@click.command(
+    "serve",
+    help="""Start a master or an agent in the foreground. SIGTERM and Ctrl-C stop it cleanly.
+
+    After SIGTERM, an agent accepts no new tasks and waits up to --drain-timeout for its running tasks. Ctrl-C or a
+    second signal stops the agent at once. In both cases its containers keep running, and the agent adopts them at its
+    next start.
+
+    Every configuration key can be set as a flag, as the environment variable PISTAGE_<KEY>, or in the --config file.
+    """,
+)
+@click.option(
+    "--role", type=click.Choice(["master", "agent"]), required=True, help="Whether to start a master or an agent."
+)
+@options.config_file_option
+@options.keys_as_options("master", "agent")
+@click.option("-v", "--verbose", count=True, help="Log more to stderr; twice for everything.")
+def serve_verb(role: str, config_file: Path | None, flags: Mapping[str, object], verbose: int) -> None:
+    refuse_unless_linux()
+    keep_freed_memory()
+    settings = None
+    try:
+        settings = _load_settings(role, config_file, flags)
+        start_logging(verbose, is_json=settings.log_format == "json")
+        # On Kubernetes an agent has a connection for each pod, and no step inherits the limit.
+        if isinstance(settings, MasterConfig) or settings.runtime == "kubernetes":
+            allow_many_open_files()
+        asyncio.run(serve_master(settings) if isinstance(settings, MasterConfig) else serve_agent(settings))
+    except (Exception, KeyboardInterrupt) as error:
+        if (settings.log_format if settings else peek("log_format", flags=flags, file=config_file)) != "json":
+            raise
+        start_logging(verbose, is_json=True)
+        raise click.exceptions.Exit(_log_last_error(error)) from None
+
+
+def _load_settings(role: str, file: Path | None, flags: Mapping[str, object]) -> MasterConfig | AgentConfig:
+    section = options.section_of(role)
+    for key, value in flags.items():
+        if value is not None and key not in section.model_fields:
+            raise click.UsageError(
+                f"--{key.replace('_', '-')} is not a key of the {role}; see pistage config --role {role}"
+            )
+    if role == "master":
+        return load(MasterConfig, flags=flags, file=file).settings
+    return load(AgentConfig, flags=flags, file=file).settings
+
+
+def _log_last_error(error: BaseException) -> int:
+    """Log the error that ends the process; returns its exit code."""
+    if isinstance(error, KeyboardInterrupt):
+        log.info("interrupted")
+        return INTERRUPTED
+    known = expected_error(error)
+    told = known or PistageError(Code.INTERNAL, f"internal error: {error!r}", hint="please report the traceback")
+    log.critical("code=%s %s", told.code, told, exc_info=None if known else error)
+    return told.exit_code
+
+
+async def serve_master(settings: MasterConfig) -> None:
+    """Run a master until a signal. PistageError `usage` if it would listen on a network without a token."""
+    token = read_token(settings)
+    check_exposure(settings.listen, token)
+    with long_lived():
+        from pistage.master.service import Master
+
+    # Heartbeats are answered on the event loop, so computing threads must release it sooner.
+    sys.setswitchinterval(0.001)
+    async with until_stopped(), Master(settings, token=token) as master:
+        log.info("master listens url=%s data_dir=%s", master.url, settings.data_dir)
+        await asyncio.Event().wait()
+
+
+async def serve_agent(settings: AgentConfig) -> None:
+    """Run an agent until a signal: SIGTERM lets it finish its work, SIGINT or a second signal does not."""
+    with long_lived():
+        from pistage.agent.runtimes import refuse_unless_allowed
+        from pistage.agent.service import AgentService
+        from pistage.agent.session.credential import joined
+
+    refuse_unless_allowed(settings)  # before a join token is spent
+    health = None
+    if settings.health_listen:
+        from pistage.agent.health import HealthPort
+
+        health = HealthPort(settings.data_dir)
+    async with signals.one_error(), health.listening(settings.health_listen) if health else nullcontext():
+        settings, token = await joined(settings, read_token(settings))
+        agent = AgentService(settings, token=token)
+        if health:
+            health.agent = agent
+        loop = asyncio.get_running_loop()
+        loop.add_signal_handler(signal.SIGTERM, agent.request_leave)
+        loop.add_signal_handler(signal.SIGINT, agent.request_stop)
+        await agent.run()
+    log.info("agent stopped")
+
+
+def check_exposure(listen: str, token: str | None) -> None:
+    """PistageError `usage` if other machines can reach `listen` and no token protects it."""
+    host, _ = split_address(listen)
+    if token is None and not is_loopback(host):
+        raise PistageError(
+            Code.USAGE,
+            f"listen: {listen} can be reached from other machines, but no token is set",
+            hint="write a long random token into a file and set token_file (or PISTAGE_TOKEN), or listen on 127.0.0.1",
+        )
+
+
+@asynccontextmanager
+async def until_stopped() -> AsyncIterator[None]:
+    """Run the block until the first SIGTERM or SIGINT, which also ends it while it is being entered."""
+    stopped = stop_event()
+    block = asyncio.current_task()
+    assert block is not None, "inside a task"
+
+    async def watch() -> None:
+        await stopped.wait()
+        log.info("stopping")
+        block.cancel()
+
+    try:
+        async with signals.one_error(), asyncio.TaskGroup() as group:
+            watching = group.create_task(watch())
+            yield
+            watching.cancel()
+    except asyncio.CancelledError:
+        if not stopped.is_set():
+            raise
+        block.uncancel()
+
+
+def stop_event() -> asyncio.Event:
+    """An event that the first SIGTERM or SIGINT sets."""
+    stopped = asyncio.Event()
+    loop = asyncio.get_running_loop()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, stopped.set)
+    return stopped
+
+
+def allow_many_open_files(wanted: int = MASTER_FILES) -> int:
+    """Raise this process's soft limit, 1,024 by default; returns the new limit.
+
+    A master that runs out of them stops: its next write may need a file that it cannot open.
+    """
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    unlimited = resource.RLIM_INFINITY
+    if soft == unlimited or soft >= wanted:
+        return wanted
+    allowed = wanted if hard == unlimited else min(wanted, hard)
+    try:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
+    except (ValueError, OSError):  # the system has another limit of its own
+        allowed = soft
+    if allowed < wanted:
+        log.warning("this process may open only %d files, and a busy master needs more: see ulimit -n", allowed)
+    return allowed

@@ -1,0 +1,362 @@
+"""The verbs `lint`, `plan` and `schema`: check a definition before anything runs. None needs a server."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from pistage.cli import completion, pipeline_files
+from pistage.cli.arguments import options
+from pistage.cli.local.home import Home
+from pistage.cli.local.tree_paths import required_top, tree_of
+from pistage.cli.screen import artifacts_and_caches, findings, stdio, terminal
+from pistage.core.values.parameters import read_parameters
+from pistage.errors import PistageError
+from pistage.files import read_text
+
+if TYPE_CHECKING:
+    from pistage.config.client import ClientConfig
+    from pistage.config.layers import Config
+    from pistage.core.definition import Actions, Lint
+    from pistage.core.repositories.commits import Commit
+
+_REFUSED = 2
+_DATA: Final = frozenset({"json", "yaml"})
+_WITHOUT_IMAGE = "it runs in the masters' default_image or, if none is set, on an agent without containers"
+_DIRECTORY = click.Path(file_okay=False, exists=True, path_type=Path)
+
+_LATER: Final = "  (evaluated at run time)"
+
+
+@click.command(
+    "lint",
+    help="""Check pipeline files without a server. FILE `-` reads stdin. Default: the files in .pistage/ of the Git
+    working tree.
+
+    Exits with 2 for errors, and with 0 if there are only warnings. If the syntax had to be repaired, the repaired text
+    is printed. Actions are looked up in --actions, or else in the configured cluster or a running `pistage dev`. An
+    unknown action is a warning.
+    """,
+)
+@click.argument("files", nargs=-1, metavar="[FILE]...")
+@click.option("--actions", type=_DIRECTORY, metavar="DIR", help="Directory with the actions that the files use.")
+@stdio.format_option("table", "json", "yaml", "name")
+@options.client_options
+def lint_verb(*, files: tuple[str, ...], actions: Path | None, fmt: str, config: Config[ClientConfig]) -> int:
+    files = files or _files_of_tree()
+    look_up = pipeline_files.local_actions(actions)
+    if actions is None:
+        from pistage.cli.cluster_actions import also_in_cluster
+
+        look_up = also_in_cluster(config, look_up)
+    reports = [_report(file, _checked(file, look_up, is_alone=len(files) == 1)) for file in files]
+    if fmt == "table":
+        for report in reports:
+            _print_lint(report)
+    if fmt == "name":
+        for report in reports:
+            for finding in report["findings"]:
+                stdio.say(findings.line(finding, report["file"]))
+            terminal.echo(terminal.one_line(str(report["name"] or "")))
+    elif fmt != "table":
+        stdio.print_value(_plain(reports), fmt=fmt)
+    return _REFUSED if any(findings.has_error(report["findings"]) for report in reports) else 0
+
+
+def _files_of_tree() -> tuple[str, ...]:
+    from pistage.cli.local.working_tree import read_tree
+    from pistage.cli.working_tree_runs import shown_path
+
+    top = required_top()
+    return tuple(shown_path(top, file) for file in read_tree(top).pipelines)
+
+
+def _commit_with(file: str) -> Commit | None:
+    """The working tree that has the file in its .pistage/; None for any other file."""
+    if (tree := tree_of(file)) is None or tree[1] is None:
+        return None
+    from pistage.cli.local.working_tree import for_file, read_tree
+
+    return for_file(read_tree(*tree), tree[1])
+
+
+def _checked(file: str, actions: Actions, *, is_alone: bool) -> Lint:
+    """What lint finds. Among several files, one that cannot be read is a finding, so that the others are checked."""
+    from pistage.core.definition import Finding, Lint, lint
+
+    try:
+        return lint(read_text(file), actions=actions, commit=_commit_with(file))
+    except PistageError as error:
+        if is_alone:
+            raise
+        finding = Finding(severity="error", code="unreadable", message=error.message, hint=error.hint, line=0, column=0)
+        return Lint(findings=(finding,), is_read=False)
+
+
+def _report(file: str, checked: Lint) -> dict[str, Any]:
+    return {
+        "file": file,
+        "name": checked.name,
+        "dialect": checked.dialect,
+        "findings": findings.plain(checked.findings),
+        "is_cut": checked.is_cut,
+        "parameters_needed": list(checked.parameters_needed),
+        "images_missing": list(checked.images_missing),
+        "normalised": checked.normalised,
+    }
+
+
+def _print_lint(report: Mapping[str, Any]) -> None:
+    for finding in report["findings"]:
+        terminal.echo(findings.line(finding, report["file"]))
+    if report["normalised"] is not None:
+        stdio.say(f"{report['file']}: understood as:")
+        terminal.echo(terminal.clean(report["normalised"]), nl=not report["normalised"].endswith("\n"))
+    if report["is_cut"]:
+        stdio.say(f"{report['file']}: too many errors: fix these and run lint again")
+    if findings.has_error(report["findings"]):
+        return
+    parameters, images = report["parameters_needed"], [str(path) for path in report["images_missing"]]
+    said = f"{report['file']}: {report['name'] or '(no name)'}: ok"
+    said += f"; needs parameters {', '.join(parameters)}" if parameters else ""
+    if images:
+        which = f" for {', '.join(images)}" if any(images) else ""
+        said += f"; no image is named{which}: {_WITHOUT_IMAGE}"
+    stdio.say(said)
+
+
+@click.command(
+    "schema",
+    help="""Print the JSON Schema (draft 2020-12) of pipeline files, for validation and completion in editors.
+
+    For yaml-language-server, run `pistage schema >schema.json` and add the line `# yaml-language-server:
+    $schema=schema.json` to the pipeline file.
+    """,
+)
+@stdio.format_option("json", "yaml")
+def schema_verb(fmt: str) -> None:
+    from pistage.core.definition.keys.json_schema import definition_schema
+
+    stdio.print_value(definition_schema(), fmt=fmt)
+
+
+@click.command(
+    "plan",
+    help="""Preview a run: its tasks, steps, containers, images and commands, and the origin of each parameter.
+
+    Actions are looked up as for `pistage run`. With --actions, only that directory and the predefined actions are used.
+    Without FILE, the command previews what `pistage run` would run in this working tree; JSON and YAML output is then a
+    list, with the `file` of each plan.
+    """,
+)
+@click.argument("target", metavar="[FILE|ACTION]", required=False, shell_complete=completion.complete_definition)
+@options.submission_options
+@click.option("--actions", type=_DIRECTORY, metavar="DIR", help="Look up actions in this directory, not in a cluster.")
+@stdio.format_option("table", "json", "yaml", "name")
+@options.client_options
+def plan_verb(
+    *,
+    target: str | None,
+    pairs: tuple[str, ...],
+    with_files: tuple[Path, ...],
+    start_node: str | None,
+    actions: Path | None,
+    fmt: str,
+    config: Config[ClientConfig],
+) -> int:
+    given = pipeline_files.parameters(pairs, with_files)
+    if (tree := tree_of(target)) is None:
+        assert target is not None, "without one there is a tree"
+        body = pipeline_files.submission(target, parameters=given, start_node=start_node)
+        results = {target: _plan(target, body, config, actions, fmt)}
+    else:
+        from pistage.cli.local.working_tree import body_of
+        from pistage.cli.working_tree_runs import chosen_files
+
+        files = chosen_files(*tree, config, has_options=bool(given or start_node))
+        more = pipeline_files.inputs_of(given, start_node)
+        results = {
+            file: _plan(file, body_of(commit) | more, files.config, actions, fmt, commit=commit)
+            for file, commit in files.commits.items()
+        }
+    if fmt in _DATA:
+        listed = [{"file": file, **one} for file, one in results.items()]
+        stdio.print_value(listed if target is None else next(iter(results.values())), fmt=fmt)
+    return _REFUSED if any(one["plan"] is None for one in results.values()) else 0
+
+
+def _plan(
+    file: str,
+    body: dict[str, Any],
+    config: Config[ClientConfig],
+    actions: Path | None,
+    fmt: str,
+    *,
+    commit: Commit | None = None,
+) -> dict[str, Any]:
+    """The plan and the findings, which are printed unless `fmt` is for data. Only then the plan may be None."""
+    is_there = actions is None and (bool(config.settings.server) or Home(config.settings.data_dir).is_used())
+    try:
+        with pipeline_files.named(file):
+            plan, found = _plan_there(config, body) if is_there else _plan_here(body, actions, commit)
+    except PistageError as error:
+        if fmt not in _DATA or not findings.of(error):
+            raise
+        return {"plan": None, "findings": findings.of(error)}
+    if fmt == "table":
+        for finding in found:
+            stdio.say(findings.line(finding, file), fg="yellow")
+        for line in _described(plan):
+            terminal.echo(line)
+    elif fmt == "name":
+        terminal.echo(terminal.one_line(plan["name"]))
+    return {"plan": plan, "findings": found}
+
+
+def _plan_there(config: Config[ClientConfig], body: dict[str, Any]) -> tuple[dict[str, Any], list[Any]]:
+    from pistage.cli.connection import ask
+
+    answer = ask(config, lambda client: client.plan(body))
+    return answer["plan"], answer.get("findings") or []
+
+
+def _plan_here(body: dict[str, Any], actions: Path | None, commit: Commit | None) -> tuple[dict[str, Any], list[Any]]:
+    import json
+
+    from pistage.cli.local.embedded import DEFAULT_IMAGE
+    from pistage.core import codec
+    from pistage.core.definition import make_plan, meant_action
+    from pistage.core.definition.planner.local_runs import within_secrets
+    from pistage.core.plans.plan import Plan
+    from pistage.core.plans.shared_parameters import plan_for_display
+    from pistage.errors import Code
+
+    look_up = pipeline_files.local_actions(actions)
+    text = body.get("definition")
+    if text is None:
+        if (action := look_up(body["action"])) is None:
+            near = meant_action(look_up, body["action"])
+            hint = f"did you mean {near!r}?" if near else "see --actions"
+            raise PistageError(Code.NOT_FOUND, f"no file and no action {body['action']!r}", hint=hint)
+        text = action.text
+    planned = make_plan(
+        text,
+        actions=look_up,
+        parameters=read_parameters(body.get("with") or {}),
+        start_node=body.get("start_node"),
+        default_image=DEFAULT_IMAGE,
+        commit=commit,
+        now_ms=time.time_ns() // 1_000_000,
+    )
+    planned = planned if commit is None else within_secrets(planned, ())
+    plan: dict[str, Any] = json.loads(codec.to_json(Plan, plan_for_display(planned.plan)))
+    return plan, findings.plain(planned.findings)
+
+
+def _described(plan: Mapping[str, Any]) -> Iterator[str]:
+    dialect = " (pipeline JSON)" if plan["dialect"] == "pipeline" else ""
+    yield terminal.styled(terminal.one_line(plan["name"]), bold=True) + dialect
+    for kind in ("networks", "volumes"):
+        for item in plan.get(kind) or []:
+            yield f"  {kind[:-1]} {terminal.one_line(item['name'])} ({item['driver']})"
+    for pin in plan.get("pins") or []:
+        version = f"version {pin['version']}" if pin["version"] else "from --actions"
+        kind = "predefined" if pin["is_predefined"] else version
+        yield f"  action {terminal.one_line(pin['name'])} ({kind}, sha256 {pin['sha256'][:12]})"
+    for task in plan["tasks"]:
+        needs = (f" after {', '.join(task['needs'])}" if task.get("needs") else "") + _terms(task)
+        skipped = f" — skipped: {task['skip_reason']}" if task.get("skip_reason") else ""
+        yield f"task {terminal.styled(terminal.one_line(task['name'] + needs + skipped), bold=True)}"
+        contexts = {context["id"]: context for context in task["contexts"]}
+        for service in task.get("services") or []:
+            yield f"  service {terminal.one_line(service['name'])} [{terminal.one_line(service['image'])}]"
+        yield from (f"  {terminal.one_line(line)}" for line in _value_lines(task))
+        yield from _node_lines(task["body"], contexts, "  ")
+
+
+def _value_lines(task: Mapping[str, Any]) -> Iterator[str]:
+    """What the task is done for, what it leaves to others, and what will be known only while the run goes on."""
+    matrix = task.get("matrix") or {}
+    late = {one["name"] for one in task.get("late") or [] if one["kind"] == "matrix"}
+    for name, text in matrix.get("lists") or []:
+        yield f"for each {name} in {text}{_LATER if name in late else ''}"
+    for key in ("include", "exclude"):
+        if matrix.get(key, "[]") != "[]":
+            yield f"{key} {matrix[key]}"
+    if approval := task.get("approval"):
+        by, message = " or ".join(approval["by"]) or "a user with the runner role", approval["message"]
+        yield f"waits up to {stdio.duration(approval['timeout_s'])} for an approval by {by}{message and ': '}{message}"
+    for output in task.get("outputs") or []:
+        yield f"output {output['name']}{'' if output['declared'] == '{}' else ' ' + output['declared']}"
+    yield from artifacts_and_caches.lines_of_task(task)
+    for one in task.get("late") or []:
+        if one["kind"] in {"env", "when"} and not one["at"].startswith("a"):  # those repeat conditions of steps
+            where = f" of step {one['at']}" if one["at"] else ""
+            named = f"{one['name']} = " if one["name"] else ""
+            yield f"{one['kind']} {named}{one['text']['template']}{where}{_LATER}"
+
+
+def _node_lines(node: Mapping[str, Any], contexts: Mapping[str, Any], indent: str) -> Iterator[str]:
+    for child in node["children"]:
+        if child["kind"] == "step":
+            yield from _step_lines(child, contexts, indent)
+            continue
+        asynchronous = " async" if child.get("is_async") else ""
+        yield f"{indent}{child['kind']}{asynchronous} {terminal.one_line(child.get('name') or '')}".rstrip()
+        yield from _node_lines(child, contexts, indent + "  ")
+
+
+def _step_lines(step: Mapping[str, Any], contexts: Mapping[str, Any], indent: str) -> Iterator[str]:
+    image = contexts[step["context"]]["image"] or "no image: an agent without containers"
+    asynchronous = " async" if step.get("is_async") else ""
+    skipped = f" — skipped: {step['skip_reason']}" if step.get("skip_reason") else ""
+    about = f"{step['id']}. {step['name']} — {step['context']} [{image}]{asynchronous}{_terms(step)}{skipped}"
+    yield indent + terminal.one_line(about)
+    for line in _command(step):
+        yield f"{indent}     {line}"
+    for line in artifacts_and_caches.lines_of_step(step):
+        yield f"{indent}   {terminal.one_line(line)}"
+    for parameter in step.get("parameters") or []:
+        told = f"{parameter['name']} = {parameter['value']}  ({parameter['origin']})"
+        yield f"{indent}   with {terminal.one_line(told)}"
+
+
+def _terms(work: Mapping[str, Any]) -> str:
+    """The condition, timeout, shell and retries of a task or step, if they differ from the defaults."""
+    terms = [f"when {work['when']}"] if work.get("when", "success") != "success" else []
+    terms += [f"timeout {stdio.duration(work['timeout_s'])}"] if work.get("timeout_s") else []
+    terms += [" ".join(work["shell"])] if work.get("shell") else []
+    again = work.get("retries") or ((work.get("retry") or {}).get("limits") or {}).get("failure")
+    terms += [f"retry {again}"] if again else []
+    return f" ({', '.join(terms)})" if terms else ""
+
+
+def _command(step: Mapping[str, Any]) -> Sequence[str]:
+    if step.get("script") is not None:
+        return [f"$ {line}" for line in terminal.clean(step["script"]).splitlines()]
+    if (program := step.get("program")) is not None:
+        words = shlex.join([*program["command"], f"script{program['ending']}", *program["args"]])
+        needs = f", with {', '.join(program['requirements'])}" if program["requirements"] else ""
+        about = f"{program['language']}: {words}{needs}{' and standard input' if program['stdin'] else ''}"
+        return [terminal.one_line(about), *(f"| {line}" for line in terminal.clean(program["text"]).splitlines())]
+    entrypoint, command = step.get("entrypoint"), step.get("command")
+    said = f"entrypoint {entrypoint if entrypoint is not None else 'of the image'}"
+    return [terminal.one_line(f"{said}, command {command if command is not None else 'of the image'}")]
+
+
+def _plain(value: Any) -> Any:
+    """Convert tuples to lists, so that YAML and JSON show the same."""
+    match value:
+        case dict():
+            return {str(key): _plain(item) for key, item in value.items()}
+        case list() | tuple():
+            return [_plain(item) for item in value]
+        case None | bool() | int() | float():
+            return value
+        case _:
+            return str(value)

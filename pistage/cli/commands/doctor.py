@@ -1,0 +1,238 @@
+"""The verb `doctor`: checks what Pistage needs on this machine, and says how to fix what is missing."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import platform
+import shutil
+import sys
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Literal
+
+import click
+
+from pistage.cli.arguments import options
+from pistage.cli.local import oci_probes, probes
+from pistage.cli.local.home import Home
+from pistage.cli.local.system import refuse_unless_linux
+from pistage.cli.permissive_defaults import HOW_TO_CLOSE, fetch_risks
+from pistage.cli.screen import stdio, terminal
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
+from pistage.errors import Code, PistageError
+from pistage.value import Frozen, asdict
+
+if TYPE_CHECKING:
+    from pistage.client import Client
+
+_FREE_BYTES_MIN = 1024**3
+
+
+class Check(Frozen):
+    """The result of one check. `bad` needs fixing; `note` is only worth knowing."""
+
+    name: str
+    verdict: Literal["fine", "note", "bad"]
+    text: str
+    hint: str = ""
+
+
+@click.command(
+    "doctor",
+    help="""Check this machine for problems and suggest fixes.
+
+    Checks Python, the container engine, the oci runtime, the sandbox, Git, the data directory and its disk, the server,
+    the token, TLS, and the permissive defaults of a project that is not strict. Changes nothing and pulls no images.
+    Exits with 1 if something needs fixing.
+    """,
+)
+@click.option(
+    "--image",
+    "images",
+    multiple=True,
+    metavar="IMAGE",
+    help="Also check that this image is present or can be pulled.",
+)
+@click.option(
+    "--kubernetes",
+    "is_for_kubernetes",
+    is_flag=True,
+    help="Check the permissions and pod admission of a Kubernetes agent instead of this machine.",
+)
+@click.option(
+    "--agent-config",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Configuration file of the Kubernetes agent. Implies --kubernetes.",
+)
+@stdio.format_option("table", "json", "yaml")
+@options.client_options
+def doctor_verb(
+    *,
+    images: tuple[str, ...],
+    fmt: str,
+    config: Config[ClientConfig],
+    is_for_kubernetes: bool = False,
+    agent_config: Path | None = None,
+) -> int:
+    is_for_kubernetes |= agent_config is not None
+    if is_for_kubernetes and images:
+        raise click.UsageError("--image cannot be used with --kubernetes")
+    checks = asyncio.run(_kubernetes(agent_config) if is_for_kubernetes else _examine(config, images))
+    if fmt == "table":
+        colours = {"fine": "green", "note": "yellow", "bad": "red"}
+        for check in checks:
+            verdict = terminal.styled(check.verdict.ljust(4), fg=colours[check.verdict])
+            terminal.echo(f"{verdict}  {check.name}: {terminal.one_line(check.text)}")
+            if check.hint:
+                terminal.echo(f"      {terminal.one_line(check.hint)}")
+    else:
+        stdio.print_value([asdict(check) for check in checks], fmt=fmt)
+    return 1 if any(check.verdict == "bad" for check in checks) else 0
+
+
+async def _examine(config: Config[ClientConfig], images: Sequence[str]) -> list[Check]:
+    checks = [_python(), *_disk(config.settings.data_dir)]
+    try:
+        refuse_unless_linux()
+    except PistageError as refusal:
+        checks.append(Check(name="system", verdict="note", text=refusal.message))
+    else:
+        checks += [check async for check in _runtimes(config.settings.data_dir, images)]
+    checks.append(_git())
+    checks += await _server(config)
+    return checks
+
+
+async def _kubernetes(file: Path | None) -> list[Check]:
+    refuse_unless_linux()
+    from pistage.agent.runtimes.kubernetes.checks import examine_cluster
+    from pistage.config.layers import load
+    from pistage.config.services import AgentConfig
+
+    return [
+        Check(name=one.name, verdict="bad" if one.hint else "fine", text=one.text, hint=one.hint)
+        async for one in examine_cluster(load(AgentConfig, file=file).settings)
+    ]
+
+
+def _python() -> Check:
+    return Check(name="python", verdict="fine", text=f"{platform.python_version()} at {sys.executable}")
+
+
+def _git() -> Check:
+    if (git := shutil.which("git")) is None:
+        hint = "install Git 2.31 or newer, and git-lfs if repositories use it"
+        return Check(name="git", verdict="note", text="not installed: no repositories and no checkouts here", hint=hint)
+    has_lfs = shutil.which("git-lfs") is not None
+    return Check(name="git", verdict="fine", text=f"{git}, {'with' if has_lfs else 'without'} git-lfs")
+
+
+def _disk(directory: Path) -> list[Check]:
+    existing = next(path for path in (directory, *directory.absolute().parents) if path.exists())
+    free = shutil.disk_usage(existing).free
+    said = f"{stdio.size(free)} free for {directory}"
+    if free < _FREE_BYTES_MIN:
+        return [Check(name="disk", verdict="bad", text=said, hint="free some space, or set --data-dir to another disk")]
+    if not os.access(existing, os.W_OK):
+        return [Check(name="disk", verdict="bad", text=f"cannot write to {existing}", hint="set --data-dir")]
+    return [Check(name="disk", verdict="fine", text=said)]
+
+
+async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Check]:
+    """One runtime is enough. Images are asked of the one that a run would take."""
+    from pistage.agent.runtimes.oci.cgroups import would_move_processes
+    from pistage.agent.runtimes.oci.tools import find_programs
+
+    settings = oci_probes.oci_settings(Home(directory).agent_dir)
+    engine, sandbox = await probes.probe_engine(), await probes.probe_sandbox()
+    oci = None if find_programs() and would_move_processes() else await oci_probes.probe_oci(settings)
+    may_use_oci = oci is None or oci.is_usable
+    missing: Literal["note", "bad"] = "note" if engine.is_usable or may_use_oci or sandbox.is_usable else "bad"
+    if engine.is_usable:
+        yield Check(name="engine", verdict="fine", text=engine.reason)
+    else:
+        hint = "the docker runtime needs a Docker-compatible engine: install docker.io or podman, or set DOCKER_HOST"
+        yield Check(name="engine", verdict=missing, text=engine.reason, hint=hint)
+    if oci is None:
+        text = "not tried: it would first move the processes of this container to another cgroup"
+        yield Check(name="oci", verdict="note", text=text, hint="`pistage run --runtime oci` does that")
+    elif oci.is_usable:
+        yield Check(name="oci", verdict="fine", text=f"containers run without an engine, by {oci.reason}")
+        for lack in oci.lacks:
+            yield Check(name="oci lacks", verdict="note", text=lack)
+    else:
+        hint = "containers without an engine need the packages runc, iproute2 and slirp4netns; a user also needs uidmap"
+        yield Check(name="oci", verdict=missing, text=oci.reason, hint=hint)
+    if sandbox.is_usable:
+        yield Check(name="sandbox", verdict="fine", text=f"available, using {sandbox.reason}")
+    else:
+        hint = "install bubblewrap, and allow unprivileged user namespaces"
+        yield Check(name="sandbox", verdict=missing, text=sandbox.reason, hint=hint)
+    for image in images:
+        if may_use_oci and not engine.is_usable:
+            yield _image(
+                image, await oci_probes.look_for_oci_image(settings, image), "name it in PISTAGE_IMAGE_ARCHIVES"
+            )
+        else:
+            yield _image(image, await probes.probe_image(image), "load it into the engine")
+
+
+def _image(image: str, probe: probes.Probe, by_hand: str) -> Check:
+    if probe.lacks:
+        return Check(name=f"image {image}", verdict="note", text="; ".join((probe.reason, *probe.lacks)))
+    if probe.is_usable:
+        return Check(name=f"image {image}", verdict="fine", text=probe.reason)
+    hint = f"make sure that the registry can be reached, or save the image to an archive and {by_hand}"
+    return Check(name=f"image {image}", verdict="bad", text=probe.reason, hint=hint)
+
+
+async def _server(config: Config[ClientConfig]) -> list[Check]:
+    from pistage.cli import cluster_status
+    from pistage.cli.connection import find
+    from pistage.client import Client
+
+    try:
+        found = await find(config)
+        if found is None:
+            text = "none configured and no `pistage dev` here: `pistage run` uses an embedded cluster"
+            return [Check(name="server", verdict="note", text=text)]
+        servers, token, authorities = found
+        async with Client(servers, token, tls_ca=authorities) as client:
+            cluster = await client.fetch_cluster()
+            caller = await _caller(client, config.settings.project)
+    except PistageError as error:
+        name = "token" if error.code in {Code.UNAUTHENTICATED, Code.FORBIDDEN} else "server"
+        return [Check(name=name, verdict="bad", text=error.message, hint=error.hint or "")]
+    answer = "answers" if len(servers) == 1 else "answer"
+    text = f"{', '.join(servers)} {answer}, version {cluster.get('version')}, leader {cluster.get('leader')}"
+    checks = [Check(name="server", verdict="fine", text=text), *caller]
+    if cluster_status.is_in_clear([cluster, *cluster.get("masters", ()), *({"url": url} for url in servers)]):
+        checks.append(Check(name="tls", verdict="note", text=cluster_status.IN_CLEAR, hint=cluster_status.SET_TLS))
+    return checks
+
+
+async def _caller(client: Client, chosen: str | None) -> list[Check]:
+    """Whether the caller sees the project that commands work in; nothing for masters without users."""
+    from pistage.cli.commands.access.whoami import roles_of
+
+    try:
+        session = await client.fetch_session()
+    except PistageError as error:
+        if error.code is not Code.NOT_FOUND:
+            raise
+        return []
+    if "projects" not in session:
+        return []
+    project, seen = chosen or session["project"], [one["name"] for one in session["projects"]]
+    text = f"{session['owner']}: {roles_of(session)}"
+    if project in seen:
+        checks = [Check(name="user", verdict="fine", text=text)]
+        if risks := await fetch_risks(client, project):
+            text = f"project {project} is not strict; {'; '.join(risks)}"
+            checks.append(Check(name="strict", verdict="note", text=text, hint=HOW_TO_CLOSE))
+        return checks
+    hint = f"set --project or PISTAGE_PROJECT to one of {', '.join(seen)}" if seen else "ask an admin for a role"
+    return [Check(name="user", verdict="bad", text=f"{text}; commands ask for project {project!r}", hint=hint)]

@@ -1,0 +1,145 @@
+"""The verbs `init` and `example ls|show|copy`: definitions to begin with."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from pathlib import Path
+
+import click
+
+from pistage.cli import completion
+from pistage.cli.arguments.command_group import CommandGroup
+from pistage.cli.local.tree_paths import DIRECTORY, top_above
+from pistage.cli.screen import stdio
+from pistage.errors import Code, PistageError
+from pistage.predefined import example, examples
+
+_FIRST = "hello"
+_FIRST_FILE = "pipeline.yaml"
+_ABOUT_CI = "# Each task begins with the files of the repository in /workspace."
+_EDITORS = "# For editors: pistage schema >schema.json, and here `# yaml-language-server: $schema=schema.json`"
+
+
+@click.command(
+    "init",
+    help="""Create a starter pipeline file. Existing files are never overwritten.
+
+    In a Git working tree, the file is .pistage/ci.yaml at the root and runs the tests of the project's languages.
+    Elsewhere, or if DIRECTORY is not the root of a working tree, the file is pipeline.yaml.
+    """,
+)
+@click.argument("directory", type=click.Path(file_okay=False, path_type=Path), required=False, metavar="[DIRECTORY]")
+def init_verb(directory: Path | None) -> None:
+    top = top_above(directory or Path())
+    is_for_tree = top is not None and (directory is None or directory.resolve() == top)
+    rows = _begin_tree(top) if top is not None and is_for_tree else _begin_directory(directory or Path())
+    width = max(map(len, rows))
+    for command, about in rows.items():
+        stdio.say(f"  {command:{width}}  {about}")
+
+
+def _begin_directory(directory: Path) -> dict[str, str]:
+    """Write the file; returns the commands to go on with, and what each does."""
+    _make_directory(directory)
+    file = directory / _FIRST_FILE
+    about, _, definition = example(_FIRST).text.partition("\n")
+    _write(file, f"{about}\n{_EDITORS}\n{definition}", otherwise="name another directory: pistage init DIRECTORY")
+    name = _quoted(file)
+    stdio.say(f"wrote {name}. Next:")
+    return {
+        f"pistage run {name}": "runs it; no server needed",
+        f"pistage plan {name}": "shows what would run",
+        "pistage example ls": "lists more examples",
+    }
+
+
+def _begin_tree(top: Path) -> dict[str, str]:
+    """The same for a working tree."""
+    from pistage.cli.commands.imports import importable_files
+    from pistage.cli.local.init_templates import definition_of, starters_for
+
+    starters = starters_for(top)
+    file = Path(os.path.relpath(top / DIRECTORY / "ci.yaml"))
+    _make_directory(file.parent)
+    _write(file, f"{_ABOUT_CI}\n{_EDITORS}\n{definition_of(starters)}", otherwise="`pistage run` runs it")
+    markers = ", ".join(one.marker for one in starters)
+    for one in starters:
+        if one.recipe and not one.recipe.test:
+            stdio.say(f"note: found no test command, so the task '{one.task}' runs no tests")
+    stdio.say(f"wrote {_quoted(file)}{markers and ' for '}{markers}; check its commands. Next:")
+    named = "" if top_above(Path()) == top else f" {_quoted(file)}"
+    rows = {
+        f"pistage run{named}": "runs it on your working tree; no server needed",
+        f"pistage plan{named}": "shows what would run",
+        "pistage repo add --help": "explains how to run it on every push",
+    }
+    if importable_files(top):
+        # The import never overwrites a file, and a workflow is often called ci.yml too.
+        enter = f" && cd {_quoted(top)}" if named else ""
+        rows[f"rm {_quoted(file)}{enter} && pistage import"] = "converts your GitHub or GitLab pipelines instead"
+    return rows
+
+
+example_verb = CommandGroup("example", help="List, show and copy example pipelines.")
+
+
+@example_verb.command("ls", help="List the examples.")
+@stdio.format_option()
+def list_examples(fmt: str) -> None:
+    items = [{"name": one.name, "file": one.file, "about": one.about} for one in examples()]
+    columns: dict[str, stdio.Cell] = {
+        "NAME": lambda one: str(one["name"]),
+        "DESCRIPTION": lambda one: str(one["about"]),
+    }
+    stdio.print_items(items, columns, fmt=fmt, name="name")
+
+
+@example_verb.command("show", help="Print an example.")
+@click.argument("name", shell_complete=completion.complete_example)
+@stdio.result_option
+def show_example(name: str, fmt: str = "table") -> None:
+    one = example(name)
+    shown = {"name": one.name, "file": one.file, "about": one.about, "text": one.text}
+    stdio.print_result(shown, fmt=fmt, text=one.text.removesuffix("\n"))
+
+
+@example_verb.command(
+    "copy",
+    help="""Copy an example to a file.
+
+    FILE may be a directory. By default the example is written to the current directory under its own name. Existing
+    files are never overwritten.
+    """,
+)
+@click.argument("name", shell_complete=completion.complete_example)
+@click.argument("file", type=click.Path(path_type=Path), required=False, metavar="[FILE]")
+@stdio.result_option
+def copy_example(name: str, file: Path | None, fmt: str = "table") -> None:
+    chosen = example(name)
+    target = Path(chosen.file) if file is None else file / chosen.file if file.is_dir() else file
+    _write(target, chosen.text, otherwise=f"name another file: pistage example copy {chosen.name} FILE")
+    stdio.say(f"wrote {_quoted(target)}; to run it: pistage run {_quoted(target)}")
+    stdio.print_result({"name": chosen.name, "file": str(target)}, fmt=fmt)
+
+
+def _make_directory(directory: Path) -> None:
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise PistageError(Code.USAGE, f"cannot create {directory}: {error.strerror}") from None
+
+
+def _write(file: Path, text: str, *, otherwise: str) -> None:
+    """Write a new file. `otherwise` is the hint if there is one already."""
+    try:
+        with file.open("x", encoding="utf-8") as stream:
+            stream.write(text)
+    except FileExistsError:
+        raise PistageError(Code.CONFLICT, f"{file} already exists and was not changed", hint=otherwise) from None
+    except OSError as error:
+        raise PistageError(Code.USAGE, f"cannot write {file}: {error.strerror}") from None
+
+
+def _quoted(file: Path) -> str:
+    return shlex.quote(str(file))

@@ -1,0 +1,142 @@
+"""The verb `import`: converts files of GitHub Actions and GitLab CI, and crontabs."""
+
+from __future__ import annotations
+
+import os
+import platform
+import shlex
+import sys
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import click
+
+from pistage.cli.local.tree_paths import DIRECTORY, required_top, top_above
+from pistage.cli.screen import stdio, terminal
+from pistage.core import limits
+from pistage.core.values.text import NoTextError, decode_text
+from pistage.errors import Code, PistageError
+
+
+def importable_files(top: Path) -> list[Path]:
+    """The workflows of GitHub Actions and the pipeline of GitLab CI in a working tree."""
+    workflows = sorted(file for file in (top / ".github/workflows").glob("*") if file.suffix in {".yml", ".yaml"})
+    return [file for file in (*workflows, top / ".gitlab-ci.yml") if file.is_file()]
+
+
+@click.command(
+    "import",
+    help="""Convert GitHub Actions workflows, GitLab CI files and crontabs to pipeline files.
+
+    Without a FILE, converts .github/workflows/ and .gitlab-ci.yml of the working tree. `-` reads standard input. The
+    results go to .pistage/, and those of a crontab to the current directory. Existing files are never overwritten.
+
+    Whatever cannot be converted becomes a `todo`, which `lint` and `run` refuse. The exit code is 1 if a `todo` is
+    left, and 2 if a file could not be read or written.
+    """,
+)
+@click.argument("files", nargs=-1, type=click.Path(dir_okay=False, allow_dash=True), metavar="[FILE]...")
+@click.option(
+    "--to", type=click.Path(file_okay=False, path_type=Path), metavar="DIRECTORY", help="Write the files here."
+)
+@click.option("--system", "is_system", is_flag=True, help="Each line of the crontab names a user, as in /etc/crontab.")
+@stdio.result_option
+def import_verb(files: tuple[str, ...], to: Path | None, is_system: bool, fmt: str = "table") -> None:
+    names = files or tuple(os.path.relpath(file) for file in importable_files(required_top()))
+    if not names:
+        message = "this working tree has neither .github/workflows/ nor .gitlab-ci.yml"
+        raise PistageError(Code.NOT_FOUND, message, hint="name a FILE, or begin with pistage init")
+    items: list[dict[str, Any]] = []
+    for name in names:
+        try:
+            items += _converted(name, to, is_system=is_system)
+        except PistageError as error:
+            items.append({"source": name, "error": error.message + (f": {error.hint}" if error.hint else "")})
+    _print(items)
+    stdio.print_result({"items": items}, fmt=fmt)
+    if any("error" in item for item in items):
+        raise click.exceptions.Exit(2)
+    if any(one["kind"] == "todo" for item in items for one in item["remarks"]):
+        raise click.exceptions.Exit(1)
+
+
+def _converted(name: str, to: Path | None, *, is_system: bool) -> list[dict[str, Any]]:
+    from pistage.core.definition.importers.crontab import CronMachine
+    from pistage.core.definition.planner.importing import imported
+
+    file = Path(name)
+    top = top_above(file.parent) or top_above(Path()) or Path.cwd()
+    is_system = is_system or file.absolute() == Path("/etc/crontab") or file.absolute().parent.name == "cron.d"
+    machine = CronMachine(host=platform.node(), timezone=_timezone(), is_system=is_system)
+    origin = "standard input" if name == "-" else name
+    items = []
+    for one in imported(_text_of(name), origin, read=partial(_file_in, top), machine=machine):
+        stem = one.name or ("ci" if name == "-" else file.stem.lstrip("."))
+        target = Path(os.path.relpath((to or (Path() if one.name else top / DIRECTORY)) / f"{stem}.yaml"))
+        remarks = [{"kind": said.kind, "line": said.at.line, "message": said.message} for said in one.remarks]
+        made = {"file": str(target), "remarks": remarks, "secrets": list(one.secrets)}
+        problem = _write(target, one.text)
+        items.append({"source": origin} | ({"error": problem} if problem else made))
+    return items
+
+
+def _text_of(name: str) -> str:
+    try:
+        with sys.stdin.buffer if name == "-" else Path(name).open("rb") as stream:
+            content = stream.read(limits.DOCUMENT_BYTES_MAX + 1)
+        if len(content) > limits.DOCUMENT_BYTES_MAX:
+            raise PistageError(Code.INVALID, f"{name} is too large to be converted", hint="split it up")
+        return decode_text(content)
+    except OSError as error:
+        raise PistageError(Code.USAGE, f"cannot read {name}: {error.strerror}") from None
+    except NoTextError as error:
+        raise PistageError(Code.USAGE, f"line {error.line} of {name} {error.message}", hint=error.hint) from None
+
+
+def _file_in(top: Path, path: str) -> str | None:
+    """A file that the original refers to. It cannot name one outside of its working tree."""
+    with suppress(PistageError, OSError, ValueError, RuntimeError):
+        file = (top / path).resolve()
+        if file.is_relative_to(top) and file.is_file():
+            return _text_of(str(file))
+    return None
+
+
+def _timezone() -> str:
+    """That of this machine, in which its cron reads times."""
+    with suppress(OSError):
+        return str(Path("/etc/localtime").readlink()).partition("zoneinfo/")[2] or "UTC"
+    return "UTC"
+
+
+def _write(file: Path, text: str) -> str | None:
+    """Write a new file, or tell why not."""
+    try:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        with file.open("x", encoding="utf-8") as stream:
+            stream.write(text)
+    except OSError as error:
+        if isinstance(error, FileExistsError) and os.path.lexists(file):
+            return f"{file} already exists and was not changed: remove it, or use --to DIRECTORY"
+        return f"cannot write {file}: {error.strerror}"
+    return None
+
+
+def _print(items: list[dict[str, Any]]) -> None:
+    for item in items:
+        stdio.say(
+            terminal.clean(f"error: {item['error']}" if "error" in item else f"wrote {shlex.quote(item['file'])}")
+        )
+        for one in item.get("remarks", ()):
+            place = f"{item['source']}:{one['line']}" if one["line"] else item["file"]
+            stdio.say(terminal.clean(f"  {place}: {one['kind']}: {one['message']}"))
+    written = [item for item in items if "file" in item]
+    if secrets := sorted({name for item in written for name in item["secrets"]}):
+        stdio.say("Store the secrets; --repo and --branch restrict who gets them:")
+        stdio.say("\n".join(f"  pistage secret set {name}" for name in secrets))
+    if left := sum(one["kind"] == "todo" for item in written for one in item["remarks"]):
+        stdio.say(f"{left} left to do: edit each `todo`, then check with pistage lint")
+    elif written:
+        stdio.say(f"Next: pistage run {shlex.quote(written[0]['file'])}")

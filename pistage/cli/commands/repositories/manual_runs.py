@@ -1,0 +1,87 @@
+"""The verb `repo run`, and what `run` does for the name of a repository's pipeline."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from pistage.cli import completion, pipeline_files
+from pistage.cli.arguments import options
+from pistage.cli.connection import connect
+from pistage.cli.follow_options import FollowOptions, add_follow_options, fresh_option, hold_option, require_detachable
+from pistage.cli.process import signals
+from pistage.cli.screen import findings, stdio, terminal
+from pistage.client import all_items
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
+from pistage.errors import Code, PistageError
+
+if TYPE_CHECKING:
+    from pistage.client import Client, Run
+
+
+@click.command(
+    "run",
+    help="""Start a pipeline of a repository by hand, and follow the run until it finishes.
+
+    PIPELINE is the pipeline's name, or its file's name without the extension. The file needs `on: {manual: true}` at
+    the chosen commit, which is the head of the default branch by default. Exit codes are those of `pistage run`.
+    """,
+)
+@click.argument("target", metavar="REPOSITORY/PIPELINE", shell_complete=completion.complete_repository)
+@options.ref_options
+@click.option("--with", "pairs", multiple=True, metavar="NAME=VALUE", help="Set an input; repeatable.")
+@options.with_file_option("Inputs from a YAML or JSON file; repeatable.")
+@fresh_option
+@hold_option
+@add_follow_options
+@stdio.result_option
+@options.client_options
+def run_pipeline(
+    *,
+    target: str,
+    pairs: tuple[str, ...],
+    with_files: tuple[Path, ...],
+    hold_s: int | None,
+    follow: FollowOptions,
+    config: Config[ClientConfig],
+    fmt: str = "table",
+    is_fresh: bool = False,
+    **ref: str | None,
+) -> int:
+    body = pipeline_files.inputs_of(pipeline_files.parameters(pairs, with_files), None)
+    body |= {
+        key: value for key, value in {**ref, "hold_s": hold_s, "fresh": is_fresh or None}.items() if value is not None
+    }
+    return signals.run(run_and_follow(config, target, body, follow.in_format(fmt)))
+
+
+async def run_and_follow(config: Config[ClientConfig], target: str, body: dict[str, Any], follow: FollowOptions) -> int:
+    """Start the pipeline, and return the exit code."""
+    async with connect(config, needs_agent=True, runtime=follow.runtime) as connection:
+        require_detachable(connection, follow)
+        if (run := await start_if_of_repository(connection.client, target, body)) is None:
+            hint = "write REPOSITORY/PIPELINE, such as shop/prices/Release; see pistage repo ls"
+            raise PistageError(Code.NOT_FOUND, f"{target[:200]!r} names no pipeline of a repository", hint=hint)
+        for finding in run.get("warnings") or []:
+            stdio.say(findings.line(finding, target), fg="yellow")
+        from pistage.cli.foreground import follow_or_detach
+
+        return await follow_or_detach(connection, run, follow)
+
+
+async def start_if_of_repository(client: Client, target: str, body: dict[str, Any]) -> Run | None:
+    """Start the pipeline with this full name; None if the name does not begin with that of a repository."""
+    names = (one["name"] for one in await all_items(client.fetch_repositories))
+    if not (repository := max((name for name in names if target.startswith(f"{name}/")), key=len, default="")):
+        return None
+    if body.keys() & {"start_node", "only", "mounts", "untrusted"}:
+        raise PistageError(Code.USAGE, "--only, --from, --mount and --untrusted are not for a pipeline of a repository")
+    with pipeline_files.named(target, is_file=False):
+        run = await client.run_pipeline(repository, body | {"pipeline": target.removeprefix(f"{repository}/")})
+    if run.get("is_untrusted"):
+        why = "the repository distrusts its branch or author, or the commit was never the branch's head"
+        stdio.say(terminal.one_line(f"{target} runs untrusted, without secrets: {why}"), fg="yellow")
+    return run

@@ -1,0 +1,169 @@
+"""The verbs `repo add|rm`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from pistage.cli import completion
+from pistage.cli.arguments import options
+from pistage.cli.commands.repositories.forges import FILE
+from pistage.cli.connection import ask, connected
+from pistage.cli.permissive_defaults import HOW_TO_CLOSE, fetch_risks
+from pistage.cli.screen import findings, stdio, terminal
+from pistage.client import Client
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
+from pistage.errors import Code, PistageError
+from pistage.files import read_certificates, read_token_file
+
+if TYPE_CHECKING:
+    from pistage.api_types.forges import AddedHook, AddedRepository
+
+
+@click.command(
+    "add",
+    help="""Add a repository, so that its events run the pipeline files in its .pistage directory. Run the command again
+    to repair the webhook or change settings.
+
+    FORGE/PATH names a repository at a Git provider, such as git/shop/prices. Pistage creates the webhook, sends a test
+    delivery and lints the files. If no delivery arrives, Pistage polls the repository. For any other Git server, pass a
+    NAME and --url.
+
+    To move a repository, add its new URL under its old name. The repository keeps its runs, secrets, caches and
+    schedules.
+    """,
+)
+@click.argument("target", metavar="FORGE/PATH|NAME")
+@click.option("--name", metavar="NAME", help="Name in Pistage. Default: the path at the Git provider.")
+@click.option(
+    "--forks",
+    type=click.Choice(["approve", "run", "ignore"]),
+    help="How to handle pull requests from forks. Default for a new repository: approve (wait for approval).",
+)
+@click.option(
+    "--untrusted-branch",
+    "branches",
+    multiple=True,
+    metavar="PATTERN",
+    help="Mark runs of matching branches as untrusted; repeatable. Replaces the list; '' clears it.",
+)
+@click.option(
+    "--untrusted-author",
+    "authors",
+    multiple=True,
+    metavar="LOGIN",
+    help="Mark pushes and pull requests of this account, and pushes of unknown senders, as untrusted; repeatable.",
+)
+@click.option("--move", "is_move", is_flag=True, help="Change the URL even though the old URL still works.")
+@options.duration_option(
+    "--poll", "poll_s", "Poll at this interval instead of creating a webhook. Default with --url: 30s."
+)
+@click.option("--url", metavar="URL", help="HTTP or HTTPS URL of a repository on any Git server.")
+@click.option("--username", metavar="USER", help="With --url: user name.")
+@click.option("--password-file", type=FILE, help="With --url: file with the password or token (- for stdin).")
+@click.option("--ca-file", type=FILE, help="With --url: file with the server's CA certificate, in PEM.")
+@stdio.result_option
+@options.client_options
+def add_repository(
+    *,
+    target: str,
+    name: str | None,
+    forks: str | None,
+    poll_s: float | None,
+    url: str | None,
+    username: str | None,
+    password_file: Path | None,
+    ca_file: Path | None,
+    config: Config[ClientConfig],
+    is_move: bool = False,
+    branches: tuple[str, ...] = (),
+    authors: tuple[str, ...] = (),
+    fmt: str = "table",
+) -> None:
+    body: dict[str, Any] = {"forks": forks, "poll_s": poll_s} | ({"move": True} if is_move else {})
+    marks = {"untrusted_branches": branches, "untrusted_authors": authors}
+    body |= {key: list(filter(None, given)) for key, given in marks.items() if given}
+    body |= {"username": username or "", "password": read_token_file(password_file) if password_file else ""}
+    body |= {"authority": read_certificates(ca_file) if ca_file else ""}
+    if url is None:
+        body["forge"], body["path"] = _forge_and_path(target)
+    else:
+        body["url"] = url
+    called = name or body.get("path", target)
+
+    async def put(client: Client) -> tuple[AddedRepository, list[str]]:
+        return await client.put_repository(called, body), await fetch_risks(client)
+
+    added, risks = ask(config, put, lasting="a repository can start runs at any time")
+    stdio.say(f"repository {called}: {'added' if added['is_new'] else 'updated'}, at {added['url']}")
+    stdio.print_result(added, fmt=fmt)
+    if former := added.get("moved_from"):
+        stdio.say(f"it has moved from {former}, and keeps its runs, secrets, caches and schedules", fg="yellow")
+    if added["hook"] is not None:
+        _say_hook(added["hook"])
+    if added["poll_s"] is not None:
+        until = "" if added["hook"] is None else ", until this command is repeated and a delivery arrives"
+        stdio.say(f"the masters poll for changes every {added['poll_s']:g} s{until}")
+    for warning in added["warnings"]:
+        stdio.say(warning, fg="yellow")
+    if added["problem"]:
+        message = f"the repository was saved, but could not be read: {added['problem']}"
+        raise PistageError(Code.CONFLICT, message, hint="the masters keep retrying")
+    _say_files(added)
+    if risks:
+        stdio.say("the project is not strict, so these permissive defaults apply:", fg="yellow")
+        for line in (*risks, HOW_TO_CLOSE):
+            stdio.say(f"  {terminal.one_line(line)}")
+
+
+def _forge_and_path(target: str) -> tuple[str, str]:
+    forge, _, path = target.removesuffix("/").removesuffix(".git").partition("/")
+    if not forge or "/" not in path or ":" in forge:
+        hint = "pistage forge ls lists the Git providers; for any Git server: pistage repo add NAME --url URL"
+        raise PistageError(Code.USAGE, "expected FORGE/OWNER/REPOSITORY, such as git/shop/prices", hint=hint)
+    return forge, path
+
+
+def _say_hook(hook: AddedHook) -> None:
+    outcome = "a test delivery has arrived" if hook["has_arrived"] else hook["problem"]
+    said = f"{'webhook' if hook['is_made'] else 'no webhook was created for'} {hook['url']}: {outcome}"
+    stdio.say(said, fg=None if hook["has_arrived"] else "yellow")
+    for hint in filter(None, hook["hint"].split("; ")):
+        stdio.say(f"  {hint}")
+    if not hook["is_public_url"]:
+        if hook["has_arrived"]:
+            stdio.say("  the webhook calls only this master; with several masters, set public_url and run this again")
+        else:
+            stdio.say("  to change the URL, set public_url (PISTAGE_PUBLIC_URL for `dev`) and run this again")
+
+
+def _say_files(added: AddedRepository) -> None:
+    if added["branch"] is None:
+        stdio.say("the repository is empty; push a file such as .pistage/ci.yaml, which `pistage init` writes")
+        stdio.say("if it has branches, make one the default: `git symbolic-ref HEAD refs/heads/main` on its server")
+    elif not added["files"]:
+        stdio.say(f"{added['branch']} has no .pistage/*.yaml yet; `pistage init` in a working tree writes one")
+    for file in added["files"]:
+        for finding in file["findings"]:
+            stdio.say(findings.line(finding, file["path"]), fg="red" if finding["severity"] == "error" else "yellow")
+        if not findings.has_error(file["findings"]):
+            stdio.say(f"{file['path']}: ok")
+    if added["files"] and added["is_new"]:
+        stdio.say("the next push starts runs")
+
+
+@click.command(
+    "rm", help="Remove a repository and its webhook, even if the Git provider is unreachable. Existing runs are kept."
+)
+@click.argument("name", shell_complete=completion.complete_repository)
+@stdio.result_option
+@connected()
+async def remove_repository(client: Client, *, name: str, fmt: str = "table") -> None:
+    removed = await client.delete_repository(name)
+    stdio.say(f"{name}: removed")
+    for warning in removed["warnings"]:
+        stdio.say(warning, fg="yellow")
+    stdio.print_result({"removed": [name], "warnings": removed["warnings"]}, fmt=fmt)

@@ -1,0 +1,149 @@
+"""The verb `approve`: lists what waits for an approval, approves and rejects."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from pistage.cli import completion, pipeline_files, references
+from pistage.cli.arguments import options
+from pistage.cli.connection import ask, connect
+from pistage.cli.process import signals
+from pistage.cli.screen import approvals, captions, commits, stdio, terminal
+from pistage.client import Client, all_items
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
+from pistage.errors import Code, PistageError
+
+if TYPE_CHECKING:
+    from pistage.client import Run
+
+_WITH_CHANGES_MAX = 10  # each costs the leader a `git log`
+
+
+@click.command(
+    "approve",
+    help="""Approve or reject a task that needs manual approval. Without RUN, list the pending approvals, and
+    the commits that the newest deployments among them bring.
+
+    TASK is optional if only one task of the run is waiting. A rejected task is cancelled.
+    """,
+)
+@click.argument("what", metavar="[RUN[/TASK]]", required=False, shell_complete=completion.complete_run)
+@click.option("--reject", "is_rejected", is_flag=True, help="Reject the task.")
+@click.option("--with", "pairs", multiple=True, metavar="NAME=VALUE", help="An input of the approval; repeatable.")
+@click.option("--comment", default="", metavar="TEXT", help="Comment to store with the run.")
+@stdio.format_option("table", "json", "yaml")
+@options.client_options
+def approve_verb(
+    *, what: str | None, is_rejected: bool, pairs: tuple[str, ...], comment: str, fmt: str, config: Config[ClientConfig]
+) -> None:
+    if what is None:
+        if is_rejected or pairs or comment:
+            raise click.UsageError("name the RUN/TASK to decide on; `pistage approve` alone lists what waits")
+        ask(config, lambda client: _list_waiting(client, fmt))
+        return
+    if is_rejected and pairs:
+        raise click.UsageError("--reject cannot be used with --with; give a reason with --comment")
+    run = signals.run(_decide(config, what, pipeline_files.texts(pairs), comment, is_rejected=is_rejected))
+    if fmt != "table":
+        stdio.print_value(run, fmt=fmt)
+
+
+async def _list_waiting(client: Client, fmt: str) -> None:
+    items: list[Any] = await all_items(client.fetch_approvals)
+    _print_waiting(items, fmt)
+    deployments = [one for one in items if one.get("environment") and fmt == "table"]
+    for one in deployments[-_WITH_CHANGES_MAX:]:
+        terminal.echo("")
+        terminal.echo(terminal.one_line(f"{one['name']}#{one['number']}/{one['task']} deploys to {one['environment']}"))
+        try:
+            lines = list(approvals.change_lines(await client.fetch_changes(one["run_id"], one["task"])))
+        except PistageError as error:
+            lines = [f"no list of commits: {error.message}"]
+        for line in lines:
+            terminal.echo(f"  {terminal.one_line(line)}")
+
+
+def _print_waiting(items: list[Any], fmt: str) -> None:
+    columns: dict[str, stdio.Cell] = {
+        "TASK": lambda one: f"{one['name']}#{one['number']}/{one['task']}",
+        "REQUESTED": stdio.age_of("asked_at"),
+        "OWNER": _owner_of,
+        "APPROVERS": _approvers_of,
+        "CAN APPROVE": lambda one: "yes" if one["may_approve"] else "no",
+        "INPUTS": lambda one: ", ".join((one["schema"] or {}).get("properties", ())) or "-",
+        **({"TITLE": lambda one: captions.caption_of(one) or "-"} if any(map(captions.caption_of, items)) else {}),
+        **({"COMMIT": _commit_of} if any(one.get("git") for one in items) else {}),
+        "MESSAGE": _message_of,
+    }
+    stdio.print_items(items, columns, fmt=fmt)
+
+
+def _commit_of(waiting: Any) -> str:
+    git = waiting.get("git")
+    return f"{commits.ref_of(git)} {git['commit'][: commits.COMMIT_CHARS]}" if git else "-"
+
+
+def _owner_of(waiting: Any) -> str:
+    login = waiting.get("pushed_by") or waiting.get("opened_by")
+    return f"@{login}" if login else str(waiting["owner"])
+
+
+def _approvers_of(waiting: Any) -> str:
+    """Who decides must be among those of the definition, and among those of each secret."""
+    lists = dict.fromkeys(", ".join(by) for by in (waiting["by"], *waiting.get("demands", {}).values()) if by)
+    return " and ".join(f"({one})" if len(lists) > 1 else one for one in lists) or "role:runner"
+
+
+def _message_of(waiting: Any) -> str:
+    first = waiting.get("first_approver")
+    remarks = (waiting.get("debugged") and "debugged", waiting.get("unknown_starter"), first and f"approved by {first}")
+    return "".join(f"({one}) " for one in remarks if one) + str(waiting["message"])
+
+
+async def _decide(
+    config: Config[ClientConfig], what: str, inputs: dict[str, str], comment: str, *, is_rejected: bool
+) -> Run:
+    async with connect(config) as connection:
+        client = connection.client
+        run, named = await references.find_task(client, what)
+        task, title = named or _only_waiting(run), references.title_of(run)
+        if is_rejected:
+            run = await client.reject_task(run["id"], task, comment=comment)
+        else:
+            with _naming_the_option():
+                run = await client.approve_task(run["id"], task, inputs=inputs, comment=comment)
+        said = "is rejected" if is_rejected else "is approved"
+        said = "has your approval, and waits for a second" if task in (run.get("awaits_approval") or ()) else said
+        stdio.say(terminal.one_line(f"{title}/{task} {said}"))
+        if connection.is_embedded and not run.get("finished_at"):
+            stdio.say(terminal.one_line(f"no agent is running here; to continue: pistage watch {shlex.quote(title)}"))
+        return run
+
+
+@contextmanager
+def _naming_the_option() -> Iterator[None]:
+    """The masters say which input is missing or wrong, but not how this verb takes one."""
+    try:
+        yield
+    except PistageError as error:
+        if error.code is not Code.INVALID:
+            raise
+        hint = "; ".join(filter(None, [error.hint, "pass inputs with --with NAME=VALUE"]))
+        raise PistageError(error.code, error.message, hint=hint) from None
+
+
+def _only_waiting(run: Run) -> str:
+    title, names = references.title_of(run), run.get("awaits_approval") or []
+    if not names:
+        message = f"no task of {title} waits for an approval"
+        raise PistageError(Code.CONFLICT, message, hint=f"see pistage why {shlex.quote(title)}")
+    if len(names) > 1:
+        message = f"several tasks of {title} wait for an approval: {', '.join(names)}"
+        raise PistageError(Code.USAGE, message, hint=f"name one: pistage approve {shlex.quote(f'{title}/{names[0]}')}")
+    return names[0]

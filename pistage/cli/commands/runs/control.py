@@ -1,0 +1,404 @@
+"""The verbs `ps`, `show`, `cancel` and `priority`."""
+
+from __future__ import annotations
+
+import json
+import math
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from pistage.cli import completion, references
+from pistage.cli.arguments import options, timestamps
+from pistage.cli.connection import ask, connected
+from pistage.cli.screen import captions, commits, findings, holds, stdio, terminal
+from pistage.cli.screen.approvals import approval_lines, awaited_approvals
+from pistage.cli.screen.artifacts_and_caches import lines_of_report
+from pistage.cli.screen.progress import OVER, RETRIES, awaited, cleaning, ended, is_retried_unasked, waits
+from pistage.client import Client
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
+from pistage.errors import Code, PistageError
+
+if TYPE_CHECKING:
+    from pistage.api_types.runs import NoticeOfRun, ShownUsage
+    from pistage.client import Attempt, Run, Step, Task
+
+_OUTPUT_CHARS_MAX = 200
+_BESIDE_RUN = 46  # cells that state, times and the beginning of a reason take in a row of `ps`
+_NAME_WIDTH_MIN = 12
+_REF_WIDTH_MAX = 20
+_CAPTION_WIDTH_MIN = 25  # a scheduled time
+_BEFORE_REASON = 28  # cells of the commit of a run that has a reason
+
+
+@click.command(
+    "ps",
+    help="List runs, newest first. On a terminal, `-o wide` adds the queue, owner and ID, and does not shorten names.",
+)
+@click.option("--state", metavar="STATE", shell_complete=completion.complete_state, help="Only runs in this state.")
+@click.option("--waiting", is_flag=True, help="Only runs that wait for a person: for an approval, or paused.")
+@click.option("--name", metavar="NAME", help="Only runs of this pipeline.")
+@click.option("--queue", metavar="NAME", shell_complete=completion.complete_queue, help="Only runs of this queue.")
+@click.option(
+    "--repo",
+    "repository",
+    metavar="NAME",
+    shell_complete=completion.complete_repository,
+    help="Only runs of this repository.",
+)
+@click.option("--branch", metavar="NAME", help="Only runs of this branch.")
+@click.option("--tag", metavar="NAME", help="Only runs of this tag.")
+@click.option("--commit", metavar="PREFIX", help="Only runs of this commit (at least 4 hex digits).")
+@click.option("--pull-request", type=click.IntRange(1), metavar="NUMBER", help="Only runs of this pull request.")
+@click.option(
+    "--event",
+    type=click.Choice(["push", "tag", "pull_request", "schedule", "manual", "local"]),
+    help="Only runs of this event.",
+)
+@timestamps.moment_option(
+    "--since", "since", "Only runs created since this time: a date, an age such as 7d, or RFC 3339."
+)
+@click.option("--limit", type=click.IntRange(1, 500), default=50, show_default=True, help="Maximum runs to list.")
+@click.option("--cursor", metavar="CURSOR", help="Continue where the last page ended.")
+@stdio.format_option("table", "wide", "json", "yaml", "name")
+@options.client_options
+def ps_verb(
+    *,
+    state: str | None,
+    waiting: bool = False,
+    name: str | None,
+    queue: str | None,
+    since: str | None = None,
+    limit: int,
+    cursor: str | None,
+    fmt: str,
+    config: Config[ClientConfig],
+    **git: str | int | None,
+) -> None:
+    page = ask(
+        config,
+        lambda client: client.fetch_runs(
+            state=state, name=name, queue=queue, limit=limit, cursor=cursor, git=git, since=since, awaits_person=waiting
+        ),
+    )
+    columns = _columns_of(page["items"], is_wide=fmt == "wide" or not sys.stdout.isatty())
+    stdio.print_items(page["items"], columns, fmt="table" if fmt == "wide" else fmt)
+    if page.get("next"):
+        stdio.say(f"more runs: --cursor {page['next']}")
+
+
+@click.command(
+    "show",
+    help="""Show the tasks, attempts and steps of a run, its failed tests and its coverage.
+
+    RUN is NAME#NUMBER, an ID or a unique ID prefix. A pipeline name selects its newest run.
+    """,
+)
+@click.argument("run", shell_complete=completion.complete_run)
+@stdio.format_option()
+@options.client_options
+def show_verb(run: str, fmt: str, config: Config[ClientConfig]) -> None:
+    async def show(client: Client) -> None:
+        found = await references.with_run(client.fetch_run, run, is_reading=True)
+        reports = []
+        if fmt == "table":
+            try:
+                reports = (await client.fetch_test_reports(found["id"]))["items"]
+            except PistageError as error:
+                if error.code is not Code.NOT_FOUND:  # the first masters have no reports
+                    raise
+        _print_run(found, fmt, reports)
+
+    ask(config, show)
+
+
+@click.command(
+    "cancel",
+    help="""Cancel a run or one of its tasks. Tasks that depend on a cancelled task are skipped.
+
+    A task becomes `cancelled` once its processes have exited. Steps and tasks that run `always` then have up to five
+    minutes to clean up. A second cancel stops them too.
+    """,
+)
+@click.argument("what", metavar="RUN[/TASK]", shell_complete=completion.complete_run)
+@click.option("--now", "is_now", is_flag=True, help="Skip the cleanup.")
+@stdio.format_option()
+@connected()
+async def cancel_verb(client: Client, what: str, is_now: bool, fmt: str) -> None:
+    run, name = await references.find_task(client, what)
+    task = next((one for one in run["tasks"] if one["name"] == name), None)
+    is_again = run.get("is_cancelling") if task is None else task.get("cancel_reason") is not None
+    cancelled = await client.cancel_run(run["id"], task=name, is_now=is_now or bool(is_again))
+    state, title = cancelled["state"], references.title_of(cancelled)
+    if name is not None:
+        state = next(task["state"] for task in cancelled["tasks"] if task["name"] == name)
+        title = f"{title}/{name}"
+    if state in OVER and state != "cancelled":
+        stdio.say(f"{title} had already ended: {state}")
+    else:
+        stdio.say(f"{title} is {state if state in OVER else 'being cancelled'}{cleaning(cancelled, name)}")
+    if fmt != "table":
+        _print_run(cancelled, fmt)
+
+
+@click.command(
+    "priority",
+    help="""Change the priority of an unfinished run: 0 to 1000, higher runs first.
+
+    Only tasks that are not yet assigned to an agent are affected.
+    """,
+)
+@click.argument("run", shell_complete=completion.complete_run)
+@click.argument("priority", type=click.IntRange(0, 1000))
+@stdio.result_option
+@connected()
+async def priority_verb(client: Client, run: str, priority: int, fmt: str = "table") -> None:
+    old = await references.with_run(client.fetch_run, run)
+    new = await client.set_run_priority(old["id"], priority)
+    stdio.say(f"{references.title_of(new)}: priority {new['priority']}, was {old['priority']}")
+    stdio.print_result(new, fmt=fmt)
+
+
+def _columns_of(runs: Sequence[Any], *, is_wide: bool) -> dict[str, stdio.Cell]:
+    """The columns of `ps`. Unless it `is_wide` they fit the terminal."""
+
+    def ref(run: Any) -> str:
+        text = terminal.one_line(commits.ref_of(run.get("git")))
+        return text if is_wide else terminal.fitted(text, _REF_WIDTH_MAX)
+
+    def caption(run: Any) -> str:
+        text = terminal.one_line(captions.caption_of(run)) or "-"
+        return text if is_wide else terminal.fitted(text, max(_CAPTION_WIDTH_MIN, terminal.columns() // 4))
+
+    has_commits, has_captions = any(run.get("git") for run in runs), any(map(captions.caption_of, runs))
+    beside = _BESIDE_RUN + (max(terminal.width(ref(run)) for run in runs) + 2 if has_commits else 0)
+    beside += max(terminal.width(caption(run)) for run in runs) + 2 if has_captions else 0
+    columns: dict[str, stdio.Cell] = {
+        "RUN": lambda run: _title_within(run, math.inf if is_wide else terminal.columns() - beside),
+        "STATE": stdio.state_of,
+        "ELAPSED": stdio.elapsed_of,
+        "CREATED": stdio.age_of("created_at"),
+    }
+    if is_wide:
+        columns |= {
+            "QUEUE": _place_of,
+            "OWNER": _owner_of,
+            "ID": lambda run: str(run["id"]),
+        }
+    columns |= {"TITLE": caption} if has_captions else {}
+    if not has_commits:
+        return columns | {"REASON": _reason_of}
+    if is_wide:
+        return columns | {"REF": ref, "COMMIT": lambda run: commits.commit_of(run.get("git")), "REASON": _reason_of}
+    return columns | {"REF": ref, "COMMIT: REASON": _commit_and_reason_of}
+
+
+def _owner_of(run: Any) -> str:
+    """Who added a repository owns its runs, but has not started them."""
+    git = run.get("git") if (run.get("started_by") or {}).get("kind") == "repository" else None
+    login = git and (git["sender"] or (git["pull_request"] or {}).get("author"))
+    return f"@{login}" if login else str(run.get("owner") or "-")
+
+
+def _reason_of(run: Any) -> str:
+    return str(run.get("reason") or holds.held_tasks(run) or awaited_approvals(run))
+
+
+def _commit_and_reason_of(run: Any) -> str:
+    commit, reason = commits.commit_of(run["git"]) if run.get("git") else "", _reason_of(run)
+    return f"{terminal.fitted(commit, _BEFORE_REASON)}: {reason}" if commit and reason else commit or reason
+
+
+def _print_run(run: Run, fmt: str, reports: Sequence[Any] = ()) -> None:
+    match fmt:
+        case "table":
+            for line in _described(run, reports):
+                terminal.echo(line)
+        case "name":
+            terminal.echo(run["id"])
+        case _:
+            stdio.print_value(run, fmt=fmt)
+
+
+def _described(run: Run, reports: Sequence[Any] = ()) -> Iterator[str]:
+    yield _line(f"{run['name']}#{run['number']}", run["state"], stdio.elapsed_of(run), run.get("reason") or "")
+    if run.get("is_cancelling"):
+        yield terminal.styled(f"  cancel   being cancelled{cleaning(run)}", fg="yellow")
+    yield from captions.caption_lines(run)
+    yield from commits.git_lines(run.get("git"))
+    yield f"  id       {run['id']}"
+    yield f"  owner    {terminal.one_line(run.get('owner') or '-')}"
+    yield f"  created  {run.get('created_at')}"
+    yield f"  started  {_started(run)}{', untrusted' if run.get('is_untrusted') else ''}"
+    if run.get("idle_since"):
+        yield f"  waiting  for an approval since {run['idle_since']}"
+    if idle_s := run.get("idle_s"):
+        yield f"  waited   {stdio.duration(idle_s)} for approvals, which is not part of the duration"
+    if mark := run.get("debugged"):
+        had = f"{', '.join(mark['by'])} had a shell in {mark['run']}, first in {mark['task']} at {mark['at']}"
+        yield terminal.styled(f"  debugged {terminal.one_line(had)}", fg="yellow", bold=True)
+    if run.get("queue"):
+        yield f"  queue    {_place_of(run)}"
+    if group := run.get("concurrency"):
+        yield f"  group    {terminal.one_line(group['group'])}, {group['limit']} at once"
+    if kept := _output_of(run):
+        yield f"  logs     {kept}"
+    if tested := _tests_of(run):
+        yield f"  tests    {tested}"
+    yield from _hit_lines(run)
+    for note in run.get("notes") or []:
+        yield terminal.styled(f"  note     {terminal.one_line(note)}", fg="yellow", bold=True)
+    yield from findings.warning_lines(run)
+    if any(
+        is_retried_unasked(task.get("retry_limits"), attempt.get("failure"))
+        for task in run.get("tasks") or []
+        for attempt in (task.get("attempts") or [])[: None if task["state"] == "queued" else -1]
+    ):
+        yield f"  note     {RETRIES}"
+    summaries = {one["task"]: one["summary"] for one in reports}  # of the last attempts
+    for task in run.get("tasks") or []:
+        yield from _task_lines(task, references.title_of(run))
+        yield from (f"    {terminal.one_line(line)}" for line in lines_of_report(summaries.get(task["name"], {})))
+    for notice in run.get("notices") or []:
+        yield _notice_line(notice)
+
+
+def _started(run: Run) -> str:
+    """What started the run: "by hand", "by schedule night for 2026-11-22 02:30:00Z"."""
+    by = run.get("started_by") or {}
+    name = terminal.one_line(by.get("name") or "")
+    match by.get("kind"):
+        case "schedule":
+            return f"by schedule {name} for {timestamps.second_of(by['nominal'] or '')}"
+        case "webhook":
+            return f"by webhook {name}"
+        case "repository":
+            return f"by {terminal.one_line(commits.event_of(run.get('git'), name))}"
+        case "run":
+            return f"by the end of {name}"
+        case "retry":
+            return f"by a retry of {terminal.one_line(run['name'])}#{run.get('retry_of_number')}"
+        case _:
+            return f"by hand, as a backfill of schedule {name}" if by.get("nominal") else "by hand"
+
+
+def _tests_of(run: Run) -> str:
+    """How the tests of all tasks ended: "120 passed, 1 failed"; "" if there are no reports."""
+    counts = [tests for task in run.get("tasks") or [] if (tests := task.get("tests"))]
+    ends = {
+        "passed": sum(one["passed"] for one in counts),
+        "failed": sum(one["failed"] for one in counts),
+        "skipped": sum(one["skipped"] for one in counts),
+    }
+    told = ", ".join(f"{count} {end}" for end, count in ends.items() if count or (counts and end == "passed"))
+    if cut := [task for task in run.get("tasks") or [] if (tests := task.get("tests")) and tests.get("is_incomplete")]:
+        told = f"incomplete: {f'{told} in what was read' if any(ends.values()) else 'no test was read'}; see the notes"
+        if all(task.get("kept_from") for task in cut):
+            told += f" of the run {cut[0]['kept_from']}"
+    return told
+
+
+def _hit_lines(run: Run) -> Iterator[str]:
+    if hits := [reuse for task in run.get("tasks") or [] if (reuse := task.get("reuse")) and reuse["is_hit"]]:
+        saved = stdio.duration(sum(hit["saved_s"] or 0 for hit in hits))
+        yield f"  reused   {len(hits)} task{'' if len(hits) == 1 else 's'}, which saved {saved} of task time"
+
+
+def _output_of(run: Run) -> str:
+    """The size of the output, and whether it is pinned or dropped; "" if there is nothing to say."""
+    if run.get("output_dropped_at"):
+        return f"dropped {run['output_dropped_at']}: {terminal.one_line(run.get('output_dropped_reason') or '')}"
+    size = run.get("output_bytes")
+    told = [] if size is None else [stdio.size(size)]
+    return ", ".join(told + (["pinned: kept regardless of retention"] if run.get("is_pinned") else []))
+
+
+def _place_of(run: Any) -> str:
+    """The queue, and the priority if it is not 0."""
+    priority = f", priority {run['priority']}" if run.get("priority") else ""
+    return f"{run.get('queue') or '-'}{priority}"
+
+
+def _task_lines(task: Task, title: str) -> Iterator[str]:
+    attempts = task.get("attempts") or []
+    needs = f" (after {', '.join(task['needs'])})" if task.get("needs") else ""
+    waiting = waits(task["waiting"]) if task["state"] == "queued" and task.get("waiting") else ""
+    waiting = waiting or (awaited(steps) if (steps := task.get("background_steps")) else "")
+    state, waiting = ("held", "") if task.get("holds") else (task["state"], waiting)
+    reuse = task.get("reuse")
+    saved = f", saved {stdio.duration(saved_s)}" if reuse and (saved_s := reuse["saved_s"]) else ""
+    yield _line(f"  {task['name']}{needs}", state, "", (waiting or task.get("reason") or "") + saved)
+    if reuse and not reuse["is_hit"]:
+        yield f"    not reused: {terminal.one_line(reuse['reason'])}".removesuffix(": ")  # visitors get no reason
+    yield from (f"    {line}" for line in approval_lines(task.get("approval")))
+    for attempt in attempts:
+        if len(attempts) > 1:
+            where = f"    attempt {attempt['number']} on {attempt.get('agent_name') or attempt.get('agent_id')}"
+            state = "moved" if attempt.get("is_returned") else attempt["state"]
+            yield _line(where, state, stdio.elapsed_of(attempt), attempt.get("reason") or "")
+        if not attempt.get("is_returned"):
+            yield from _step_lines(attempt, "      " if len(attempts) > 1 else "    ")
+    if task.get("holds"):
+        yield from (f"    {line}" for line in holds.command_lines(title, task["name"]))
+    if task.get("has_more_outputs"):
+        yield "    outputs are too large to list here: see GET /api/v1/runs/ID?task=NAME"
+    for name, value in (task.get("outputs") or {}).items():
+        text = terminal.one_line(value if isinstance(value, str) else json.dumps(value, ensure_ascii=False))
+        yield f"    output {name}  {text if len(text) <= _OUTPUT_CHARS_MAX else text[:_OUTPUT_CHARS_MAX] + '…'}"
+
+
+def _notice_line(notice: NoticeOfRun) -> str:
+    to = terminal.one_line(str(notice["receiver"] or notice["url"]))
+    state, tries = str(notice["state"]).replace("_", " "), notice["tries"]
+    about = f"{state} after {tries} tr{'y' if tries == 1 else 'ies'}" if tries else state
+    reason = f": {terminal.one_line(notice['reason'])}" if notice["reason"] else ""
+    colour = {"delivered": "green", "given up": "red"}.get(state, "yellow")
+    return f"  notify   {to}  {terminal.styled(about + reason, fg=colour)}"
+
+
+def _step_lines(attempt: Attempt, indent: str) -> Iterator[str]:
+    held = {hold["step"]: hold for hold in attempt.get("holds") or [] if hold["outcome"] is None}
+    services: list[Step] = [{**one, "name": f"service {one['name']}"} for one in attempt.get("services") or []]
+    for used in attempt.get("images") or []:
+        if used["digest"]:
+            yield f"{indent}image {terminal.one_line(used['name'])}  {terminal.one_line(used['digest'])}"
+    for step in (*(attempt.get("steps") or []), *services):
+        image = f" [{step['image']}]" if step.get("image") else ""
+        if step["id"] in held:
+            about = terminal.styled(holds.held_text(held[step["id"]]), fg=stdio.STATE_COLOURS["held"])
+            yield f"{indent}{terminal.one_line(step['name'] + image)}  {about}"
+            continue
+        printed = (step.get("stdout_bytes") or 0) + (step.get("stderr_bytes") or 0)
+        missing = (step.get("stdout_missing") or 0) + (step.get("stderr_missing") or 0)
+        notes = [step.get("reason") or "", step.get("note") or ""]
+        notes += holds.notes_of_step(attempt.get("holds") or [], step["id"])
+        notes += [f"{stdio.size(printed)} of logs"] if printed else []
+        notes += [f"{stdio.size(missing)} of that not kept"] if missing else []
+        notes += [_used(usage)] if (usage := step.get("usage")) else []
+        about = ", ".join(note for note in notes if note)
+        yield _line(f"{indent}{step['name']}{image}", step["state"], stdio.elapsed_of(step), about)
+        if usage and usage["hint"]:
+            yield terminal.styled(f"{indent}  hint: {terminal.one_line(usage['hint'])}", fg="yellow")
+
+
+def _used(usage: ShownUsage) -> str:
+    """Such as "1.50s of CPU (2 reserved), 210.0 MiB of memory (1.0 GiB reserved)"."""
+    cpus, memory = usage["cpus_reserved"], usage["memory_reserved_bytes"]
+    time = f"{stdio.duration(usage['cpu_s'])} of CPU" + (f" ({cpus:g} reserved)" if cpus else "")
+    peak = f"{stdio.size(usage['memory_bytes'])} of memory" + (f" ({stdio.size(memory)} reserved)" if memory else "")
+    return f"{time}, {peak}"
+
+
+def _line(name: str, state: str, elapsed: str, reason: str) -> str:
+    indent = name[: len(name) - len(name.lstrip())]
+    about = ended(state, elapsed.replace("-", ""), terminal.one_line(reason))
+    return f"{indent}{terminal.one_line(name)}  {terminal.styled(about, fg=stdio.STATE_COLOURS.get(state))}"
+
+
+def _title_within(run: Mapping[str, Any], room: float) -> str:
+    """`name#number`, with the name cut so that it takes at most `room` cells."""
+    number = f"#{run['number']}"
+    return terminal.fitted(terminal.one_line(run["name"]), max(room - len(number), _NAME_WIDTH_MIN)) + number

@@ -1,0 +1,108 @@
+"""The verb `debug`: a shell, or one command, beside a step that is held or runs."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from pistage.cli import completion, references
+from pistage.cli.arguments import options
+from pistage.cli.connection import connect
+from pistage.cli.process import signals
+from pistage.cli.screen import stdio
+from pistage.cli.screen.holds import UNLESS_BACK, absent_agent
+from pistage.core.holds import hint_without_hold
+from pistage.errors import Code, PistageError
+
+if TYPE_CHECKING:
+    from pistage.client import Client, Run
+    from pistage.config.client import ClientConfig
+    from pistage.config.layers import Config
+
+_NAMED_MAX: Final = 10
+_AGENT_WAIT_S: Final = 60.0
+_LOOK_EVERY_S: Final = 0.5
+
+
+@click.command(
+    "debug",
+    help="""Open a shell in a running step, or in a step that is held (paused on failure). With COMMAND, run that
+    command and exit with its code.
+
+    The shell has the step's environment, user and working directory. Processes that it starts are stopped when it
+    exits. TASK is optional if only one task is held, or else running.
+
+    The run is permanently marked as debugged: it gets no more bound secrets and saves no caches.
+    """,
+)
+@click.argument("what", metavar="RUN[/TASK]", shell_complete=completion.complete_run)
+@click.argument("command", metavar="[-- COMMAND...]", nargs=-1)
+@click.option("--step", metavar="STEP", help="Step number or name, if several are held or running.")
+@click.option("--tty", "-t", "wants_terminal", is_flag=True, help="Allocate a terminal for COMMAND.")
+@options.client_options
+def debug_verb(
+    *, what: str, command: tuple[str, ...], step: str | None, wants_terminal: bool, config: Config[ClientConfig]
+) -> int:
+    is_at_terminal = os.isatty(0) and os.isatty(1)
+    if wants_terminal and not is_at_terminal:
+        raise click.UsageError("--tty needs a terminal as standard input and output")
+    has_terminal = is_at_terminal and (wants_terminal or not command)
+    return signals.run(_debug(config, what, command, step, has_terminal=has_terminal))
+
+
+async def _debug(
+    config: Config[ClientConfig], what: str, command: tuple[str, ...], step: str | None, *, has_terminal: bool
+) -> int:
+    from pistage.cli.screen.shell_terminal import ShellAttachment
+
+    async with connect(config) as connection:
+        run, named = await references.find_task(connection.client, what)
+        is_matrix = any(one.get("leg_of") == named for one in run["tasks"])
+        task = _only_task(run, named) if named is None or is_matrix else named
+        title = f"{references.title_of(run)}/{task}"
+        if connection.is_embedded and run["state"] == "running":  # this cluster has no agent
+            hint = f"continue the run in another terminal: pistage watch {shlex.quote(references.title_of(run))}"
+            raise PistageError(Code.UNAVAILABLE, f"the process that ran {title} has ended", hint=hint)
+        await _wait_for_agent(connection.client, run, task)
+        attachment = ShellAttachment(title, has_terminal=has_terminal)
+        return attachment.run(connection.client, run["id"], task, command, step)
+
+
+async def _wait_for_agent(client: Client, run: Run, task: str) -> None:
+    """Wait until the agent of a task is connected. PistageError if the attempt ends first: no other is meant."""
+    told: Any = (await client.fetch_why(run["id"], task=task))["tasks"][0]
+    if not (absent := absent_agent(told)):
+        return
+    stdio.say(f"note: {absent}; waiting for it (Ctrl-C: do not wait)", fg="yellow")
+    title, number = references.title_of(run), told["running"]["attempt"]
+    deadline = time.monotonic() + _AGENT_WAIT_S
+    while absent_agent(told):
+        if time.monotonic() >= deadline:
+            raise PistageError(Code.UNAVAILABLE, absent, hint=f"start the agent, or check its log: {UNLESS_BACK}")
+        await client.pause(_LOOK_EVERY_S)
+        told = (await client.fetch_why(run["id"], task=task))["tasks"][0]
+        attempt: Any = next((one for one in told["attempts"] if one["number"] == number), {})
+        if attempt.get("finished_at"):
+            message = f"attempt {number} of {title}/{task} has ended: {attempt['reason'] or attempt['state']}"
+            again = "the task is retried from its first step; " if attempt["retried_at"] else ""
+            raise PistageError(Code.UNAVAILABLE, message, hint=again + hint_without_hold(title, told["state"]))
+
+
+def _only_task(run: Run, matrix: str | None = None) -> str:
+    title = references.title_of(run)
+    tasks: list[Any] = [task for task in run.get("tasks") or [] if task["state"] == "running" and task.get("attempts")]
+    tasks = [task for task in tasks if matrix in {None, task.get("leg_of")}]
+    names = [task["name"] for task in tasks if task.get("holds")] or [task["name"] for task in tasks]
+    if not names:
+        hint = hint_without_hold(title, run["state"])
+        raise PistageError(
+            Code.CONFLICT, f"no task of {title}{f'/{matrix}' if matrix else ''} is held or running", hint=hint
+        )
+    if len(names) > 1:
+        message = f"several tasks of {title} are held or running: {', '.join(names[:_NAMED_MAX])}"
+        raise PistageError(Code.USAGE, message, hint=f"name one: pistage debug {shlex.quote(f'{title}/{names[0]}')}")
+    return str(names[0])

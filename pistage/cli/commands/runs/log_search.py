@@ -1,0 +1,60 @@
+"""Searches the output of many runs."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Any
+
+from pistage.cli.connection import connect
+from pistage.cli.screen import stdio
+from pistage.cli.screen.log_lines import FoundPrinter, print_object
+from pistage.client import Line, Searched, Unread
+from pistage.client.logs import found_of
+
+if TYPE_CHECKING:
+    from pistage.cli.commands.runs.log_selection import LogOptions
+    from pistage.client import Client
+    from pistage.config.client import ClientConfig
+    from pistage.config.layers import Config
+
+
+async def search(config: Config[ClientConfig], wanted: LogOptions) -> None:
+    """Print matches, the newest run first, and the cursor to continue with."""
+    printer = FoundPrinter(shown=wanted.shown, has_times=wanted.has_times)
+    count, end = 0, Searched(runs=0, next=None)
+    async with connect(config) as connection:
+        try:
+            async with aclosing(_found(connection.client, wanted)) as values:
+                async for value in values:
+                    found = found_of(value)
+                    if wanted.fmt == "json":
+                        print_object(value)
+                    elif isinstance(found, Line):
+                        sys.stdout.writelines(printer.lines(found))
+                    elif isinstance(found, Unread):
+                        stdio.say(f"{found.title}: {found.text}", fg="yellow")
+                    sys.stdout.flush()
+                    count += isinstance(found, Line)
+                    end = found if isinstance(found, Searched) else end
+        finally:
+            sys.stdout.flush()
+    if not count:
+        stdio.say(f"no match in {end.runs} runs" if end.runs != 1 else "no match in 1 run")
+    if end.next is not None:
+        stdio.say(f"more results: --cursor {end.next}")
+
+
+def _found(client: Client, wanted: LogOptions) -> AsyncGenerator[dict[str, Any], None]:
+    assert wanted.pattern is not None, "checked with the options"
+    return client.search_output(
+        wanted.pattern,
+        limit=wanted.limit,
+        cursor=wanted.cursor,
+        name=wanted.name,
+        state=wanted.state,
+        stream=wanted.stream,
+        since=wanted.since,
+        until=wanted.until,
+    )

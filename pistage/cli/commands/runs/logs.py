@@ -1,0 +1,192 @@
+"""The verb `logs`: prints output as exact bytes, clean lines or JSON lines, or searches that of many runs."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from pistage.cli import completion, references, run_follower
+from pistage.cli.arguments import options
+from pistage.cli.arguments.timestamps import moment_option
+from pistage.cli.commands.runs import log_search
+from pistage.cli.commands.runs.log_selection import LogOptions
+from pistage.cli.connection import connect
+from pistage.cli.process import signals
+from pistage.cli.screen import log_gaps, stdio
+from pistage.cli.screen.log_lines import Printer, print_object
+from pistage.cli.screen.progress import OVER, RunProgress
+from pistage.client import Client, Selection
+from pistage.client.workers import Workers
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
+
+if TYPE_CHECKING:
+    from pistage.client import Run
+
+
+@click.command(
+    "logs",
+    help="""Print or search the logs of a run, task or step.
+
+    RUN is NAME#NUMBER, an ID or a unique ID prefix. A pipeline name selects its newest run. A matrix task selects all
+    its jobs. STEP can also be the name of a service. Without RUN, --grep searches all runs, newest first.
+
+    A file or pipe receives the exact bytes, in order of arrival. On a terminal, and with --grep or --timestamps, the
+    command prints lines without control sequences, each prefixed with its task and step if several steps are shown.
+    """,
+)
+@click.argument("what", metavar="[RUN[/TASK[/STEP]]]", required=False, shell_complete=completion.complete_run)
+@click.option("-f", "--follow", "is_followed", is_flag=True, help="Follow the logs until the run finishes.")
+@moment_option("--since", "since", "Only logs since this time: RFC 3339, or an age such as 10m, 2h or 1d.")
+@moment_option("--until", "until", "Only logs before this time.")
+@click.option("-n", "--tail", type=click.IntRange(min=0), metavar="LINES", help="Start with the last LINES lines.")
+@click.option("--limit", type=click.IntRange(min=1), metavar="LINES", help="At most LINES lines.")
+@click.option("--grep", metavar="TEXT", help="Only lines that contain TEXT. Without RUN, search all runs.")
+@click.option("-E", "--regex", "is_regex", is_flag=True, help="Treat TEXT as an RE2 regular expression.")
+@click.option("-i", "--ignore-case", "ignores_case", is_flag=True, help="Ignore upper and lower case.")
+@click.option("--stream", type=click.Choice(["stdout", "stderr"]), help="Only this stream.")
+@click.option(
+    "--order",
+    type=click.Choice(["arrival", "time"]),
+    help="Sort by arrival at the masters or by the agents' timestamps.",
+)
+@click.option("--timestamps", "has_times", is_flag=True, help="Print the time before each line.")
+@click.option("--ansi", "has_colours", is_flag=True, help="Keep colours, but no other control sequences.")
+@click.option("--raw", "is_raw", is_flag=True, help="Print bytes unchanged. This lets steps control your terminal.")
+@click.option("--name", metavar="NAME", help="Without RUN: only runs of this pipeline.")
+@click.option(
+    "--state", metavar="STATE", shell_complete=completion.complete_state, help="Without RUN: only runs in this state."
+)
+@click.option("--cursor", metavar="CURSOR", help="Without RUN: continue where the last search ended.")
+@stdio.format_option("text", "json")
+@options.client_options
+def logs_verb(*, what: str | None, config: Config[ClientConfig], **given: Any) -> None:
+    wanted = LogOptions(**given)
+    if (wrong := wanted.contradiction(has_run=what is not None)) is not None:
+        raise click.UsageError(wrong)
+    signals.run(log_search.search(config, wanted) if what is None else _logs(config, what, wanted))
+
+
+async def _logs(config: Config[ClientConfig], what: str, wanted: LogOptions) -> None:
+    async with connect(config, needs_agent=wanted.is_followed) as connection:
+        client = connection.client
+        run, rest = await references.find_run(client, what, is_reading=True)
+        progress = RunProgress(run, await client.fetch_plan(run["id"]))
+        selection, is_single = _select(progress, rest, wanted)
+        is_over = run["state"] in OVER
+        if wanted.tail == 0 and (is_over or not wanted.is_followed):
+            return
+        if wanted.is_all and wanted.fmt == "text":
+            for note in log_gaps.notes_of_steps(run, progress, selection):
+                stdio.say(note)
+        with Workers(client) as workers:
+            if wanted.is_followed and not is_over:
+                workers.start(lambda own, _: run_follower.say_requests(own, run))
+            await _print(client, run, progress, selection, wanted, is_single=is_single)
+
+
+async def _print(
+    client: Client, run: Run, progress: RunProgress, selection: Selection, wanted: LogOptions, *, is_single: bool
+) -> None:
+    try:
+        if wanted.fmt == "json":
+            await _print_json(client, progress, selection, wanted)
+        elif wanted.has_times or wanted.grep is not None or (sys.stdout.isatty() and not wanted.is_raw):
+            await _print_lines(client, progress, selection, wanted, is_single=is_single)
+        else:
+            count = await _print_bytes(client, progress, selection, wanted)
+            ended = run if run["state"] in OVER else await client.fetch_run(run["id"])
+            for warning in log_gaps.gap_warnings(ended, progress, selection, count if wanted.is_all else None):
+                stdio.say(warning, fg="yellow")
+    finally:
+        sys.stdout.flush()
+
+
+async def _print_bytes(client: Client, progress: RunProgress, selection: Selection, wanted: LogOptions) -> int:
+    """Copy bytes from the socket to stdout, unprocessed, so that 200 MB take no longer than their transfer.
+
+    Returns the number of bytes.
+    """
+    out, count = sys.stdout.buffer, 0
+    stream = client.output(progress.id).follow_bytes(
+        selection, tail=wanted.tail, limit=wanted.limit, is_followed=wanted.is_followed
+    )
+    async with aclosing(stream) as pieces:
+        async for data in pieces:
+            out.write(data)
+            out.flush()
+            count += len(data)
+    return count
+
+
+async def _print_lines(
+    client: Client, progress: RunProgress, selection: Selection, wanted: LogOptions, *, is_single: bool
+) -> None:
+    printer = Printer(
+        progress,
+        shown=wanted.shown,
+        has_times=wanted.has_times,
+        is_single=is_single,
+        is_search=wanted.grep is not None,
+    )
+    source: AsyncGenerator[Any, None]
+    if wanted.counts_lines:
+        source = client.follow_lines(progress.id, selection, **wanted.of_lines)
+    else:
+        source = client.follow_chunks(progress.id, selection, is_followed=wanted.is_followed)
+    async with aclosing(source) as items:
+        async for item in items:
+            sys.stdout.writelines(printer.lines(item))
+            if wanted.is_followed:
+                sys.stdout.flush()
+    sys.stdout.writelines(printer.rest())
+
+
+async def _print_json(client: Client, progress: RunProgress, selection: Selection, wanted: LogOptions) -> None:
+    out = client.output(progress.id)
+    if wanted.counts_lines:
+        source = out.follow_lines(selection, **wanted.of_lines)
+    else:
+        source = out.follow_pieces(selection, is_followed=wanted.is_followed)
+    async with aclosing(source) as values:
+        async for value in values:
+            print_object(value)
+            if wanted.is_followed:
+                sys.stdout.flush()
+
+
+def _select(progress: RunProgress, rest: str, wanted: LogOptions) -> tuple[Selection, bool]:
+    """The selection made by TASK/STEP and the options, and whether it is a single step."""
+    task, step = _task_and_step(progress, rest) if rest else (None, None)
+    is_single = progress.is_single(task, step)
+    # People want output of several agents sorted by time. Followed, searched or exact output keeps its order of
+    # arrival.
+    is_for_people = wanted.fmt == "text" and (wanted.has_times or (sys.stdout.isatty() and not wanted.is_raw))
+    is_merged = not is_single and is_for_people and not wanted.is_followed and wanted.grep is None
+    return Selection(
+        task=task,
+        step=step,
+        stream=wanted.stream,
+        since=wanted.since,
+        until=wanted.until,
+        is_by_time=is_merged if wanted.order is None else wanted.order == "time",
+    ), is_single
+
+
+def _task_and_step(progress: RunProgress, rest: str) -> tuple[str, str | None]:
+    tasks = progress.every_task
+    if rest in tasks:
+        return rest, None
+    task = max((name for name in tasks if rest.startswith(f"{name}/")), key=len, default=None)
+    if task is None:
+        raise references.unknown("task", rest, list(tasks))
+    wanted = rest.removeprefix(f"{task}/")
+    names = {step_id: step.name for step_id, step in tasks[task].steps.items()} | tasks[task].services
+    for step_id, name in names.items():
+        if wanted in {step_id, name}:
+            return task, step_id
+    raise references.unknown("step", wanted, [f"{step_id} ({name})" for step_id, name in names.items()])

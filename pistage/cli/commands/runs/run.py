@@ -1,0 +1,271 @@
+"""The verb `run`: submits a definition, follows the run, and exits with its code."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
+
+import click
+
+from pistage.cli import completion, pipeline_files
+from pistage.cli.arguments import options
+from pistage.cli.arguments.parsed import Parsed
+from pistage.cli.connection import Connection, connect
+from pistage.cli.follow_options import FollowOptions, add_follow_options, fresh_option, hold_option, require_detachable
+from pistage.cli.local.home import Home
+from pistage.cli.local.tree_paths import tree_of
+from pistage.cli.process import signals
+from pistage.cli.screen import findings, stdio, terminal
+from pistage.client import Triggers
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
+from pistage.config.local_mounts import open_tree
+from pistage.errors import Code, PistageError
+
+if TYPE_CHECKING:
+    from pistage.api_types.triggers import TriggerChange
+    from pistage.cli.working_tree_runs import TreeFiles
+    from pistage.client import Client, Run
+
+_DECLINED = 3  # the exit code for what was cancelled
+
+
+@click.command(
+    "run",
+    help="""Run a pipeline file or a registered action, and follow the run until it finishes.
+
+    FILE `-` reads stdin. Without a configured server or a running `pistage dev`, the command starts an embedded
+    cluster. Ctrl-C detaches and the run continues, except in an embedded cluster, where the run is cancelled.
+
+    Without FILE, in a Git working tree, the command runs the files in .pistage/ that a push or pull request of the
+    branch would start. Files in .pistage/ always run on this machine and see your uncommitted changes.
+
+    A name such as shop/prices/Release starts that pipeline of a repository, like `pistage repo run`.
+
+    A pipeline with `schedule`, `crontab` or `after` is registered instead of run, unless you pass --now, --fresh,
+    --hold or --only. If this replaces a schedule, the changes are listed. On a terminal, the command asks first if
+    you pass --with or if another user owns the schedule.
+
+    JSON and YAML output implies --wait unless you pass --detach, and is a list of runs if there is no FILE. Exit codes:
+    0 succeeded, 1 failed, 3 cancelled; with --wait, 6 if no registered agent can run a task.
+    """,
+)
+@click.argument("target", metavar="[FILE|ACTION]", required=False, shell_complete=completion.complete_definition)
+@options.submission_options
+@click.option(
+    "--only",
+    multiple=True,
+    metavar="TASK",
+    help="Run only this task, or matrix job such as test:3.12, and the tasks that it needs; repeatable.",
+)
+@options.ref_options
+@click.option("--now", "is_now", is_flag=True, help="Run now, even if the pipeline has a schedule or `after`.")
+@click.option(
+    "--mount",
+    "mounts",
+    multiple=True,
+    metavar="PATH:/WHERE[:ro]",
+    type=Parsed(pipeline_files.mount),
+    help="Mount a directory or file of this machine into every step, such as .:/src; repeatable.",
+)
+@click.option("--untrusted", "is_untrusted", is_flag=True, help="Run now as an untrusted run, without secrets.")
+@fresh_option
+@hold_option
+@add_follow_options
+@click.option("-v", "--verbose", count=True, help="Log more to stderr.")
+@stdio.result_option
+@options.client_options
+def run_verb(
+    *,
+    target: str | None,
+    pairs: tuple[str, ...],
+    with_files: tuple[Path, ...],
+    start_node: str | None,
+    only: tuple[str, ...] = (),
+    is_now: bool,
+    mounts: tuple[dict[str, object], ...],
+    is_untrusted: bool = False,
+    is_fresh: bool = False,
+    hold_s: int | None = None,
+    follow: FollowOptions,
+    verbose: int,
+    config: Config[ClientConfig],
+    fmt: str = "table",
+    **ref: str | None,
+) -> int:
+    if verbose:
+        from pistage.cli.process.diagnostics import start_logging
+
+        start_logging(verbose, quiet=True)
+    given, follow = pipeline_files.parameters(pairs, with_files), follow.in_format(fmt)
+    more = pipeline_files.inputs_of(given, start_node, mounts) | ({"untrusted": True} if is_untrusted else {})
+    more |= {"hold_s": hold_s} if hold_s else {}
+    more |= {"fresh": True} if is_fresh else {}
+    more |= {"only": list(only)} if only else {}
+    if chosen := {key: value for key, value in ref.items() if value is not None}:
+        from pistage.cli.commands.repositories.manual_runs import run_and_follow
+
+        return signals.run(run_and_follow(config, target or "", more | chosen, follow))
+    if (tree := tree_of(target)) is not None:
+        from pistage.cli.working_tree_runs import chosen_files
+
+        files = chosen_files(*tree, config, has_options=bool(given or start_node or only))
+        hint = " (with --server '')" if config.settings.server else ""
+        follow = replace(follow, server_hint=hint)
+        if target is not None or follow.report is None:
+            return signals.run(_run_tree(tree[0], files, more, follow))
+        runs: list[Run] = []
+        code = signals.run(_run_tree(tree[0], files, more, replace(follow, report=runs.append)))
+        stdio.print_value(runs, fmt=fmt)
+        return code
+    assert target is not None, "without one there is a tree"
+    body = pipeline_files.submission(target, parameters={}, start_node=None) | more
+    again = _at_once(target, pairs, with_files, start_node, mounts)
+    is_now = is_now or is_untrusted or is_fresh or bool(hold_s or only)
+    return signals.run(_run(config, target, body, follow, is_now=is_now, again=again, fmt=fmt))
+
+
+def _at_once(
+    target: str,
+    pairs: Sequence[str],
+    with_files: tuple[Path, ...],
+    start_node: str | None,
+    mounts: Sequence[Mapping[str, object]],
+) -> str:
+    """The command line that runs the same definition now."""
+    words = ["pistage", "run", "--now", target, *(word for pair in pairs for word in ("--with", pair))]
+    words += [word for file in with_files for word in ("--with-file", str(file))]
+    for one in mounts:
+        words += ["--mount", f"{one['source']}:{one['target']}{':ro' if one['read_only'] else ''}"]
+    return shlex.join([*words, *(["--from", start_node] if start_node else [])])
+
+
+async def _run(
+    config: Config[ClientConfig],
+    target: str,
+    body: dict[str, Any],
+    follow: FollowOptions,
+    *,
+    is_now: bool,
+    again: str,
+    fmt: str,
+) -> int:
+    open_paths = [one["source"] for one in body.get("mounts", ())]
+    once = _at_once(target, (), (), None, ())
+    once += "" if once == again else " (with the same options)"  # not repeated here: one may be a secret
+    async with connect(
+        config, needs_agent=True, may_found=True, runtime=follow.runtime, open_paths=open_paths
+    ) as connection:
+        _check_options(connection, follow)
+        try:
+            with pipeline_files.named(target):
+                if connection.is_embedded and not is_now:
+                    _refuse_triggers(target, body, again)
+                connection.meanwhile(_load_screen)
+                run = await (connection.client.submit_run(body) if is_now else _submit(connection.client, body, once))
+        except PistageError as refusal:
+            run = await _start_instead(connection.client, body, refusal)
+        if run is None:
+            stdio.say(f"nothing changed, and nothing ran; to run it now: {once}")
+            return _DECLINED
+        warnings = run.warnings if isinstance(run, Triggers) else run.get("warnings") or []
+        for finding in warnings:
+            stdio.say(findings.line(finding, target), fg="yellow")
+        if isinstance(run, Triggers):
+            from pistage.cli.commands.triggers import afters, schedules
+            from pistage.cli.screen.trigger_changes import print_changes
+
+            print_changes(run.changes)
+            afters.print_registered(run.after, "-", again="" if run.schedules else once, fmt=fmt)
+            schedules.print_registered(run.schedules, again=once, fmt=fmt)
+            stdio.print_result({"schedules": list(run.schedules), "after": run.after, "changes": run.changes}, fmt=fmt)
+            return 0
+        from pistage.cli.foreground import follow_or_detach
+
+        return await follow_or_detach(connection, run, follow)
+
+
+async def _start_instead(client: Client, body: dict[str, Any], refusal: PistageError) -> Run:
+    """Start the pipeline of a repository if no action has its name; else raise the refusal."""
+    if refusal.code is Code.NOT_FOUND and "/" in body.get("action", ""):
+        from pistage.cli.commands.repositories.manual_runs import start_if_of_repository
+
+        rest = {key: value for key, value in body.items() if key != "action"}
+        if (run := await start_if_of_repository(client, body["action"], rest)) is not None:
+            return run
+    raise refusal
+
+
+async def _submit(client: Client, body: dict[str, Any], again: str) -> Run | Triggers | None:
+    """Submit. A terminal asks before it replaces triggers with parameters, or those of somebody else; None for no."""
+    if not terminal.is_interactive():
+        return await client.submit(body)
+    try:
+        return await client.submit(body, may_replace=False)
+    except PistageError as refusal:
+        if not (changes := cast("list[TriggerChange] | None", refusal.details.get("changes"))):
+            raise
+    if body.get("with") or any(one["field"] == "owner" for one in changes):
+        from pistage.cli.screen.trigger_changes import print_changes
+
+        print_changes(changes, "this starts no run, but changes")
+        stdio.say(f"to run it once instead: {again}")
+        if not terminal.confirms("Apply these changes to all future runs?"):
+            return None
+    return await client.submit(body)
+
+
+async def _run_tree(top: Path, files: TreeFiles, more: dict[str, Any], follow: FollowOptions) -> int:
+    """Run the files one after the other, also after a failure; returns the first exit code that is not 0."""
+    from pistage.cli.foreground import follow_or_detach
+    from pistage.cli.local.working_tree import body_of, with_name
+
+    open_paths = [one["source"] for one in more.get("mounts", ())]
+    codes = {}
+    async with connect(
+        files.config, needs_agent=True, may_found=True, runtime=follow.runtime, open_paths=open_paths
+    ) as connection:
+        _check_options(connection, follow)
+        open_tree(agent_dir := Home(files.config.settings.data_dir).agent_dir, top)  # which settles its name
+        bodies = {file: body_of(with_name(commit, agent_dir)) | more for file, commit in files.commits.items()}
+        for file, body in bodies.items() if len(bodies) > 1 else ():  # a mistake in the last is told before any runs
+            with pipeline_files.named(file):
+                await connection.client.plan(body)
+        for file, body in bodies.items():
+            with pipeline_files.named(file):
+                run = await connection.client.submit_run(body)
+            for finding in run.get("warnings") or []:
+                stdio.say(findings.line(finding, file), fg="yellow")
+            codes[file] = await follow_or_detach(connection, run, follow)
+    failed = [file for file, code in codes.items() if code]
+    if failed and len(codes) > 1:
+        stdio.say(terminal.one_line(f"{len(failed)} of {len(codes)} did not succeed: {', '.join(failed)}"), fg="red")
+    return codes[failed[0]] if failed else 0
+
+
+def _check_options(connection: Connection, follow: FollowOptions) -> None:
+    require_detachable(connection, follow)
+    if follow.runtime and not connection.is_embedded:
+        stdio.say(f"note: --runtime {follow.runtime} is ignored: the running cluster has its own agents", fg="yellow")
+
+
+def _load_screen() -> None:
+    """Import what shows the run, while the cluster begins it."""
+    import pistage.cli.foreground  # noqa: F401
+
+
+def _refuse_triggers(target: str, body: dict[str, Any], again: str) -> None:
+    """PistageError `usage` for a definition with triggers; the hint is `again`, which runs it now."""
+    from pistage.core.definition import lint
+
+    found = lint(body.get("definition", ""), actions=None)
+    if found.schedules or found.afters:
+        what = "has a schedule" if found.schedules else "runs after other runs"
+        raise PistageError(
+            Code.USAGE,
+            f"{target} {what}, but the embedded cluster stops when this command exits",
+            hint=f"run it once with: {again}; or start `pistage dev`, which keeps running",
+        )

@@ -1,0 +1,124 @@
+"""The verb `stats`: how the last runs of pipelines went."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from pistage.cli import completion
+from pistage.cli.arguments import options, timestamps
+from pistage.cli.connection import ask
+from pistage.cli.screen import stdio, terminal
+from pistage.client import Client, all_items
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from pistage.api_types.statistics import PipelineDetails
+
+_MARKS: Final = {"succeeded": "+", "failed": "x", "lost": "x", "cancelled": "-"}
+_MARKS_MAX: Final = 10
+
+
+@click.command(
+    "stats",
+    help="""List pipelines with their success rate, median duration, wait time and next scheduled run. With PIPELINE,
+    also show task trends, the slowest steps, flaky tests, and the hits of `reuse` with the time that they saved.
+
+    The statistics cover the latest runs; for a repository, those of the default branch. RUNS shows the newest run on
+    the right: + succeeded, x failed, - cancelled, d debugged, ? waits for a person, . unfinished, = reused. TREND
+    compares the duration of the newer half of the runs with the older half. Waits for approvals count in no figure.
+    MEDIAN and TREND leave out runs that reused a result; WITH HITS is the median of those.
+    """,
+)
+@click.argument("pipeline", required=False, shell_complete=completion.complete_pipeline)
+@click.option("--branch", metavar="NAME", help="Count the runs of PIPELINE on this branch.")
+@click.option("--last", type=click.IntRange(1, 100), default=30, show_default=True, help="Number of runs to include.")
+@stdio.format_option()
+@options.client_options
+def stats_verb(*, pipeline: str | None, branch: str | None, last: int, fmt: str, config: Config[ClientConfig]) -> None:
+    if not pipeline and branch is not None:
+        raise click.UsageError("--branch needs a PIPELINE")
+
+    async def fetch(client: Client) -> Any:
+        if pipeline:
+            return await client.fetch_statistics(pipeline, branch=branch, last=last)
+        return await all_items(partial(client.fetch_pipelines, last=last))
+
+    found = ask(config, fetch)
+    if not pipeline or fmt == "name":
+        items = [found] if pipeline else found
+        stdio.print_items(items, _used(_PIPELINE, items), fmt=fmt, name="name")
+    elif fmt == "table":
+        _print_details(found)
+    else:
+        stdio.print_value(found, fmt=fmt)
+
+
+def _mark_of(run: Any) -> str:
+    if run.get("is_hit"):
+        return "="
+    state = "succeeded" if run.get("is_undeployed") else run["state"]
+    return "d" if run.get("is_debugged") else _MARKS.get(state, "?" if run.get("awaits_person") else ".")
+
+
+def _print_details(pipeline: PipelineDetails) -> None:
+    stdio.print_items([pipeline], _used(_PIPELINE, [pipeline]), fmt="table")
+    for items, columns in (
+        (pipeline["tasks"], _used(_TASK, pipeline["tasks"])),
+        (pipeline["slowest_steps"], _STEP),
+        (pipeline["flaky_tests"], _TEST),
+    ):
+        if items:
+            terminal.echo("")
+            stdio.print_items(items, columns, fmt="table")
+    if more := pipeline["more_tasks"]:
+        stdio.say(f"{more:,} shorter tasks are not shown")
+
+
+def _used(columns: dict[str, stdio.Cell], items: Sequence[Any]) -> dict[str, stdio.Cell]:
+    """The columns without those of reuse that would be empty."""
+    optional = {"WITH HITS", *_REUSE}
+    return {name: cell for name, cell in columns.items() if name not in optional or set(map(cell, items)) - {"-"}}
+
+
+def _cell(key: str, written: stdio.Cell) -> stdio.Cell:
+    return lambda item: "-" if item.get(key) is None else written(item[key])
+
+
+_FIGURES: Final[dict[str, stdio.Cell]] = {
+    "RUNS": lambda one: "".join(map(_mark_of, reversed(one["runs"][:_MARKS_MAX]))),
+    "SUCCESS": _cell("success_rate", "{:.0%}".format),
+    "MEDIAN": _cell("usual_s", stdio.duration),
+    "TREND": _cell("change", "{:+.0%}".format),
+}
+_REUSE: Final[dict[str, stdio.Cell]] = {
+    "HITS": _cell("reuse", lambda reuse: str(reuse["hits"])),
+    "MISSES": _cell("reuse", lambda reuse: str(reuse["misses"])),
+    "SAVED": _cell("reuse", lambda reuse: stdio.duration(reuse["saved_s"])),
+}
+_PIPELINE: Final[dict[str, stdio.Cell]] = {
+    "PIPELINE": _cell("name", str),
+    "BRANCH": _cell("branch", str),
+    **_FIGURES,
+    "WITH HITS": _cell("usual_with_hits_s", stdio.duration),
+    **_REUSE,
+    "WAIT": _cell("usual_wait_s", stdio.duration),
+    "NEXT": _cell("next_at", timestamps.second_of),
+}
+_TASK: Final[dict[str, stdio.Cell]] = {"TASK": _cell("name", str), **_FIGURES, **_REUSE}
+_STEP: Final[dict[str, stdio.Cell]] = {
+    "MEDIAN": _cell("usual_s", stdio.duration),
+    "CPU": _cell("cpu_s", stdio.duration),
+    "MEMORY": _cell("memory_bytes", stdio.size),
+    "SLOWEST STEP": lambda step: f"{step['task']}: {step['name']}",
+}
+_TEST: Final[dict[str, stdio.Cell]] = {
+    "RUNS": _cell("runs", str),
+    "LAST": lambda test: f"#{test['last_run']['number']}",
+    "FLAKY TEST": _cell("name", str),
+}

@@ -1,0 +1,75 @@
+"""The verbs `after ls|rm`."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from pistage.cli import completion
+from pistage.cli.arguments.command_group import CommandGroup
+from pistage.cli.arguments.timestamps import second_of
+from pistage.cli.connection import connected
+from pistage.cli.screen import stdio, terminal
+from pistage.client import Client, all_items
+from pistage.core.repositories.ref_rules import refs_text
+
+after_verb = CommandGroup(
+    "after",
+    help="""Manage pipelines that run after other pipelines. To register one, pass a file with `after` to `pistage run`.
+    """,
+)
+
+
+@after_verb.command(
+    "ls",
+    help="List the pipelines that run after other pipelines, with their latest results.",
+)
+@stdio.format_option()
+@connected()
+async def list_afters(client: Client, *, fmt: str) -> None:
+    columns: dict[str, stdio.Cell] = {
+        "PIPELINE": lambda one: str(one["name"]),
+        "AFTER": _afters,
+        "OWNER": lambda one: str(one.get("owner") or "-"),
+        "LAST": lambda one: _describe_latest(one["latest"][0]) if one["latest"] else "-",
+    }
+    stdio.print_items(await all_items(client.fetch_afters), columns, fmt=fmt, name="name")
+
+
+@after_verb.command("rm", help="Stop running a pipeline after other pipelines. Existing runs are kept.")
+@click.argument("name", shell_complete=completion.complete_after)
+@stdio.result_option
+@connected()
+async def remove_after(client: Client, *, name: str, fmt: str = "table") -> None:
+    await client.delete_after(name)
+    stdio.say(f"{name}: no longer runs after other runs")
+    stdio.print_result({"removed": [name]}, fmt=fmt)
+
+
+def print_registered(after: Mapping[str, Any] | None, target: str, *, again: str = "", fmt: str = "table") -> None:
+    """Print which runs a definition was set to run after, if any, and how to run it now: `again`, or else `target`."""
+    if after is not None:
+        stdio.say(f"{after['name']}: runs after {_afters(after)}")
+        if fmt == "table":
+            terminal.echo(after["name"])
+        if again or target != "-":
+            stdio.say(f"nothing ran; to run it now: {again or f'pistage run --now {shlex.quote(target)}'}")
+
+
+def _afters(one: Any) -> str:
+    return ", ".join(f"{after['pipeline']} {after['state']}{_refs(after)}" for after in one["after"])
+
+
+def _refs(after: Any) -> str:
+    refs = refs_text(after.get("branches", ()), after.get("tags", ()))
+    return refs and f" on {refs}"
+
+
+def _describe_latest(latest: Any) -> str:
+    run = latest["run"]
+    what = f"{latest['outcome']}: {latest['reason']}" if latest["reason"] else str(latest["outcome"])
+    made = what if run is None else f"{run['name']}#{run['number']} {run['state']}"
+    return f"{second_of(latest['at'])} {made}"

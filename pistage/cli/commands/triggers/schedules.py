@@ -1,0 +1,334 @@
+"""The verbs `cron ls|show|add|rm|pause|resume|run|next|history`."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from pistage.cli import completion, pipeline_files
+from pistage.cli.arguments import options
+from pistage.cli.arguments.command_group import CommandGroup
+from pistage.cli.arguments.timestamps import second_of
+from pistage.cli.commands.triggers.backfills import backfill_verb, progress_of
+from pistage.cli.connection import ask, connected
+from pistage.cli.screen import findings, stdio, terminal
+from pistage.cli.screen.trigger_changes import print_changes
+from pistage.client import Client, all_items
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
+from pistage.core.values.json_writer import to_request
+from pistage.core.values.nodes import shortened
+from pistage.errors import Code, PistageError
+
+if TYPE_CHECKING:
+    from pistage.client import Schedule
+
+_FIELDS = range(5, 8)  # numbers of fields in a cron expression
+_GAPS_SHOWN, _ALL_GAPS = 10, 1_000_000
+_NO_TIME = ": no future date matches"
+
+
+cron_verb = CommandGroup(
+    "schedule",
+    help="""Run pipelines and actions on a cron schedule.
+
+    If a pipeline file has a `schedule` or `crontab` key, register it with `pistage run FILE`. For anything else, use
+    `pistage schedule add`.
+    """,
+)
+
+
+cron_verb.add_command(backfill_verb)
+
+
+@cron_verb.command("ls", help="List schedules with their parameters, next run and latest result.")
+@stdio.format_option()
+@connected()
+async def list_schedules(client: Client, *, fmt: str) -> None:
+    columns: dict[str, stdio.Cell] = {
+        "SCHEDULE": lambda one: str(one["name"]),
+        "CRON": lambda one: str(one["cron"]),
+        "TIMEZONE": lambda one: str(one["timezone"]),
+        "RUNS": _runs_cell,
+        "WITH": _parameters_cell,
+        "OWNER": lambda one: str(one.get("owner") or "-"),
+        "NEXT": _next_cell,
+        "LAST": lambda one: "-" if one["last"] is None else _last_cell(one["last"]),
+    }
+    stdio.print_items(await all_items(client.fetch_schedules), columns, fmt=fmt, name="name")
+
+
+@cron_verb.command("show", help="Show a schedule: its settings, parameters, next and latest run, and backfill.")
+@click.argument("name", shell_complete=completion.complete_schedule)
+@stdio.result_option
+@connected()
+async def show_schedule(client: Client, *, name: str, fmt: str = "table") -> None:
+    one: Any = await client.fetch_schedule(name, gaps=None if fmt == "table" else _ALL_GAPS)
+    facts = {
+        "schedule": one["name"],
+        "runs": _runs_cell(one),
+        "cron": f"{one['cron']} in {one['timezone']}",
+        "with": json.dumps(one["with"], ensure_ascii=False) if one["with"] else "-",
+        "overlap": one["overlap"],
+        "catch-up": one["catch_up"]["mode"],
+        "owner": one["owner"],
+        "next": second_of(one["next"][0]) if one["next"] else f"never{_why_not(one)}",
+        "last": "-" if one["last"] is None else _last_cell(one["last"]),
+        "backfill": f"by {one['backfill']['owner']}, {progress_of(one['backfill'])}" if one.get("backfill") else "-",
+        "gaps": _gaps_cell(one.get("gaps", [])),
+    }
+    stdio.print_result(one, fmt=fmt, text="\n".join(f"{label:<10}{text}" for label, text in facts.items()))
+    if fmt == "table":
+        _suggest_backfills(one)
+
+
+@cron_verb.command(
+    "add", help="Run a pipeline file, script or action on a schedule. Replaces a schedule of the same name."
+)
+@click.argument("name")
+@click.argument("target", metavar="FILE|ACTION", shell_complete=completion.complete_definition)
+@click.option("--cron", required=True, metavar="EXPRESSION", help="Five fields, six with seconds, Quartz or a macro.")
+@click.option("--timezone", metavar="ZONE", help="Time zone, such as Europe/Berlin. Default: UTC.")
+@click.option(
+    "--overlap",
+    type=click.Choice(["skip", "queue", "cancel-old"]),
+    help="What to do if the previous run is unfinished. Default: skip, or queue with --catch-up all.",
+)
+@click.option("--catch-up", type=click.Choice(["none", "last", "all"]), help="Which missed runs to start later.")
+@click.option(
+    "--jitter", metavar="DURATION", help="Delay runs by up to this duration. The delay differs between schedules."
+)
+@click.option("--run-name", metavar="NAME", help="Name for the runs of a script. Default: its file name.")
+@click.option("--once", is_flag=True, help="Pause the schedule after its first run.")
+@click.option("--paused", is_flag=True, help="Create the schedule paused.")
+@options.submission_options
+@stdio.result_option
+@options.client_options
+def add_schedule(
+    *,
+    name: str,
+    target: str,
+    pairs: tuple[str, ...],
+    with_files: tuple[Path, ...],
+    start_node: str | None,
+    once: bool,
+    paused: bool,
+    config: Config[ClientConfig],
+    fmt: str = "table",
+    run_name: str | None = None,
+    **said: str | None,
+) -> None:
+    body = pipeline_files.submission(target, parameters={}, start_node=start_node, script_name=run_name)
+    parameters = pipeline_files.parameters(pairs, with_files)
+    schedule: dict[str, Any] = {key: value for key, value in said.items() if value is not None}
+    schedule |= {"enabled": not paused, "once": once} | ({"with": to_request(parameters)} if parameters else {})
+
+    async def put(client: Client) -> Schedule:
+        with pipeline_files.named(target):
+            return await client.put_schedule(name, body | {"schedule": schedule})
+
+    made = ask(config, put, lasting=f"{name} runs on a schedule")
+    for finding in made.get("warnings") or []:
+        stdio.say(findings.line(finding, target), fg="yellow")
+    print_changes(made.get("changes"))
+    print_registered([made], fmt=fmt)
+    stdio.print_result(made, fmt=fmt)
+
+
+def print_registered(schedules: Sequence[Schedule], target: str = "-", *, again: str = "", fmt: str = "table") -> None:
+    """Print the registered schedules with their next times, and how to run them now: `again`, or else `target`."""
+    for one in schedules:
+        upcoming = one["next"]
+        first = f"next {second_of(upcoming[0])}" if upcoming else "will not run" + _why_not(one)
+        stdio.say(f"schedule {one['name']}: {one['cron']} in {one['timezone']}, {first}")
+        if fmt == "table":
+            terminal.echo(one["name"])
+    if schedules:
+        name = schedules[0]["name"]
+        verb = f"run --now {shlex.quote(target)}" if target != "-" else f"schedule run {shlex.quote(name)}"
+        stdio.say(f"nothing ran; to run it now: {again or f'pistage {verb}'}")
+
+
+@cron_verb.command("rm", help="Delete a schedule. Existing runs are kept.")
+@click.argument("name", shell_complete=completion.complete_schedule)
+@stdio.result_option
+@connected()
+async def remove_schedule(client: Client, *, name: str, fmt: str = "table") -> None:
+    await client.delete_schedule(name)
+    stdio.say(f"{name}: removed")
+    stdio.print_result({"removed": [name]}, fmt=fmt)
+
+
+@cron_verb.command("pause", help="Pause a schedule until it is resumed.")
+@click.argument("name", shell_complete=completion.complete_schedule)
+@stdio.result_option
+@connected()
+async def pause_schedule(client: Client, *, name: str, fmt: str = "table") -> None:
+    schedule = await client.enable_schedule(name, is_enabled=False)
+    stdio.say(f"{name}: paused")
+    if (backfill := schedule.get("backfill")) and backfill["state"] == "running":
+        stdio.say(f"its backfill continues; to cancel it: pistage schedule backfill {shlex.quote(name)} --cancel")
+    stdio.print_result(schedule, fmt=fmt)
+
+
+@cron_verb.command("resume", help="Resume a schedule. Runs that were missed during the pause are not started.")
+@click.argument("name", shell_complete=completion.complete_schedule)
+@stdio.result_option
+@connected()
+async def resume_schedule(client: Client, *, name: str, fmt: str = "table") -> None:
+    schedule = await client.enable_schedule(name, is_enabled=True)
+    upcoming = schedule["next"]
+    stdio.say(f"{name}: next {second_of(upcoming[0]) if upcoming else 'never'}")
+    _suggest_backfills(schedule)
+    stdio.print_result(schedule, fmt=fmt)
+
+
+@cron_verb.command(
+    "run", help="Start a run of a schedule now, even if the schedule is paused, and print the run's name."
+)
+@click.argument("name", shell_complete=completion.complete_schedule)
+@click.option("--at", metavar="DATE|TIME", help="Run it for a past date or time; in its time zone without an offset.")
+@click.option("--with", "pairs", multiple=True, metavar="NAME=VALUE", help="Set a parameter of this run; repeatable.")
+@stdio.result_option
+@connected()
+async def run_schedule(
+    client: Client, *, name: str, at: str | None = None, pairs: tuple[str, ...] = (), fmt: str = "table"
+) -> None:
+    given = to_request(pipeline_files.parameters(pairs, ())) if pairs else None
+    made = await client.run_schedule(name, at=at, parameters=given)
+    for finding in made.get("warnings") or [] if pairs else ():
+        stdio.say(findings.line(finding, name), fg="yellow")
+    started = f"{made['name']}#{made['number']}"
+    stdio.print_result(made, fmt=fmt, text=started)
+    stdio.say(f"to follow it: pistage logs -f {shlex.quote(started)}")
+
+
+@cron_verb.command(
+    "next",
+    help="""Show the next run times of a schedule or cron expression, in its time zone and in UTC.
+
+    A cron expression has 5 to 7 fields or begins with @, and needs no server.
+    """,
+)
+@click.argument("subject", metavar="NAME|EXPRESSION")
+@click.option("--timezone", metavar="ZONE", default="UTC", help="Time zone of an expression.")
+@click.option("-n", "count", type=click.IntRange(1, 100), default=10, help="Number of times to show. Default: 10.")
+@stdio.result_option
+@options.client_options
+def next_times(*, subject: str, timezone: str, count: int, config: Config[ClientConfig], fmt: str = "table") -> None:
+    if subject.startswith("@") or "*" in subject or len(subject.split()) in _FIELDS:
+        times, zone, why = _times_of(subject, timezone, count), timezone, _NO_TIME
+    else:
+        schedule = ask(config, lambda client: client.fetch_schedule(subject, count=count))
+        times, zone = [_parsed(text) for text in schedule["next"]], schedule["timezone"]
+        why = _why_not(schedule)
+    if not times:
+        stdio.say(f"{subject} will not run{why}")
+    elif fmt == "table":
+        stdio.print_table([zone, "UTC"], [[_local(at, zone), at.strftime("%Y-%m-%d %H:%M:%S UTC")] for at in times])
+    stdio.print_result({"timezone": zone, "next": [at.strftime("%Y-%m-%dT%H:%M:%SZ") for at in times]}, fmt=fmt)
+
+
+def _times_of(expression: str, timezone: str, count: int) -> list[datetime]:
+    from pistage.core.cron import CronError, next_after, parse_cron, remarks_on, zone_named
+
+    try:
+        cron, zone = parse_cron(expression), zone_named(timezone)
+    except CronError as error:
+        raise PistageError(Code.USAGE, error.message, hint=error.hint) from None
+    for remark in remarks_on(cron):
+        stdio.say(f"{remark.message} ({remark.hint})", fg="yellow")
+    times: list[datetime] = []
+    at = next_after(cron, zone, int(datetime.now(UTC).timestamp() * 1000))
+    while at is not None and len(times) < count:
+        times.append(datetime.fromtimestamp(at / 1000, UTC))
+        at = next_after(cron, zone, at)
+    return times
+
+
+@cron_verb.command("history", help="Show past scheduled runs and their results, newest first.")
+@click.argument("name", shell_complete=completion.complete_schedule)
+@click.option("-n", "count", type=click.IntRange(1, 500), default=20, help="Number of entries. Default: 20.")
+@stdio.format_option()
+@connected()
+async def show_history(client: Client, *, name: str, count: int, fmt: str) -> None:
+    columns: dict[str, stdio.Cell] = {
+        "TIME": lambda one: second_of(one["nominal"]),
+        "UNTIL": lambda one: "-" if one["until"] == one["nominal"] else second_of(one["until"]),
+        "COUNT": lambda one: "many" if one["count"] is None else str(one["count"]),
+        "OUTCOME": lambda one: str(one["outcome"]),
+        "RUN": lambda one: "-" if one["run"] is None else _run_told(one["run"]),
+        "REASON": lambda one: str(one["reason"]) or "-",
+    }
+    stdio.print_items((await client.fetch_fires(name, limit=count))["items"], columns, fmt=fmt, name="nominal")
+
+
+def _suggest_backfills(schedule: Schedule) -> None:
+    """Print the commands that fill the latest gaps, since no regular run does."""
+    for only in ("missing", "failed"):
+        gaps = [
+            gap for gap in schedule.get("gaps", [])[-_GAPS_SHOWN:] if (gap["state"] == "missing") == (only == "missing")
+        ]
+        if gaps:
+            dates = f"--from {gaps[0]['date']} --to {max(gaps[-1]['date'], gaps[-1]['at'][:10])}"
+            command = f"pistage schedule backfill {shlex.quote(schedule['name'])} {dates} --only {only}"
+            stdio.say(f"to run the {only} times: {command}")
+
+
+def _gaps_cell(gaps: list[dict[str, str]]) -> str:
+    lines = [f"{gap['previous']} to {gap['at']} {gap['state']} (from date {gap['date']})" for gap in gaps]
+    if len(lines) > _GAPS_SHOWN:
+        lines[:-_GAPS_SHOWN] = ["there are earlier gaps; --json lists all"]
+    return f"\n{'':<10}".join(lines) or "-"
+
+
+def _runs_cell(schedule: dict[str, Any]) -> str:
+    if schedule.get("file"):
+        return f"{schedule['file']} of {schedule['repository']}"
+    return str(schedule["action"] or schedule["definition"] or "a pipeline")
+
+
+def _parameters_cell(schedule: dict[str, Any]) -> str:
+    """The value of a secret is never among them: a schedule stores only its name."""
+    texts = {
+        name: value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+        for name, value in schedule.get("with", {}).items()
+    }
+    return shortened(" ".join(f"{name}={shortened(text, 40)}" for name, text in texts.items()), 100) or "-"
+
+
+def _next_cell(one: Any) -> str:
+    if one.get("stopped"):
+        return "stopped"
+    return second_of(one["next"][0]) if one["next"] else f"never{_why_not(one)}" if one["is_enabled"] else "paused"
+
+
+def _why_not(one: Any) -> str:
+    if one.get("stopped"):
+        return f": {one['stopped']}"
+    return f": {one['paused_reason'] or 'it is paused'}" if not one["is_enabled"] else _NO_TIME
+
+
+def _last_cell(fire: Any) -> str:
+    run = fire["run"]
+    return f"{second_of(fire['nominal'])} {fire['outcome'] if run is None else _run_told(run)}"
+
+
+def _run_told(run: Any) -> str:
+    return f"{run['name']}#{run['number']} {run['state']}"
+
+
+def _parsed(text: str) -> datetime:
+    return datetime.fromisoformat(text).astimezone(UTC)
+
+
+def _local(at: datetime, zone: str) -> str:
+    from pistage.core.cron import zone_named
+
+    return at.astimezone(zone_named(zone)).strftime("%a %Y-%m-%d %H:%M:%S %z")

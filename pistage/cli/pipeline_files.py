@@ -1,0 +1,206 @@
+"""Definitions given to verbs: from a file or by the name of an action, with parameters and mounts."""
+
+from __future__ import annotations
+
+import functools
+import posixpath
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from pistage.cli.screen import stdio
+from pistage.config.converters import expand_home
+from pistage.errors import Code, PistageError
+from pistage.files import display_name, read_mapping, read_text
+
+if TYPE_CHECKING:
+    from pistage.core.definition import ActionText, Catalogue
+
+_SUFFIXES = frozenset({".yaml", ".yml", ".json"})
+
+
+def submission(
+    target: str,
+    *,
+    parameters: dict[str, Any],
+    start_node: str | None,
+    mounts: Sequence[Mapping[str, object]] = (),
+    script_name: str | None = None,
+) -> dict[str, Any]:
+    """The body of a submission.
+
+    `target` is a file with a definition or a script, if there is one of that name, else a registered action. A
+    `script_name` names the runs of a script; PistageError `usage` with anything else, which has a name of its own.
+    """
+    body: dict[str, Any] = {}
+    is_script = False
+    if target == "-" or Path(target).is_file() or Path(target).is_fifo():  # `<(…)` and /dev/stdin are pipes
+        is_script, body["definition"] = _definition_in(target, script_name)
+    elif Path(target).suffix in _SUFFIXES or target.startswith(("/", "./", "../", "~")) or target in {".", ".."}:
+        what = "is a directory, not a file" if Path(target).is_dir() else "does not exist"
+        raise PistageError(Code.NOT_FOUND, f"{target} {what}", hint="name a pipeline file, or - for stdin")
+    else:
+        body["action"] = target
+    if script_name is not None and not is_script:
+        raise PistageError(Code.USAGE, f"{target} is no script: its runs are named by its key `name`")
+    return body | inputs_of(parameters, start_node, mounts)
+
+
+def inputs_of(
+    parameters: dict[str, Any], start_node: str | None, mounts: Sequence[Mapping[str, object]] = ()
+) -> dict[str, Any]:
+    """The part of a submission's body that goes with any definition."""
+    body: dict[str, Any] = {}
+    if parameters:
+        from pistage.core.values.json_writer import to_request
+
+        body["with"] = to_request(parameters)
+    if start_node is not None:
+        body["start_node"] = start_node
+    if mounts:
+        body["mounts"] = list(mounts)
+    return body
+
+
+def _definition_in(file: str, script_name: str | None) -> tuple[bool, str]:
+    """Whether a file is a script; and the definition in it, or the one that runs the script."""
+    text = read_text(file)
+    suffix = Path(file).suffix
+    if suffix in _SUFFIXES or not (suffix or text.startswith("#!")):
+        return False, text
+    from pistage.core.definition import script_document
+    from pistage.core.plans.languages import DEFAULTS, detected
+
+    is_script = detected(text, file, DEFAULTS) is not None
+    keys = {"file": Path(file).name if file != "-" else None, "name": script_name}
+    return is_script, script_document(text, keys) if is_script else text
+
+
+def mount(text: str) -> dict[str, object]:
+    """Parse `--mount PATH:/WHERE[:ro]`; ValueError says what is wrong."""
+    is_read_only = text.endswith(":ro")
+    source, colon, target = text.removesuffix(":ro").removesuffix(":rw").rpartition(":")
+    if not colon or not source or not target.startswith("/") or target == "/":
+        raise ValueError(f"expected PATH:/WHERE or PATH:/WHERE:ro, such as .:/src, got {text!r}")
+    path = expand_home(Path(source)).resolve()
+    if not path.exists():
+        raise ValueError(f"{path} does not exist")
+    return {"source": str(path), "target": posixpath.normpath(target), "read_only": is_read_only}
+
+
+@contextmanager
+def named(target: str, *, is_file: bool = True) -> Iterator[None]:
+    """Add the file's name to errors raised in the block: the master does not know it."""
+    try:
+        yield
+    except PistageError as error:
+        error.details.setdefault("file", target)
+        if not is_file:
+            raise
+        if error.code is Code.NOT_FOUND and (file := _file_without_suffix(target)):
+            error.hint = f"did you mean the file {file}?"
+        elif error.code is Code.NOT_FOUND and "/" in target:
+            error.hint = f"there is no such file either; {error.hint}"
+        raise
+
+
+def _file_without_suffix(target: str) -> str | None:
+    """The file that `target` names but for its suffix, None if there is none."""
+    return next((target + suffix for suffix in sorted(_SUFFIXES) if Path(target + suffix).is_file()), None)
+
+
+def parameters(pairs: Sequence[str], files: Sequence[Path]) -> dict[str, Any]:
+    """Parameters from `--with-file` (a YAML or JSON mapping), overridden by `--with NAME=VALUE`.
+
+    A VALUE of `{from_secret: NAME}` is the stored secret of this name, as it is in a file.
+    """
+    if not files and not pairs:
+        return {}
+    from pistage.core.values.parameters import value_of, value_of_flag
+
+    given: dict[str, Any] = {}
+    for file in files:
+        node = read_mapping(file, what="--with-file", warn=functools.partial(stdio.say, fg="yellow"))
+        if node is None:  # as a command that failed leaves it: the run would have the defaults
+            hint = "write 'name: value' lines, or {} for no parameters"
+            raise PistageError(Code.USAGE, f"{display_name(file, '--with-file')}: the file is empty", hint=hint)
+        given |= value_of(node)
+    return given | {name: _stored_secret(text) or value_of_flag(text) for name, text in texts(pairs).items()}
+
+
+def _stored_secret(text: str) -> dict[str, str] | None:
+    """What `{from_secret: NAME}` says; None for any other text."""
+    if "from_secret" not in text:
+        return None
+    from pistage.core.plans.secrets import SECRET_NAME
+
+    quoted = rf"""\s*\{{\s*(["']?)from_secret\1\s*:\s*(["']?)({SECRET_NAME})\2\s*\}}\s*"""
+    found = re.fullmatch(quoted, text)
+    return {"from_secret": found[3]} if found else None
+
+
+def texts(pairs: Sequence[str], *, flag: str = "--with") -> dict[str, str]:
+    """Parse the NAME=VALUE pairs of a flag."""
+    given: dict[str, str] = {}
+    for pair in pairs:
+        name, equals, value = pair.partition("=")
+        if not equals or not name.strip():
+            raise PistageError(Code.USAGE, f"{flag}: expected NAME=VALUE, got {pair!r}")
+        given[name.strip()] = value
+    return given
+
+
+def local_actions(directory: Path | None) -> Catalogue:
+    """Look actions up among the definitions below `directory`, then among the predefined ones.
+
+    Other YAML and JSON files are ignored. Files that cannot be read are reported once an action is not found.
+    """
+    from pistage.core.definition import ActionText, Catalogue
+    from pistage.predefined import predefined_actions
+
+    texts = {name: (text, True) for name, text in predefined_actions().items()}
+    unreadable: list[str] = []
+    for file in _documents_below(directory) if directory else ():
+        try:
+            text = read_text(str(file))
+        except PistageError as error:
+            unreadable.append(str(error))
+            continue
+        name, problem = _name_in(text)
+        if name is not None:
+            texts[name] = (text, False)
+        elif problem:
+            unreadable.append(f"{file}: {problem}")
+
+    def look_up(name: str) -> ActionText | None:
+        import hashlib
+
+        found = texts.get(name)
+        if found is None:
+            while unreadable:
+                stdio.say(f"ignored {unreadable.pop()}", fg="yellow")
+            return None
+        text, is_predefined = found
+        sha256 = hashlib.sha256(text.encode()).hexdigest()
+        return ActionText(name=name, text=text, version=0, sha256=sha256, is_predefined=is_predefined)
+
+    return Catalogue(look_up, texts.keys)
+
+
+def _documents_below(directory: Path) -> Iterator[Path]:
+    for file in sorted(directory.rglob("*")):
+        is_hidden = any(part.startswith(".") for part in file.relative_to(directory).parts)
+        if file.suffix in _SUFFIXES and not is_hidden and file.is_file():
+            yield file
+
+
+def _name_in(text: str) -> tuple[str | None, str]:
+    """The name of the definition in `text`, None if it holds none, and why it cannot be read."""
+    from pistage.core.definition import lint
+
+    found = lint(text, actions=None, is_stored=True)
+    if found.dialect is not None:
+        return found.name, ""
+    return None, str(found.errors[0]) if found.errors and not found.is_read else ""

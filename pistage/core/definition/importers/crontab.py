@@ -1,0 +1,112 @@
+"""Converts a crontab to one scheduled pipeline for each of its commands. See crontab(5)."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from pistage.core.definition.importers.conversion import SECRET_LIKE, Conversion, Draft, escaped
+from pistage.core.definition.readers.shells import is_shell
+from pistage.core.values.nodes import SourcePosition, shortened
+from pistage.value import Frozen
+
+_VARIABLE: Final = re.compile(r"([A-Za-z_]\w*)[ \t]*=(.*)")
+_ENTRY: Final = re.compile(r"(@\w+|(?:[\d*]\S*[ \t]+){3}\S+[ \t]+\S+)[ \t]+(.+)")
+#: These reveal a system crontab. `mysql` and `daemon` do not, because they are also commands that cron runs.
+_USERS: Final = frozenset({"root", "nobody", "www-data", "postgres"})
+_OF_CRON: Final = ("SHELL", "CRON_TZ", "MAILTO", "MAILFROM", "RANDOM_DELAY")
+_NO_NAMES: Final = re.compile(r"(?:.*/)?(?:cd|test|\[|nice|ionice|flock|timeout|env|sudo|(?:ba)?sh|python3?|php|node|)")
+
+
+class CronMachine(Frozen):
+    """The machine whose crontab it is."""
+
+    host: str = "localhost"
+    timezone: str = "UTC"
+    is_system: bool = False  # each line names a user, as in /etc/crontab and /etc/cron.d
+
+
+def is_crontab(text: str) -> bool:
+    """Whether the first line that is neither a comment nor a variable has times and a command."""
+    return bool(_ENTRY.fullmatch(next((line for _, line in _lines(text) if not _VARIABLE.fullmatch(line)), "")))
+
+
+def converted_crontab(text: str, machine: CronMachine) -> Iterator[tuple[Draft, Conversion]]:
+    """The pipelines. A variable holds for the lines below it."""
+    entries = [found for _, line in _lines(text) if (found := _ENTRY.fullmatch(line))]
+    has_users = machine.is_system or any(one[2].split()[0] in _USERS and one[2].split()[1:] for one in entries)
+    variables: dict[str, str] = {}
+    for number, line in _lines(text):
+        if found := _VARIABLE.fullmatch(line):
+            variables[found[1]] = re.sub(r"""^(["'])(.*)\1$""", r"\2", found[2].strip())
+            continue
+        conversion, at = Conversion(), SourcePosition(line=number)
+        draft: Draft = {"name": f"line-{number}", "description": line}
+        entry = _ENTRY.fullmatch(line)
+        user, _, command = (
+            re.sub(r"[ \t]+", " ", entry[2], count=1).partition(" ")
+            if entry and has_users
+            else ("", "", entry and entry[2])
+        )
+        if entry is None or not command:
+            conversion.todo(draft, at, f"this is no line of a crontab: {shortened(line)}")
+        else:
+            draft |= {"name": _name_of(command) or draft["name"], "retry": 0, "timeout": "7d", "checkout": False}
+            draft["agent"] = [f"host={machine.host}", "runtime=host"]
+            draft["schedule"] = {
+                "cron": " ".join(entry[1].split()),
+                "timezone": variables.get("CRON_TZ") or machine.timezone,
+            }
+            _set_command(draft, command, variables, conversion, at)
+            if user:  # an agent cannot change its user
+                said = shlex.quote(f"this command is for an agent that runs as {user}")
+                check = f'[ "$(id -un)" = {shlex.quote(user)} ] || {{ echo {said} >&2; exit 1; }}\n'
+                draft["run"] = escaped(check) + draft["run"]
+        yield draft, conversion
+
+
+def _lines(text: str) -> Iterator[tuple[int, str]]:
+    lines = enumerate((line.strip() for line in text.split("\n")), 1)
+    return ((number, line) for number, line in lines if line and not line.startswith("#"))
+
+
+def _name_of(command: str) -> str:
+    """The name of the program or the script that the command is about."""
+    for part in re.split(r"&&|\|\||;", re.sub(r"[<>|%].*", "", command.replace("||", ";"))):
+        words = [word for word in part.split() if not re.search(r"^[-\d{(]|=|\.lock$", word)]
+        if words[:1] not in (["cd"], ["test"], ["["]) and (
+            word := next((w for w in words if not _NO_NAMES.fullmatch(w)), "")
+        ):
+            return re.sub(r"[^\w-]+", "-", word.rstrip("/").rpartition("/")[2].partition(".")[0]).strip("-")[:50]
+    return ""
+
+
+def _set_command(
+    draft: Draft, command: str, variables: Mapping[str, str], conversion: Conversion, at: SourcePosition
+) -> None:
+    # The first % ends the command. The rest is its input, with a line for each further one.
+    parts = re.split(r"(?<!\\)%", command)
+    script, *lines = (part.replace("\\%", "%") for part in parts)
+    if lines:
+        text = "\n".join(lines).removesuffix("\n")
+        script = f"printf '%s\\n' {shlex.quote(text)} | {{\n{script}\n}}"
+    draft["run"] = escaped(f"cd || exit\n{script}\n")
+    shell = variables.get("SHELL", "/bin/sh")
+    draft["shell"] = f"{shell} +e"  # as in cron, only the last command decides
+    for name, value in ((name, value) for name, value in variables.items() if name not in _OF_CRON):
+        key, text = ("secrets", conversion.secret(name)) if SECRET_LIKE.search(name) else ("env", escaped(value))
+        draft.setdefault(key, {})[name] = text
+    conversion.change(at, f"it runs as the user of an agent with {' and '.join(draft['agent'])}")
+    conversion.change(at, "a run is skipped while the one before it is unfinished; see 'overlap'")
+    todos = {
+        "'@reboot' has no equivalent: start the command from a systemd unit": draft["schedule"]["cron"] == "@reboot",
+        f"write the command for {shortened(shell)} as 'script'": not is_shell(shell),
+        "'MAILTO': output goes to the log; write 'notify', or a step with dep: Send Mail": variables.get("MAILTO"),
+        "'RANDOM_DELAY': write 'jitter' in 'schedule'": variables.get("RANDOM_DELAY"),
+    }
+    for message in (message for message, holds in todos.items() if holds):
+        conversion.todo(draft, at, message)
+    if draft["schedule"]["cron"] == "@reboot":
+        del draft["schedule"]

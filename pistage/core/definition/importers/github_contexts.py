@@ -1,0 +1,218 @@
+"""What the names in a workflow's expressions stand for, and how a script gets their values."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from pistage.core.definition.importers.conversion import NotConvertedError, among
+from pistage.core.definition.importers.github_expressions import (
+    ExpressionScope,
+    KnownTerm,
+    PlannedTerm,
+    RunningTerm,
+    Term,
+    VariesError,
+    planned_text,
+    running_variable,
+)
+from pistage.core.definition.importers.github_syntax import OPERATIONS, Tree, parts_of
+from pistage.core.plans.compat import EVENTS, output_variable_of
+from pistage.core.values.nodes import SourcePosition, shortened
+from pistage.value import Mutable, field, replace
+
+_IS_PULL: Final = ".git.event == 'pull_request'"
+REF: Final = f".git.ref ~ ('/merge' if {_IS_PULL} else '')"
+_REF_NAME: Final = f".git.pull_request.number ~ '/merge' if {_IS_PULL} else .git.branch ~ .git.tag"
+_EVENTS: Final = {
+    name: among(".git.event", [event for event in EVENTS if EVENTS[event][0] == name]) for name, _ in EVENTS.values()
+}
+_EVENT_NAME: Final = "".join(f"'{name}' if {when} else " for name, when in _EVENTS.items() if name != "push") + "'push'"
+
+
+def _of_pull(expression: str, variable: str = "") -> PlannedTerm:
+    return planned_text(f"{expression} if {_IS_PULL} else ''", variable)
+
+
+#: The names below `github`.
+_NAMED: Final[Sequence[tuple[str, Term]]] = (
+    ("event_name", PlannedTerm(_EVENT_NAME, "true", True, _EVENTS, variable="GITHUB_EVENT_NAME")),
+    ("ref", planned_text(REF, "GITHUB_REF")),
+    ("event.ref", planned_text(f"'' if {_IS_PULL} else .git.ref")),
+    ("ref_name", planned_text(_REF_NAME, "GITHUB_REF_NAME")),
+    ("ref_type", planned_text("'tag' if .git.tag != '' else 'branch'", "GITHUB_REF_TYPE")),
+    ("sha", planned_text(".git.commit", "GITHUB_SHA")),
+    ("repository event.repository.full_name", planned_text(".git.repository", "GITHUB_REPOSITORY")),
+    ("repository_owner", planned_text(".git.repository | split('/') | first", "GITHUB_REPOSITORY_OWNER")),
+    ("event.repository.name", planned_text(".git.repository | split('/') | last")),
+    ("event.repository.default_branch", planned_text(".git.default_branch", "PISTAGE_GIT_DEFAULT_BRANCH")),
+    ("actor", planned_text(".git.sender", "GITHUB_ACTOR")),
+    ("event.head_commit.message", planned_text(f".git.message if {_EVENTS['push']} else ''")),
+    ("head_ref event.pull_request.head.ref", _of_pull(".git.pull_request.branch", "GITHUB_HEAD_REF")),
+    ("base_ref event.pull_request.base.ref", _of_pull(".git.pull_request.base", "GITHUB_BASE_REF")),
+    ("event.number event.pull_request.number", _of_pull("(.git.pull_request.number | string)")),
+    ("event.pull_request.title", _of_pull(".git.pull_request.title")),
+    ("event.pull_request.user.login", _of_pull(".git.pull_request.author")),
+    ("event.pull_request.head.sha", _of_pull(".git.commit")),
+    (
+        "event.pull_request.head.repo.full_name",
+        _of_pull("('(fork)' if .git.pull_request.is_fork else .git.repository)"),
+    ),
+    ("event.pull_request", PlannedTerm(_IS_PULL, _IS_PULL)),
+    *((name, running_variable(f"GITHUB_{name.upper()}")) for name in ("run_id", "run_number", "run_attempt", "job")),
+)
+_FACTS: Final = {name: term for names, term in _NAMED for name in names.split()}
+_CONSTANTS: Final = {
+    "runner.os": ("Linux", ""),
+    "runner.temp": ("/tmp", "RUNNER_TEMP"),
+    "github.workspace": ("/workspace", "GITHUB_WORKSPACE"),
+}
+_NO_TOKEN: Final = "steps have no token for GitHub: store one with pistage secret set, and name it in 'secrets'"
+#: A variable means the same in a script as these values would in its place. Options may be several words.
+_WORD: Final = re.compile(r"[\w./:@+,-]*")
+_OPTIONS: Final = re.compile(r"(?:-[\w./:@+,= -]*)?")
+_OF_SHELL: Final = re.compile(r"""\\[^\0]|<<<|<<-?[ \t]*(['"\\]?)([\w-]+)['"]?|\$?['(]|(?<!\S)#|["`)\n\0]""", re.DOTALL)
+
+
+class WorkflowContexts(Mutable):
+    """The contexts at one place of a workflow. Names are in lower case, since GitHub ignores their case."""
+
+    at: SourcePosition  # for remarks
+    values: Mapping[str, Term] = field(default_factory=dict)  # inputs and outputs of other jobs, by their whole names
+    workflow: str = ""
+    legs: Sequence[Mapping[str, Any]] = ({},)
+    env: Mapping[str, tuple[str, str]] = field(default_factory=dict)  # names and values as they are written
+    of_job: WorkflowContexts | None = None  # in a step, whose `env` has only its own variables
+    steps: dict[str, bool] = field(default_factory=dict)  # earlier ones by their ids: whether it is a script
+    env_scripts: str = ""  # the earlier scripts that write to $GITHUB_ENV
+    has_own_script: bool = False  # so far; through the programs that it starts it can change any variable
+    assumed: dict[str, None] | None = None  # if set, variables keep their declared values, and are noted here
+    ports: dict[str, str] = field(default_factory=dict)
+
+    def look_up(self, scope: ExpressionScope, tree: Tree) -> Term:
+        """The value of a name."""
+        if tree[0] != "name":
+            raise NotConvertedError(f"the function {tree[0]} is not converted here: let a script do that")
+        path, name = tree[1:], ".".join(tree[1:])
+        if path[0] == "needs":  # the names of outputs have no dashes here
+            name = ".".join((*path[:-1], path[-1].replace("-", "_")))
+        if path[0] == "matrix":
+            values: dict[int, Any] = {job: self.legs[job] for job in scope.jobs}
+            for key in path[1:]:
+                values = {job: OPERATIONS["["](value, key) for job, value in values.items()}
+            return KnownTerm(values)
+        if name in {"github.repository", "github.repository_owner"}:
+            said = f"'{name}' is taken from the repository's name in Pistage, and is empty in a local run"
+            scope.conversion.change(self.at, said)
+        value, variable = (_CONSTANTS | {"github.workflow": (self.workflow, "")}).get(name, (self.ports.get(name), ""))
+        if value is not None:
+            return replace(scope.constant(value), variable=variable)
+        found = self.values.get(name) or (_FACTS.get(name[7:]) if path[0] == "github" else self._in_job(scope, path))
+        if found is None:
+            raise NotConvertedError(_why_not(name))
+        return found
+
+    def _in_job(self, scope: ExpressionScope, path: Sequence[str]) -> Term | None:  # noqa: PLR0911 - one a context
+        match path:
+            case ("secrets", name) if name != "github_token" and re.fullmatch(r"[\w-]+", name, re.ASCII):
+                return scope.secret(name)
+            case ("steps", step, "outputs", name) if self.steps.get(step):
+                return running_variable(output_variable_of(step, name))
+            case ("steps", step, "outputs", "cache-hit") if step in self.steps:
+                scope.conversion.change(self.at, "'cache-hit' is always empty, so steps that a hit would skip run")
+                return scope.constant("")
+            case ("env", name) if self.of_job is not None and name not in self.env:
+                return self.of_job.look_up(scope, ("name", *path))
+            case ("env", name) if self.of_job is None and (
+                written := re.search(rf"(?i)\b{re.escape(name)}(?==|<<)", self.env_scripts)
+            ):
+                return running_variable(written[0]) if written[0].isidentifier() else None
+            case ("env", name) if name in self.env:
+                return self._declared(scope, *self.env[name])
+        return None
+
+    def _declared(self, scope: ExpressionScope, variable: str, text: str) -> Term:
+        term = replace(scope, look_up=(self.of_job or replace(self, env={})).look_up).term(text)
+        if isinstance(term, RunningTerm):
+            return term if term.secret else running_variable(variable)
+        if self.of_job is None and self.has_own_script and variable.isidentifier():
+            if self.assumed is None:
+                return running_variable(variable)
+            self.assumed[variable] = None
+        return scope.joined([term]) if isinstance(term, KnownTerm) or not term.is_text else term
+
+
+def _why_not(name: str) -> str:
+    if name in {"secrets.github_token", "github.token"}:
+        return _NO_TOKEN
+    hints = {
+        "vars": "write its value out",
+        "env": "nothing in this file sets it before this place",
+        "steps": "only outputs of earlier scripts are converted",
+        "needs": "only declared outputs of a job without a matrix are converted; for a result write when: failure",
+    }
+    return f"{shortened(name)} has no value here: {hints.get(name.partition('.')[0], 'write the step without it')}"
+
+
+def converted_script(text: str, scope: ExpressionScope) -> str:
+    """A script, in which variables stand for the expressions. VariesError if only its very text will do for one.
+
+    GitHub pastes values into the script. A variable differs from that only if the value has shell syntax, and such a
+    value is pasted only if the workflow itself has it.
+    """
+    parts = parts_of(text)
+    masked = "".join(part if isinstance(part, str) else "\0" for part in parts)
+    places = zip(_quoting_in(masked), re.finditer("\0", masked), strict=True)
+    made = []
+    for part in parts:
+        if isinstance(part, str):
+            made.append(part)
+            continue
+        quoting, found = next(places)
+        before, after = masked[max(0, found.start() - 200) : found.start()], masked[found.end() : found.end() + 1]
+        made.append(_in_script(scope.evaluate(part), scope, quoting, before, after))
+    return "".join(made)
+
+
+def _in_script(term: Term, scope: ExpressionScope, quoting: str, before: str, after: str) -> str:
+    is_open = quoting != "closed" and not before.endswith(("$", "\\", "{")) and after != "="
+    if isinstance(term, KnownTerm):
+        texts = term.texts
+        plain = _OPTIONS if before[-1:].isspace() else _WORD
+        is_plain = quoting == "'" or all(_WORD.fullmatch(one) or plain.fullmatch(one) for one in texts.values())
+        if len(set(texts.values())) == 1 and not (term.variable and is_open):
+            return texts[scope.jobs[0]]
+        if not (is_open and is_plain) or "'" in "".join(texts.values()):
+            raise VariesError(texts)
+    elif not is_open:
+        raise NotConvertedError("an expression stands where the shell reads no variable: pass its value through 'env'")
+    elif quoting in {"", "("} and not after.strip() and re.search(r"(?:^|[;&|(]|(?<!\\)\n)[ \t]*\Z", before):
+        raise NotConvertedError("an expression is run as a command: pass it through 'env', and run that with eval")
+    return f"'\"{scope.word(term)}\"'" if quoting == "'" else scope.word(term)
+
+
+def _quoting_in(script: str) -> Iterator[str]:
+    """For each zero in a script: `'` within single quotes, `closed` where no variable can be read, else anything."""
+    stack, documents, at = [""], [], 0
+    while found := _OF_SHELL.search(script, at):
+        token, at, top = found[0], found.end(), stack[-1]
+        if token == "\0":
+            yield "closed" if top == "$'" else top
+        elif top in {"'", "$'"}:
+            at = found.start() + 1 if top == "'" and len(token) > 1 else at  # nothing escapes or pairs here
+            stack = stack[:-1] if token == "'" else stack
+        elif token == top or (token == ")" and top == "("):
+            stack.pop()
+        elif token in {"$(", "`"} or (top != '"' and token in {"(", '"', "'", "$'"}):
+            stack.append(token.replace("$(", "("))
+        elif top == '"':
+            at = found.start() + 1 if token.startswith("<<") else at
+        elif found[2]:
+            documents.append((found[2], "closed" if found[1] else ""))
+        elif token == "#" or (token == "\n" and documents):
+            end, quoting = (None, "") if token == "#" else documents.pop(0)
+            rest = re.compile(rf"(?m)^\t*{end}$|\Z" if end else r"(?=\n)|\Z").search(script, at)
+            assert rest is not None, "a script has an end"
+            yield from [quoting] * script.count("\0", at, rest.end())
+            at = rest.end()

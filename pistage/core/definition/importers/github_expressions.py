@@ -1,0 +1,333 @@
+"""Evaluates the expressions of a workflow as far as possible, and writes the rest as templates or for a shell.
+
+A value is known now for each matrix job, or when the run is planned, or only while the steps run.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+from pistage.core.definition.importers.conversion import (
+    Conversion,
+    Draft,
+    NotConvertedError,
+    atom,
+    both,
+    either,
+    literal,
+    negated,
+)
+from pistage.core.definition.importers.github_syntax import OPERATIONS, Tree, is_true, parts_of, text_of
+from pistage.core.definition.importers.matrix_rows import ByJob, MatrixRows
+from pistage.core.plans.env_vars import matrix_variable_of
+from pistage.core.values.nodes import shortened
+from pistage.value import Frozen, field, replace
+
+_CHARS_MAX: Final = 4_000  # of a converted expression, in which operands are repeated
+#: Tests of two strings: in a template, where both are in lower case, and in bash.
+_TESTS: Final = {
+    "==": ("{} == {}", '[[ "{}" == "{}" ]]'),
+    "contains()": ("{1} in {0}", '[[ "{}" == *"{}"* ]]'),
+    "startswith()": ("{} | starts_with({})", '[[ "{}" == "{}"* ]]'),
+    "endswith()": ("{} | ends_with({})", '[[ "{}" == *"{}" ]]'),
+}
+
+
+class KnownTerm(Frozen, kw_only=False):
+    """A value for each matrix job. `variable` has its text while the step runs."""
+
+    values: Mapping[int, Any]
+    variable: str = ""
+
+    @property
+    def texts(self) -> ByJob:
+        return {job: text_of(value) for job, value in self.values.items()}
+
+
+class PlannedTerm(Frozen, kw_only=False):
+    """An expression of Pistage. `cases` has every possible value with its condition, if there are few."""
+
+    expression: str
+    truth: str  # the condition that GitHub takes it for true
+    is_text: bool = False
+    cases: Mapping[Any, str] = field(default_factory=dict)
+    if_true: str = ""  # a shorter expression for that case
+    variable: str = ""
+
+
+class RunningTerm(Frozen, kw_only=False):
+    """What only the step's shell knows: a `word` for double quotes, unless it is no string, and a `test` for bash."""
+
+    word: str | None
+    test: str
+    secret: str = ""  # if it is this secret and nothing else
+
+
+Term = KnownTerm | PlannedTerm | RunningTerm
+
+
+class VariesError(NotConvertedError):
+    """One text is needed, and the matrix jobs have several. A step is then written once for each."""
+
+    def __init__(self, texts: ByJob) -> None:
+        super().__init__("it cannot differ between matrix jobs: write a task for each")
+        self.texts = texts
+
+
+def planned_text(expression: str, variable: str = "") -> PlannedTerm:
+    """A string."""
+    return PlannedTerm(expression, f"{atom(expression)} != ''", is_text=True, variable=variable)
+
+
+def planned_condition(condition: str) -> PlannedTerm:
+    """A boolean."""
+    return PlannedTerm(condition, condition, cases={True: condition, False: negated(condition)})
+
+
+def running_variable(name: str) -> RunningTerm:
+    """A variable of the step."""
+    return RunningTerm(f"${{{name}-}}", f'[[ -n "${{{name}-}}" ]]')
+
+
+class ExpressionScope(Frozen):
+    """A place in a workflow, for some `jobs` of its matrix. `step` gets the variables that a shell needs."""
+
+    conversion: Conversion
+    look_up: Callable[[ExpressionScope, Tree], Term]
+    rows: MatrixRows = field(default_factory=lambda: MatrixRows([{}]))
+    jobs: Sequence[int] = (0,)
+    step: Draft = field(default_factory=dict)
+    outcome: str = "success"  # or `failure`, or `cancelled`
+
+    def constant(self, value: Any) -> KnownTerm:
+        return KnownTerm(dict.fromkeys(self.jobs, value))
+
+    def terms(self, text: str) -> list[Term]:
+        """The parts of a text."""
+        self.conversion.spend(len(text) * len(self.jobs) // 100)
+        return [self.constant(part) if isinstance(part, str) else self.evaluate(part) for part in parts_of(text)]
+
+    def term(self, text: str) -> Term:
+        """A text as one value. A lone expression keeps its type."""
+        terms = self.terms(text)
+        return terms[0] if len(terms) == 1 else self.joined(terms)
+
+    def texts(self, text: str) -> ByJob:
+        """The text for each job, where no later value will do."""
+        if not isinstance(term := self.term(text), KnownTerm):
+            raise NotConvertedError(f"{shortened(text)} is not known before the run: write the value out")
+        return term.texts
+
+    def text(self, text: str) -> str:
+        """The same where all jobs must have one text."""
+        if len(set((texts := self.texts(text)).values())) > 1:
+            raise VariesError(texts)
+        return texts[self.jobs[0]]
+
+    def template(self, text: str) -> str:
+        """The text as a template."""
+        term = self.term(text)
+        return self._template(term) if self.is_constant(term) else "".join(map(self._template, self.terms(text)))
+
+    def _template(self, term: Term) -> str:
+        if isinstance(term, KnownTerm):
+            self.conversion.spend(len(self.jobs) * len(self.rows.names) * len(set(term.texts.values())) // 10)
+            return self.rows.template(term.texts)
+        return f"{{{{ {self.planned(term).expression} }}}}"
+
+    def is_constant(self, term: Term) -> bool:
+        """Whether it is known, and the same for all jobs."""
+        return isinstance(term, KnownTerm) and len(set(map(repr, term.values.values()))) == 1
+
+    def jobs_with(self, term: KnownTerm) -> list[int]:
+        """The jobs for which the value is true."""
+        return [job for job in self.jobs if is_true(term.values[job])]
+
+    def evaluate(self, tree: Tree) -> Term:
+        """The value of an expression."""
+        name, *operands = tree
+        self.conversion.spend(len(self.jobs))
+        if name == "value":
+            return self.constant(operands[0])
+        if name in {"always()", "cancelled()", "success()", "failure()"} and not operands:
+            return self.constant(name in {"always()", f"{self.outcome}()"})
+        if name == "format()" and operands and operands[0][0] == "value":
+            return self._formatted(text_of(operands[0][1]), [self.evaluate(one) for one in operands[1:]])
+        if name not in OPERATIONS or len(operands) != (1 if name in {"!", "fromjson()"} else 2):
+            return self.look_up(self, tree)
+        left = self.evaluate(operands[0])
+        if name in {"&&", "||"} and isinstance(left, KnownTerm) and len(set(map(is_true, left.values.values()))) == 1:
+            is_decided = is_true(left.values[self.jobs[0]]) == (name == "||")
+            return left if is_decided else self.evaluate(operands[1])
+        term = self._operation(name, [left, *map(self.evaluate, operands[1:])])
+        if not isinstance(term, KnownTerm) and len(repr(term)) > 5 * _CHARS_MAX:
+            raise NotConvertedError("the expression is too long")
+        return term
+
+    def _formatted(self, form: str, terms: Sequence[Term]) -> Term:
+        known = {"{{": self.constant("{"), "}}": self.constant("}")} | {f"{{{n}}}": t for n, t in enumerate(terms)}
+        parts = re.split(r"(\{\{|\}\}|\{\d+\})", form)
+        return self.joined([known.get(part) or self.constant(part) for part in parts if part])
+
+    def joined(self, terms: Sequence[Term]) -> Term:
+        """The string that the terms make together."""
+        if len(known := [one.texts for one in terms if isinstance(one, KnownTerm)]) == len(terms):
+            self.conversion.spend(sum(len(text) for texts in known for text in texts.values()) // 100)
+            return KnownTerm({job: "".join(texts[job] for texts in known) for job in self.jobs})
+        self.conversion.spend(sum(len(repr(one)) for one in terms) // 100)
+        if any(isinstance(one, RunningTerm) for one in terms):
+            word = "".join(map(self.word, terms))
+            return RunningTerm(word, f'[[ -n "{word}" ]]')
+        return planned_text(" ~ ".join(atom(self.planned(one).expression) for one in terms))
+
+    def _operation(self, name: str, terms: Sequence[Term]) -> Term:
+        if len(known := [one.values for one in terms if isinstance(one, KnownTerm)]) == len(terms):
+            return KnownTerm({job: OPERATIONS[name](*(values[job] for values in known)) for job in self.jobs})
+        if name == "!=":
+            return self._operation("!", [self._operation("==", terms)])
+        if any(isinstance(one, RunningTerm) for one in terms):
+            return self._in_shell(name, terms)
+        if name in {"!", "&&", "||"}:
+            return _logic(name, *map(self.planned, terms))
+        return self._tested(name, terms)
+
+    def _tested(self, name: str, terms: Sequence[Term]) -> PlannedTerm:
+        first, last = terms[0], terms[-1]
+        if (
+            name == "contains()"
+            and isinstance(first, KnownTerm)
+            and isinstance(items := first.values[self.jobs[0]], list)
+            and self.is_constant(first)
+        ):
+            tests = (self._operation("==", [last, self.constant(item)]) for item in items)
+            return planned_condition(either(self.planned(one).truth for one in tests))
+        few, other = (last, first) if name == "==" and isinstance(first, KnownTerm) else (first, last)
+        if (
+            name in _TESTS
+            and isinstance(few, PlannedTerm)
+            and few.cases
+            and isinstance(other, KnownTerm)
+            and self.is_constant(other)
+        ):
+            holds = [when for value, when in few.cases.items() if OPERATIONS[name](value, other.values[self.jobs[0]])]
+            return planned_condition(either(holds))
+        self._check_strings(name, terms)
+        one, two = map(self._lower, terms)
+        if getattr(first, "variable", "") == "GITHUB_REF" and two.startswith(("'refs/heads", "'refs/tags")):
+            one = ".git.ref | lower"  # shorter, and the same but for the end of a pull request's
+        return planned_condition(_TESTS[name][0].format(one, two))
+
+    def _check_strings(self, name: str, terms: Sequence[Term]) -> None:
+        """GitHub compares anything but two strings as numbers."""
+        values = [value for one in terms if isinstance(one, KnownTerm) for value in one.values.values()]
+        are_texts = all(one.is_text for one in terms if isinstance(one, PlannedTerm))
+        if name not in _TESTS or not are_texts or not all(isinstance(value, str | None) for value in values):
+            raise NotConvertedError(f"'{name}' is converted only for values that are known, or as a test of strings")
+
+    def _lower(self, term: Term) -> str:
+        if isinstance(term, KnownTerm) and self.is_constant(term):
+            return literal(term.texts[self.jobs[0]].lower())
+        return f"{atom(self.planned(term).expression)} | lower"
+
+    def _in_shell(self, name: str, terms: Sequence[Term]) -> RunningTerm:
+        if name == "!":
+            return RunningTerm(None, f"! {{ {self.test(terms[0])}; }}")
+        if name in {"&&", "||"}:
+            word = terms[0].word if isinstance(terms[0], RunningTerm) and name == "||" else None
+            variable = re.fullmatch(r"\$\{(\w+)-\}", word or "")
+            other = variable and (not isinstance(terms[1], RunningTerm) or terms[1].word) and self.word(terms[1])
+            word = (
+                f"${{{variable[1]}:-{other}}}"
+                if variable and other and not re.search(r"['\\]|^[^$]*\}", other)
+                else None
+            )
+            return RunningTerm(word, f"{{ {self.test(terms[0])} {name} {self.test(terms[1])}; }}")
+        self._check_strings(name, terms)
+        return RunningTerm(None, _TESTS[name][1].format(*map(self.word, terms)))
+
+    def planned(self, term: Term) -> PlannedTerm:
+        """The value for a template or a condition."""
+        if isinstance(term, RunningTerm):
+            raise NotConvertedError("secrets and values of earlier steps are known only in scripts: use it in 'run'")
+        if isinstance(term, PlannedTerm):
+            return term
+        self.conversion.spend(len(self.jobs) * len(self.rows.names) * len(set(term.texts.values())) // 10)
+        truth = self.rows.condition(self.jobs_with(term), self.jobs)
+        if all(isinstance(value, bool) for value in term.values.values()):
+            return planned_condition(truth)
+        texts = term.texts
+        last, *others = dict.fromkeys(texts.values())
+        cases = (
+            f"{literal(one)} if {self.rows.condition([j for j in texts if texts[j] == one], texts)} else "
+            for one in others
+        )
+        name = self.rows.name_of(texts) if others else None
+        is_text = all(isinstance(value, str | None) for value in term.values.values())
+        return PlannedTerm(f".matrix.{name}" if name else "".join(cases) + literal(last), truth, is_text)
+
+    def test(self, term: Term) -> str:
+        """A command of bash that succeeds if the value is true."""
+        if isinstance(term, RunningTerm):
+            self._bind_secret(term)
+            return term.test
+        return f'[[ "{self.word(planned_condition(self.planned(term).truth))}" == true ]]'
+
+    def word(self, term: Term) -> str:
+        """The value between the double quotes of a shell."""
+        if isinstance(term, RunningTerm):
+            if term.word is None:
+                raise NotConvertedError(
+                    "a test of values of earlier steps is converted only in 'if': let the script test"
+                )
+            self._bind_secret(term)
+            return term.word
+        if isinstance(term, KnownTerm) and not term.variable and self.is_constant(term):
+            return re.sub(r'[\\$`"]', r"\\\g<0>", term.texts[self.jobs[0]])
+        if term.variable:
+            return f"${{{term.variable}}}"
+        if isinstance(term, KnownTerm) and (name := self.rows.name_of(term.texts)):
+            return f"${{{matrix_variable_of(name)}}}"
+        env, template = self.step.setdefault("env", {}), self._template(term)
+        variable = next(
+            (name for name in env if name.startswith("VALUE_") and env[name] == template), f"VALUE_{len(env) + 1}"
+        )
+        env[variable] = template
+        return f"${{{variable}}}"
+
+    def set_variable(self, name: str, text: str) -> str:
+        """Give `step` a variable of `env`. Returns the assignment that its script has to export, if any."""
+        term = self.term(text)
+        if not isinstance(term, RunningTerm):
+            self.step.setdefault("env", {})[name] = self.template(text)
+        elif term.secret:
+            self.step.setdefault("secrets", {})[name] = self.conversion.secret(term.secret)
+        elif name.isidentifier():
+            return f'{name}="{self.word(term)}"'
+        else:
+            raise NotConvertedError(f"a shell cannot set the variable {shortened(name)}")
+        return ""
+
+    def secret(self, name: str) -> RunningTerm:
+        """The value of `secrets.NAME`."""
+        return replace(running_variable(f"SECRET_{name.upper().replace('-', '_')}"), secret=name)
+
+    def _bind_secret(self, term: RunningTerm) -> None:
+        if term.secret:
+            variable = f"SECRET_{term.secret.upper().replace('-', '_')}"
+            self.step.setdefault("secrets", {})[variable] = self.conversion.secret(term.secret)
+
+
+def _logic(name: str, left: PlannedTerm, right: PlannedTerm | None = None) -> PlannedTerm:
+    """`&&` and `||` give one of their operands, so `a && 'x' || 'y'` is a choice."""
+    if right is None:
+        return planned_condition(negated(left.truth))
+    truth = (both if name == "&&" else either)([left.truth, right.truth])
+    if True in left.cases and True in right.cases:
+        return planned_condition(truth)
+    if name == "&&":
+        expression = f"{atom(right.expression)} if {left.truth} else {atom(left.expression)}"
+        return PlannedTerm(expression, truth, left.is_text and right.is_text, if_true=right.if_true or right.expression)
+    expression = f"{atom(left.if_true or left.expression)} if {left.truth} else {atom(right.expression)}"
+    return PlannedTerm(expression, truth, left.is_text and right.is_text)

@@ -1,0 +1,274 @@
+"""Converts the steps of a job. A step is written several times if its matrix jobs need different scripts."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from pistage.core.definition.document.foreign_hints import hint_for_action
+from pistage.core.definition.importers.conversion import (
+    Draft,
+    NotConvertedError,
+    as_items,
+    as_mapping,
+    as_text,
+    both,
+    check_script,
+    escaped,
+    has_command,
+)
+from pistage.core.definition.importers.github_actions import (
+    ACTIONS,
+    DROPPED,
+    ActionStep,
+    JobDraft,
+    inputs_of,
+    script_for,
+)
+from pistage.core.definition.importers.github_contexts import converted_script
+from pistage.core.definition.importers.github_expressions import (
+    ExpressionScope,
+    KnownTerm,
+    RunningTerm,
+    Term,
+    VariesError,
+    planned_condition,
+)
+from pistage.core.definition.importers.github_syntax import parts_of, tree_of
+from pistage.core.definition.importers.writer import ORIGINAL
+from pistage.core.definition.readers.shells import is_shell
+from pistage.core.plans.compat import is_set_by
+from pistage.core.plans.plan import Compat
+from pistage.core.values.nodes import MapNode, Node, shortened, text_values
+from pistage.value import replace
+
+_KEYS: Final = ("name", "id", "if", "env", "timeout-minutes", "continue-on-error")
+_COPIES_MAX: Final = 20
+_PLAIN: Final = re.compile(r"[\w./:@+,= -]*")  # as a variable it means what its text would
+_OF_STATES: Final = re.compile(r"\b(?:always|cancelled|failure|success)\(", re.IGNORECASE)
+
+
+def add_steps(job: JobDraft, steps: Node) -> None:
+    """Add what stands for each step to the task: nothing, steps, or a `todo`."""
+    for node in as_items(steps):
+        job.conversion.spend(len(job.scripts) + len(job.uploads) + len(job.contexts.env))
+        _add_step(job, node)
+
+
+def _add_step(job: JobDraft, node: Node) -> None:
+    todo: Draft = {ORIGINAL: text_values(node)}
+    named = (node.get(key) for key in ("uses", "name", "run")) if isinstance(node, MapNode) else ()
+    label = next((getattr(one, "text", "") for one in named if one), "step")
+    with job.conversion.attempt(todo, node, label.partition("@")[0]):
+        step = as_mapping(node)
+        action = as_text(step.get("uses")).partition("@")[0].lower()
+        if action in DROPPED:
+            job.conversion.drop(node, f"{action}: {DROPPED[action]}")
+            return
+        as_mapping(step, *_KEYS, *(("uses", "with") if action else ("run", "shell", "working-directory")))
+        job.task["steps"] += _steps_for(job, step)
+        if (name := as_text(step.get("id")).lower()) and action in {"", "actions/cache"}:
+            job.contexts.steps[name] = not action
+        if "GITHUB_ENV" in (script := as_text(step.get("run"))):
+            job.contexts.env_scripts += f"{script}\n"
+    if "todo" in todo:
+        job.task["steps"].append(todo)
+
+
+def _steps_for(job: JobDraft, node: MapNode) -> list[Draft]:
+    """A script reads `env.NAME` from its variable. Where the declared value is needed, a step checks that it holds."""
+    pasted = re.findall(r"\benv\.([\w-]+)", as_text(node.get("run")).lower())
+    if node.get("run") and all(_PLAIN.fullmatch(job.contexts.env.get(name, ("", ""))[1]) for name in pasted):
+        with suppress(NotConvertedError):
+            return _copies(job, node, job.scope.jobs, _COPIES_MAX)
+    job.contexts.assumed = assumed = dict[str, None]()
+    try:
+        steps = _copies(job, node, job.scope.jobs, _COPIES_MAX)
+        return [*(_check_of(job, name) for name in list(assumed)), *steps]
+    finally:
+        job.contexts.assumed = None
+
+
+def _check_of(job: JobDraft, name: str) -> Draft:
+    scope = replace(job.scope, step={"name": f"Check that {shortened(name, 70)} has its declared value"})
+    said = f"a script changed {name} through $GITHUB_ENV: edit what this task has in place of env.{name}"
+    declared = scope.word(scope.evaluate(("name", "env", name.lower())))
+    return scope.step | {"run": escaped(f'[ "${{{name}-}}" = "{declared}" ] || {{ echo \'{said}\' >&2; exit 1; }}')}
+
+
+def condition_in(node: Node | None, scope: ExpressionScope) -> tuple[str, Term]:
+    """An `if` as `success`, `failure` or `always`, and what else has to hold."""
+    source = as_text(node)
+    parts = parts_of(source) if "${{" in source else [tree_of(source.strip() or "true")]
+    if len(parts) != 1 or isinstance(tree := parts[0], str):
+        raise NotConvertedError("the condition has text outside of ${{ }}, so it is always true: write 'when' anew")
+    term = scope.evaluate(tree)
+    if node is None or not _OF_STATES.search(re.sub("'[^']*'", "", source)):
+        return "success", term
+    terms = [term, *(replace(scope, outcome=one).evaluate(tree) for one in ("failure", "cancelled"))]
+    passed, failed, cancelled = (
+        one.test if isinstance(one, RunningTerm) else scope.planned(one).truth for one in terms
+    )
+    state = "success" if failed == "false" else "always" if passed == failed else "failure"
+    if state == "failure" and passed != "false":
+        raise NotConvertedError("the condition differs after a failure: write two steps, one with when: failure")
+    if state == "success" and cancelled != "false":
+        raise NotConvertedError("only when: always runs after a cancellation, and it runs in every case")
+    if cancelled != (passed if state == "always" else "false"):
+        does = "also runs" if state == "always" else "does not run"
+        scope.conversion.change(node, f"'{shortened(source)}' became '{state}', which {does} after a cancellation")
+    return state, terms[state == "failure"]
+
+
+def minutes_in(node: Node | None, scope: ExpressionScope) -> str | None:
+    """`timeout-minutes` as a duration."""
+    return None if node is None else f"{scope.text(as_text(node))}m"
+
+
+def _copies(job: JobDraft, node: MapNode, jobs: Sequence[int], most: int) -> list[Draft]:
+    try:
+        return _converted(job, node, jobs)
+    except VariesError as error:
+        groups = {text: [job for job in error.texts if error.texts[job] == text] for text in set(error.texts.values())}
+        if len(groups) > most:
+            raise
+        return [step for some in sorted(groups.values()) for step in _copies(job, node, some, most // len(groups))]
+
+
+def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]:
+    env = {name: as_text(value) for name, value in as_mapping(node.get("env")).entries.items()}
+    contexts = replace(job.contexts, at=node, env={one[0].lower(): one for one in env.items()}, of_job=job.contexts)
+    scope = replace(job.scope, jobs=jobs, step={}, look_up=contexts.look_up)
+    state, term = condition_in(node.get("if"), scope)
+    if isinstance(term, KnownTerm):
+        scope = replace(scope, jobs=scope.jobs_with(term))
+        term = planned_condition("true" if scope.jobs else "false")
+    truth = "" if isinstance(term, RunningTerm) else scope.planned(term).truth
+    if truth == "false":
+        if len(jobs) == len(job.scope.jobs):
+            job.conversion.drop(node, f"a step with 'if: {shortened(as_text(node.get('if')))}': it never runs on Linux")
+        return []
+    if node.get("uses") is None:
+        script, lines = _own_script(job, node, scope, env)
+    elif not (script := _of_action(job, node, scope, state, is_certain=truth == "true")):
+        for key in node.entries.keys() & {"env", "timeout-minutes", "continue-on-error"}:
+            job.conversion.drop(node, f"'{key}' of an action that became a key of its task: nothing runs for it")
+        return []
+    else:
+        lines = []
+    step = scope.step
+    when = both([scope.rows.condition(scope.jobs, job.scope.jobs), truth or "true"])
+    guards = [] if state == "success" or when == "true" else [f'[ "{scope.word(planned_condition(when))}" = true ]']
+    exports = _exports(env, replace(scope, look_up=job.contexts.look_up))
+    if isinstance(term, RunningTerm):
+        if not (step.get("shell") or job.task.get("shell") or "bash").startswith("bash"):
+            raise NotConvertedError("a condition with values of earlier steps needs bash: test it in the script")
+        guards.append(f"(shopt -s nocasematch; {scope.test(term)})")
+    lines = [*exports, *(f"{one} || exit 0" for one in guards), *lines]
+    step["run"] = escaped("".join(f"{line}\n" for line in lines) + script)
+    step["when"] = state if state != "success" else None if when == "true" else when
+    step["timeout"] = minutes_in(node.get("timeout-minutes"), scope)
+    step["may_fail"] = scope.text(as_text(node.get("continue-on-error"))) == "true" or None
+    step["name"] = _name_of(node, scope)
+    _note_script(job, step, script, is_own=node.get("uses") is None)
+    return [step]
+
+
+def _exports(env: dict[str, str], of_job: ExpressionScope) -> list[str]:
+    """Set the `env` of a step. Its expressions see the variables of the job, and none of its own."""
+    lines = {name: of_job.set_variable(name, text) for name, text in env.items()}
+    exported = " ".join(filter(None, lines.values()))
+    if hidden := [name for name in re.findall(r"\$\{(\w+):?-", exported) if lines.get(name) == ""]:
+        raise NotConvertedError(f"'env' both reads and replaces {shortened(hidden[0])}: let the script do that")
+    return [f"export {exported}"] if exported else []
+
+
+def _name_of(node: MapNode, scope: ExpressionScope) -> str | None:
+    """Names have no templates. A script whose first line was added keeps its own first line as its name."""
+    name = as_text(node.get("name")) or as_text(node.get("uses")).partition("@")[0].rpartition("/")[2]
+    first = as_text(node.get("run")).strip().partition("\n")[0]
+    name = name or ("" if scope.step["run"].strip().startswith(first) else first)
+    with suppress(NotConvertedError):
+        name = replace(scope, step={}).text(name)
+    name = re.sub(r"\$\{\{(?:[^{}]*matrix\.([\w-]+) *|.{0,500}?)\}\}", lambda found: (found[1] or "…").upper(), name)
+    return shortened("".join(char for char in name if char.isprintable()), 100) or None
+
+
+def _of_action(job: JobDraft, node: MapNode, scope: ExpressionScope, state: str, *, is_certain: bool) -> str:
+    name, _, version = (uses := as_text(node.get("uses"))).partition("@")
+    if name.lower() not in ACTIONS:
+        raise NotConvertedError(f"actions are not run: {hint_for_action(uses) or 'write its commands as run'}")
+    given = inputs_of(as_mapping(node.get("with")))
+    step = ActionStep(
+        job=job,
+        scope=scope,
+        at=node,
+        name=name.lower(),
+        version=version,
+        given=given,
+        state=state,
+        is_certain=is_certain,
+    )
+    return converted_script(script_for(step), scope)
+
+
+def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[str, str]) -> tuple[str, list[str]]:
+    """The script, and the lines that have to come before it."""
+    if not (source := as_text(node.get("run"))).strip():
+        raise NotConvertedError("a step needs 'run' or 'uses'")
+    shell = scope.text(as_text(node.get("shell")) or job.defaults.get("shell", ""))
+    if shell == "python":
+        source = f"python - <<'END_OF_PYTHON'\n{source.rstrip()}\nEND_OF_PYTHON\n"
+    elif shell and not is_shell(shell.split()[0] if shell.strip() else ""):
+        raise NotConvertedError(f"write the code for '{shortened(shell)}' as 'script', with 'language'")
+    elif shell:  # a command with {0} has no options but its own
+        scope.step["shell"] = re.sub(r"^(\S+) \{0\}$", r"\1 +e", shell).removesuffix(" {0}")
+    script = converted_script(source, scope)
+    _check(script, {*env, *job.contexts.env})
+    # A value that is handed on replaces that of its writer's `env`, and no other.
+    writes = re.findall(r"\b(\w{1,99})(?:=|<<)", source) if "GITHUB_ENV" in source else ()
+    if twice := [name for name in writes if name in env and name.lower() in job.contexts.env]:
+        raise NotConvertedError(f"the job, this step and $GITHUB_ENV all set {twice[0]}: rename that of the step")
+    if name := as_text(node.get("id")):
+        scope.step.setdefault("env", {})["GITHUB_ACTION"] = name
+    directory = as_text(node.get("working-directory")) or job.defaults.get("working-directory", "")
+    term = scope.term(directory)
+    path = scope.text(directory) if scope.is_constant(term) else None
+    top = posixpath.normpath(path or ".").removeprefix("/workspace/").partition("/")[0]
+    # A `workdir` is made before the first step, which an earlier `mkdir` would not expect.
+    if path is None or ".." in path or (top != "." and any(top in one for one in job.scripts)):
+        return script, [f'cd "{scope.word(term)}" || exit']
+    scope.step["workdir"] = None if top == "." else escaped(path)
+    return script, []
+
+
+def _check(script: str, variables: set[str]) -> None:
+    check_script(script)
+    if has_command(script, "gh|git push"):
+        raise NotConvertedError(
+            "steps have no token for GitHub: give this one a secret, and the programs that it needs"
+        )
+    if found := re.search(r"::(?:set-output|set-env|add-path|add-mask|save-state)\b", script):
+        raise NotConvertedError(f"{found[0]} has no effect: use $GITHUB_OUTPUT, $GITHUB_ENV or 'secrets'")
+    known = {name.upper() for name in variables} | set(re.findall(r"\b([A-Z_]+)=", script))
+    for name in re.findall(r"\$\{?((?:GITHUB|RUNNER|ACTIONS)_\w+)", script):
+        if name not in known and not is_set_by(Compat.GITHUB, name):
+            raise NotConvertedError(f"${shortened(name)} is not set here: give it a value in 'env' or 'secrets'")
+
+
+def _note_script(job: JobDraft, step: Draft, script: str, *, is_own: bool) -> None:
+    """Give the step the cache that waits for one, and tell of artifacts that it could still change."""
+    job.scripts.append(script)
+    if not is_own:
+        return
+    job.contexts.has_own_script = True
+    if job.cache is not None and step.get("workdir"):  # its paths are relative to that
+        for key in job.cache.keys() & {"paths", "files"}:
+            job.cache[key] = [one if one[0] in "~/{" else f"/workspace/{one}" for one in job.cache[key]]
+    step["cache"], job.cache = job.cache, None
+    for upload in (one for one in job.uploads if one.job == job.name):
+        upload.problem = "later steps of its job could change it"
+        job.conversion.change(upload.at, f"the artifact '{upload.name}' is uploaded after the last step of its task")

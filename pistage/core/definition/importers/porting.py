@@ -1,0 +1,79 @@
+"""Lists all that a pipeline of another tool has to change.
+
+The rules of each tool report its keys, and make a draft: the definition that the file is once these hints are followed.
+The draft is then checked as any definition, so that the first list has what a second one would.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.document.foreign_expressions import EXPRESSION
+from pistage.core.definition.document.unknown_keys import explain_unknown_key
+from pistage.core.definition.importers import dagu, github, gitlab, woodpecker
+from pistage.core.definition.importers.conversion import as_mapping
+from pistage.core.definition.importers.documents import OtherTool, work_key_of
+from pistage.core.definition.importers.interpolation import check_texts
+from pistage.core.definition.importers.rules import Entries, ForeignKey, map_node, ported, text_node, with_entries
+from pistage.core.definition.keys.levels import DEFINITION, HOMES
+from pistage.core.definition.templates.template import is_template
+from pistage.core.values.nodes import ListNode, MapNode, Node
+from pistage.value import replace
+
+#: Keys whose texts must be there for the rest of their step to be checked.
+_NEEDED: Final = frozenset({"run", "script", "command", "entrypoint", "image", "name", "description"})
+_LISTED_TASKS: Final = "write tasks: {build: {run: make}}; in pipeline JSON the list is called 'pipelineTasks'"
+
+
+def draft_of(root: MapNode, tool: OtherTool, report: DocumentReport) -> MapNode:
+    """The definition that a document of the tool is after the changes that are reported; empty if it is imported."""
+    if tool in {OtherTool.GITHUB, OtherTool.GITLAB}:
+        return as_mapping(
+            (github.ported_workflow if tool is OtherTool.GITHUB else gitlab.ported_pipeline)(root, report)
+        )
+    if tool is OtherTool.DAGU and root.get("retry") is None:  # the others get an `on`, which has no retries
+        at = root.keys[work_key_of(root) or next(iter(root.entries))]
+        report.warn(at, "no-retry", "a task that fails is tried once more here", "write retry: 0 in the pipeline")
+    check_texts(root, report, tool)
+    draft = _with_texts_of_here(_PORTS.get(tool, _ported_work)(root, report))
+    assert isinstance(draft, MapNode), "a mapping stays one"
+    if draft.get("name") is None:
+        report.error(root, "no-name", "there is no 'name'", "begin with 'name: …'")
+        return with_entries(draft, {"name": text_node(root, "draft")})
+    return draft
+
+
+def _ported_work(root: MapNode, report: DocumentReport) -> Node:
+    """Of a tool that has no rules, only the work gets another place."""
+
+    def work(key: ForeignKey) -> Entries:
+        said = explain_unknown_key(key.at.text, DEFINITION, homes=HOMES)
+        message = "'tasks' must be a mapping of tasks by name, not a list" if key.at.text == "tasks" else said.message
+        report.error(key.at, "no-dialect", message, _LISTED_TASKS if key.at.text == "tasks" else said.hint)
+        return {"uses": map_node(key.value, {"main": key.value}) if isinstance(key.value, ListNode) else key.value}
+
+    return ported(root, {work_key_of(root) or "": work}, report)
+
+
+def _with_texts_of_here(node: Node, key: str = "") -> Node:
+    """The node with templates for expressions. What `check_texts` has reported otherwise is not checked again."""
+    if isinstance(node, MapNode):
+        return replace(node, entries={name: _with_texts_of_here(item, name) for name, item in node.entries.items()})
+    if isinstance(node, ListNode):
+        return replace(node, items=tuple(_with_texts_of_here(item, key) for item in node.items))
+    if key == "when" or ("$" not in node.text and not is_template(node.text)):
+        return node
+    rest = EXPRESSION.sub("", node.text)
+    text = None if "$" in rest or is_template(rest) else github.as_template(node.text)
+    if key in _NEEDED and (key != "image" or text is None):
+        return replace(node, text="x" if key == "image" else re.sub(r"\{(?=[{%])", "", EXPRESSION.sub("x", node.text)))
+    return replace(node, text="<…>", is_unknown=True) if text is None else replace(node, text=text)
+
+
+_PORTS: Final[Mapping[OtherTool, Callable[[MapNode, DocumentReport], Node]]] = {
+    OtherTool.WOODPECKER: woodpecker.ported_workflow,
+    OtherTool.DAGU: dagu.ported_dag,
+}

@@ -1,0 +1,31 @@
+"""Checks the agents that tasks choose late, where tasks share volumes or networks and so must share the agent, too."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.templates.runtime_expressions import MATRIX, paths_read_by
+from pistage.core.plans.plan import Task
+from pistage.core.plans.runtime_expressions import LateKind, LateValue
+from pistage.core.values.nodes import SourcePosition, shortened
+
+
+def check_late_agents(
+    tasks: Sequence[Task], gangs: Mapping[str, str], report: DocumentReport, at: SourcePosition
+) -> None:
+    """Refuse late agents that differ in a gang: the first of its tasks binds the others to its own agent."""
+    chosen: dict[str, list[LateValue]] = {}
+    for task in tasks:
+        if (gang := gangs.get(task.name)) is None or task.skip_reason is not None:
+            continue
+        own = [one for one in task.late if one.kind is LateKind.AGENT]
+        name = shortened(task.name, 40)
+        if own != chosen.setdefault(gang, own):
+            message = f"'{name}' shares volumes or networks with tasks that choose their agent in another way"
+            hint = "the first task binds all of them to its agent: give each the same 'agent'"
+            report.error(at, "late-value", message, hint)
+        elif any(path[0] == MATRIX for one in own for path in paths_read_by(one.text)):
+            message = f"the matrix jobs of '{name}' share volumes or networks, and choose different agents"
+            hint = "the first matrix job binds all of them to its agent: remove '.matrix' from 'agent'"
+            report.error(at, "late-value", message, hint)

@@ -1,0 +1,283 @@
+"""Checks the parameters given to a run, or in a `with` beside a `dep`, against the inputs of the definition.
+
+A definition without `inputs` accepts everything. Faults are reported at the place where the value was given. The value
+of such an input then counts as not known yet, so that one mistake causes one finding.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from pistage.core import limits
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.inputs import Input, InputFault, Inputs, chars_in, check_inputs
+from pistage.core.definition.inputs.checking import WRONG
+from pistage.core.definition.inputs.declaration import InputType
+from pistage.core.definition.readers.runtime_expressions import FUEL_PER_CHAR, as_input
+from pistage.core.definition.templates.rendering import Renderer
+from pistage.core.definition.templates.runtime_expressions import LateString
+from pistage.core.definition.templates.schedule_values import schedule_parameter
+from pistage.core.definition.templates.scope import Scope, ScopedParameter
+from pistage.core.definition.templates.secret_values import FROM_SECRET, SecretText, with_stored_secrets
+from pistage.core.definition.templates.taint import texts_in
+from pistage.core.definition.templates.template import has_template
+from pistage.core.definition.templates.values import Fuel, TemplateError, Value, value_of
+from pistage.core.values.nodes import ListNode, MapNode, Node, Path, SourcePosition, is_null, shortened
+from pistage.value import replace
+
+_GIVEN = Path() / "with"
+_STORED = f"{{{FROM_SECRET}: NAME}}"
+
+
+def admit_to_run(inputs: Inputs | None, given: Scope, report: DocumentReport, renderer: Renderer) -> Scope:
+    """The scope of the root document: the given values, converted to the types of its inputs, and defaults.
+
+    In lint, where no parameters are given, required inputs are added to the parameters needed.
+    """
+    if inputs is None:
+        return given
+    declared = inputs.entries
+
+    def tell(fault: InputFault) -> None:
+        name = str(fault.at[0]) if fault.at else ""
+        near = declared[name].place if name in declared else inputs.place
+        report.error(SourcePosition(line=near.line, column=near.column, path=_path(_GIVEN, fault)), *_finding_of(fault))
+
+    needed = [] if renderer.is_strict else [one for one in declared.values() if one.is_required]
+    renderer.needed.update(dict.fromkeys(one.name for one in needed))
+    if dates := [one.name for one in needed if one.domain.type is InputType.DATE and one.name not in given.entries]:
+        renderer.is_dated = True  # lint repeats its check with a sample date, which these inputs then have too
+        if renderer.time is not None:
+            given = given.with_entries(dict.fromkeys(dates, schedule_parameter(renderer.time, "date")))
+    given = _with_times(inputs, given, renderer)
+    admitted = _admitted(inputs, given, renderer.fuel, tell, origin="default of the input", later=needed)
+    if renderer.keeps_parameters:
+        why = ", and what a schedule gives is stored where others can read it"
+        _refuse_plain_secrets(inputs, given, tell, why, f"store it by `pistage secret set NAME`, and give {_STORED}")
+    options = {
+        name: tuple(text for text in one.domain.options if isinstance(text, str)) for name, one in declared.items()
+    }
+    open_names = frozenset(name for name, one in declared.items() if _takes_any_text(one))
+    return _with_hidden_secrets(inputs, replace(admitted, options=options, open_names=open_names))
+
+
+def with_text_inputs(inputs: Inputs | None, admitted: Scope, *, is_manual: bool) -> Scope:
+    """The root scope of a commit's file, which knows the free text that a starter gave, or may give if it `is_manual`.
+
+    So a file that misuses such an input fails at its first push, and not at its first release.
+    """
+    declared = {} if inputs is None else inputs.entries
+    names = frozenset(name for name, one in declared.items() if is_manual and one.domain.is_free_text)
+    entries = {name: replace(one, input_text=name) if name in names else one for name, one in admitted.entries.items()}
+    return replace(admitted, entries=entries, text_inputs=names, has_given_text=bool(_given_texts(inputs, admitted)))
+
+
+def refuse_added_lines(inputs: Inputs | None, admitted: Scope, report: DocumentReport) -> None:
+    """For a run with `compat: github`, whose scripts write NAME=$TEXT to $GITHUB_ENV: a further line sets any variable.
+
+    The `echo` of some shells makes a line break of a backslash and what follows it.
+    """
+    for name, value in _given_texts(inputs, admitted).items():
+        if any("\n" in text or "\\" in text for text in texts_in(value)):
+            message = f"the input '{shortened(name)}' has a line break or a backslash, and could add to $GITHUB_ENV"
+            hint = "give one line without backslashes: the pipeline has compat: github"
+            report.error(SourcePosition(path=_GIVEN / name), "free-text", message, hint)
+
+
+def _given_texts(inputs: Inputs | None, admitted: Scope) -> dict[str, Value]:
+    """The free texts that a starter has chosen. A default is the author's."""
+    defaults = {} if inputs is None else {name: one.default for name, one in inputs.entries.items()}
+    return {
+        name: one.value for name, one in admitted.entries.items() if one.input_text and one.value != defaults.get(name)
+    }
+
+
+def _with_times(inputs: Inputs, given: Scope, renderer: Renderer) -> Scope:
+    """The scope with the defaults that are a part of the logical date. They are checked like given values."""
+    dated = [one for one in inputs.entries.values() if one.of_schedule and one.name not in given.entries]
+    return given.with_entries(
+        {
+            one.name: schedule_parameter(
+                renderer.time, one.of_schedule, days=one.days_added, is_date=one.domain.type is InputType.DATE
+            )
+            for one in dated
+        }
+    )
+
+
+def _takes_any_text(declared: Input) -> bool:
+    domain = declared.domain.items or declared.domain
+    return domain.is_free_text and domain.pattern is None and not declared.is_secret
+
+
+def admit_to_action(
+    inputs: Inputs | None,
+    given: Scope,
+    renderer: Renderer,
+    report: DocumentReport,
+    *,
+    name: str,
+    with_: Node | None,
+    dep: Node,
+) -> Scope:
+    """The scope of the action `name`, which `dep` uses. `given` has the values of `with_`, which stands beside it."""
+    if inputs is None:
+        return given
+
+    def tell(fault: InputFault) -> None:
+        at = _place_in(with_, fault) if with_ is not None else dep
+        if not (given.is_skipped and fault.code == WRONG and has_template(at)):
+            report.error(at, *_finding_of(fault))
+
+    whose = f" of the action '{shortened(name, 40)}'"
+    _refuse_plain_secrets(inputs, given, tell, f"{whose}, and everybody who sees a run could read the value here")
+    given = _with_times(inputs, given, renderer)
+    admitted = _admitted(inputs, given, renderer.fuel, tell, origin=f"default of the input{whose}", whose=whose)
+    return _with_hidden_secrets(inputs, admitted)
+
+
+def _refuse_plain_secrets(
+    inputs: Inputs,
+    given: Scope,
+    tell: Callable[[InputFault], None],
+    why: str,
+    hint: str = f"write {_STORED} for a stored secret, or take it from a secret input",
+) -> None:
+    """Refuse values of secret inputs that stand where they can be read."""
+    for name, one in inputs.entries.items():
+        entry = given.entries.get(name)
+        if one.is_secret and entry and not entry.is_unknown and not isinstance(entry.value, SecretText):
+            message = f"the input '{shortened(name)}' is secret{why}"
+            tell(InputFault((name,), "secret-value", message, hint))
+
+
+def _with_hidden_secrets(inputs: Inputs, admitted: Scope) -> Scope:
+    """The scope with the values of secret inputs marked, and of whatever came from a secret."""
+    secret = frozenset(name for name, one in inputs.entries.items() if one.is_secret)
+    if not secret:
+        return admitted
+    entries = {
+        name: replace(entry, value=SecretText(entry.value))
+        if name in secret and isinstance(entry.value, str) and not isinstance(entry.value, SecretText | LateString)
+        else entry
+        for name, entry in admitted.entries.items()
+    }
+    return replace(admitted, entries=entries, secret=secret)
+
+
+def check_scheduled(inputs: Inputs | None, node: Node | None, report: DocumentReport, renderer: Renderer) -> None:
+    """Check the `with` of each schedule against the inputs. Others may still be given when the schedule is set."""
+    if inputs is None:
+        return
+    for item in node.items if isinstance(node, ListNode) else (node,):
+        with_ = item.get("with") if isinstance(item, MapNode) else None
+        if not isinstance(with_, MapNode):
+            continue
+
+        def tell(fault: InputFault, with_: MapNode = with_) -> None:
+            report.error(_place_in(with_, fault), *_finding_of(fault))
+
+        said = {name: value for name, value in with_.entries.items() if not is_null(value)}
+        values = {name: with_stored_secrets(value_of(value)) for name, value in said.items()}
+        given = Scope({name: ScopedParameter(value, "with of the schedule") for name, value in values.items()})
+        _refuse_plain_secrets(inputs, given, tell, ", and everybody who sees the pipeline could read the value here")
+        known = {name: value for name, value in values.items() if not isinstance(value, SecretText)}
+        _valid_values(inputs, known, {*inputs.entries, *values}, renderer.fuel, tell)
+
+
+def _admitted(
+    inputs: Inputs,
+    given: Scope,
+    fuel: Fuel,
+    tell: Callable[[InputFault], None],
+    *,
+    origin: str,
+    whose: str = "",
+    later: list[Input] | None = None,
+) -> Scope:
+    late = {name for name, entry in given.entries.items() if isinstance(entry.value, LateString)}
+    late |= {
+        name
+        for name, entry in given.entries.items()
+        if isinstance(entry.value, SecretText) and not entry.value.is_value
+    }
+    coming = {name for name, entry in given.entries.items() if entry.is_unknown} | {one.name for one in later or ()}
+    coming |= late
+    known = {name: entry.value for name, entry in given.entries.items() if not entry.is_unknown and name not in late}
+    values = _valid_values(inputs, known, coming, fuel, tell, whose=whose)
+    entries: dict[str, ScopedParameter] = {}
+    for name, one in inputs.entries.items():
+        was_given = given.entries.get(name)
+        if name in values:
+            entries[name] = (
+                replace(was_given, value=values[name]) if was_given else ScopedParameter(values[name], origin)
+            )
+            if values[name] == one.default or (one.domain.items or one.domain).options:  # the author chose it
+                entries[name] = replace(entries[name], foreign=())
+            elif not _takes_any_text(one):
+                foreign = tuple(replace(text, is_restricted=True) for text in entries[name].foreign)
+                entries[name] = replace(entries[name], foreign=foreign)
+        elif was_given is not None and isinstance(was_given.value, LateString):
+            label = f"the input '{shortened(name)}'{whose}"
+            entries[name] = replace(was_given, value=as_input(was_given.value, label, one.declared))
+        elif was_given is not None:
+            entries[name] = was_given if name in late else replace(was_given, is_unknown=True)
+        elif one.is_required or not inputs.is_sound:
+            entries[name] = ScopedParameter("", origin, is_unknown=True)
+        if name in entries and not one.domain.is_free_text:
+            entries[name] = replace(entries[name], input_text="")
+    return replace(given, entries=entries, declared=frozenset(inputs.entries))
+
+
+def _valid_values(
+    inputs: Inputs,
+    known: Mapping[str, Value],
+    coming: set[str],
+    fuel: Fuel,
+    tell: Callable[[InputFault], None],
+    *,
+    whose: str = "",
+) -> Mapping[str, Value]:
+    """The valid values of inputs, given or default. Every fault is reported with `tell`."""
+    if not inputs.is_sound:
+        return {}
+    try:
+        fuel.burn(FUEL_PER_CHAR * min(_chars_to_match(inputs, known), limits.INPUTS_BYTES_MAX))
+    except TemplateError:
+        message = "matching these values against the patterns of inputs would take too long"
+        tell(InputFault((), "inputs-too-large", message, "give shorter strings, or fewer"))
+        coming, known = coming | known.keys(), {}
+    checked = check_inputs(inputs, known, pending=coming, whose=whose)
+    for fault in checked.faults:
+        tell(fault)
+    return checked.values
+
+
+def _chars_to_match(inputs: Inputs, given: Mapping[str, Value]) -> int:
+    """The length of all texts that patterns will be matched against."""
+    matched = [name for name, one in inputs.entries.items() if one.domain.is_matched and name in given]
+    return sum(chars_in(given[name]) for name in matched)
+
+
+def _finding_of(fault: InputFault) -> tuple[str, str, str]:
+    return fault.code, fault.message, fault.hint
+
+
+def _path(path: Path, fault: InputFault) -> Path:
+    for part in fault.at:
+        path /= part
+    return path
+
+
+def _place_in(node: Node, fault: InputFault) -> Node:
+    """The place of the faulty value, as exactly as the document has it; for an unknown name that of its key."""
+    for part in fault.at:
+        if isinstance(node, MapNode) and isinstance(part, str) and part in node.entries:
+            if fault.code == "unknown-input":
+                return node.keys[part]
+            node = node.entries[part]
+        elif isinstance(node, ListNode) and isinstance(part, int) and part < len(node.items):
+            node = node.items[part]
+        else:
+            break
+    return node

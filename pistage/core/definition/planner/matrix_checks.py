@@ -1,0 +1,74 @@
+"""Checks the legs of matrices as far as they are known before the run, which makes them only when they are due."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import accumulate
+from math import prod
+
+from pistage.core import limits
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.planner.runtime_expressions import ResolutionError, resolved
+from pistage.core.definition.readers.matrix import COMBINATIONS_MAX, legs_of
+from pistage.core.definition.templates.runtime_expressions import NEEDS, paths_read_by
+from pistage.core.plans.plan import Task, When
+from pistage.core.plans.runtime_expressions import LateKind, Matrix
+from pistage.core.values.nodes import SourcePosition, shortened
+from pistage.core.values.parameters import loads
+
+
+def check_legs(
+    tasks: Sequence[Task], places: Mapping[str, SourcePosition], report: DocumentReport, *, tries_values: bool
+) -> None:
+    """Report more legs than a matrix or a run can have. `tries_values`: also warn of a leg whose values would fail."""
+    unskipped = (task for task in tasks if task.skip_reason is None)
+    matrices = [
+        (task, task.matrix, late) for task in unskipped if task.matrix and (late := _late_lists(task)) is not None
+    ]
+    most = [_legs_at_most(matrix, late) for _, matrix, late in matrices]
+    if not tries_values and max(most, default=0) <= limits.LEGS_MAX and len(tasks) + sum(most) <= limits.RUN_TASKS_MAX:
+        return
+    total = len(tasks)
+    for (task, matrix, late), work in zip(matrices, accumulate(most), strict=True):
+        at, name = places.get(task.name, SourcePosition()), shortened(task.name, 40)
+        count = legs_of(matrix, late)[1]
+        if count > limits.LEGS_MAX:
+            message = f"the matrix of '{name}' has {count} jobs; at most {limits.LEGS_MAX} are made"
+            report.slip(at, "matrix-too-large", message, "let each matrix job do several of them", effect="")
+        elif _runs_in_any_case(task) and (total := total + count) > limits.RUN_TASKS_MAX:
+            message = f"with the {count} matrix jobs of '{name}' the run has more than {limits.RUN_TASKS_MAX} tasks"
+            report.slip(at, "matrix-too-large", message, "split the work into several runs", effect="")
+            return
+        elif tries_values and work <= 2 * limits.RUN_TASKS_MAX:
+            _try_values(task, at, report)
+        if work > COMBINATIONS_MAX:  # counting takes too long: the run tells of the others
+            return
+
+
+def _late_lists(task: Task) -> dict[str, list[str]] | None:
+    """One item for each list that is known late, the least that gives legs. None if `exclude` may take any away."""
+    assert task.matrix is not None, "only a matrix has lists"
+    names = {one.name for one in task.late if one.kind is LateKind.MATRIX}
+    excluded = [value for row in loads(task.matrix.exclude) for value in row.values()]
+    if (names and excluded) or "" in excluded:  # so lint has a parameter that it does not know
+        return None
+    return {name: [""] for name, _ in task.matrix.lists if name in names}
+
+
+def _legs_at_most(matrix: Matrix, late: Mapping[str, Sequence[str]]) -> int:
+    return prod(len(late.get(name) or loads(text)) for name, text in matrix.lists) + len(loads(matrix.include))
+
+
+def _runs_in_any_case(task: Task) -> bool:
+    has_condition = any(one.kind is LateKind.WHEN and not one.at for one in task.late)
+    return task.when is not When.FAILURE and not has_condition
+
+
+def _try_values(task: Task, at: SourcePosition, report: DocumentReport) -> None:
+    if any(path[0] == NEEDS for one in task.late for path in paths_read_by(one.text)):
+        return
+    try:
+        resolved(task, ())
+    except ResolutionError as error:
+        message = f"'{shortened(task.name, 40)}' would fail before it starts: {error}"
+        report.warn(at, "late-value", message, "give each matrix job such a value, or skip the step by a condition")

@@ -1,0 +1,226 @@
+"""Decides what `paths` skips: only what has passed, in its last run, with the same definition and the same files."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from functools import cache
+from typing import Final
+
+from pistage.core import codec
+from pistage.core.definition.planner.graph import Needs, all_upstream_of, with_needs_past_skipped
+from pistage.core.definition.repository.filters import ChangedFiles, NameFilter
+from pistage.core.definition.templates.runtime_expressions import NEEDS, paths_read_by
+from pistage.core.plans.fingerprints import WHOLE_FILE, Fingerprint
+from pistage.core.plans.plan import Network, Plan, Task, Volume, When
+from pistage.core.plans.runtime_expressions import LateKind, LateValue
+from pistage.core.repositories.commits import Commit
+from pistage.value import Frozen, replace
+
+_SHORT_COMMIT_CHARS: Final = 7
+_DIGEST_BYTES: Final = 16
+_READ_BY_GIT: Final = ("**/.gitattributes", ".gitmodules")  # they shape a checkout
+
+
+class LastResult(Frozen):
+    """The last run in which a task, or a whole file, was to run on a ref. Its files are the same in `commit`."""
+
+    run_id: str
+    title: str  # of the run
+    commit: str
+    definitions: Set[str]
+    has_passed: bool  # it has succeeded, and nobody had a shell in the run
+    was_not_needed: bool = False  # its condition was false while the run went on, and nobody had a shell in the run
+    unsuccessful: Set[str] = frozenset()  # the tasks of the run that have not succeeded, unless they were not needed
+
+
+def fingerprints_of(plan: Plan, paths: Mapping[str, NameFilter]) -> tuple[Fingerprint, ...]:
+    """The fingerprints of the plan of a commit. `paths` are by task, and by `WHOLE_FILE`.
+
+    That of a task covers the tasks whose data it gets, directly or not: it has passed with what these made.
+    """
+    if not paths:
+        return ()
+    flow = DataFlow.of(plan)
+    own = {name: _digest(plan, task, paths.get(name), paths.get(WHOLE_FILE)) for name, task in flow.tasks.items()}
+    found = []
+    for name in (name for name in flow.tasks if name in paths or flow.outputs[name]):
+        sources = sorted(flow.all_sources_of([name]))
+        if name in paths or not paths.keys().isdisjoint(sources):
+            # Earlier releases ignored the files of sources without `paths`, so their results must not match.
+            unfiltered = (f"files of {one}" for one in sources if one not in paths)
+            digest = _hashed(" ".join([*(own[one] for one in (name, *sources)), *unfiltered]))
+            patterns = paths[name].patterns if name in paths else ()
+            found.append(Fingerprint(task=name, definitions=(digest,), paths=patterns))
+    if WHOLE_FILE in paths:
+        found.append(Fingerprint(task=WHOLE_FILE, definitions=(*own.values(),), paths=paths[WHOLE_FILE].patterns))
+    return tuple(found)
+
+
+def commits_to_compare(plan: Plan, results: Mapping[str, LastResult]) -> list[str]:
+    """The commits whose differences from that of the plan `with_skips` needs."""
+    return sorted({last.commit for one in plan.fingerprints if (last := _of_same_definition(one, results))})
+
+
+def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str, Commit]) -> Plan:
+    """The plan with its tasks skipped, and its fingerprints marked, where a last result holds for its commit.
+
+    `since` has the commit of the plan for each of `commits_to_compare`, with the files that differ between the two.
+    A skipped task leaves nothing, so tasks run for those that need their data.
+    """
+    flow, filters = DataFlow.of(plan), {one.task: NameFilter(one.paths) for one in plan.fingerprints if one.paths}
+    holding = _holding(plan, flow, filters, results, since)
+    passed = {name for name in holding.keys() & filters.keys() if holding[name].has_passed}
+    needed = {one.task for one in plan.fingerprints} - holding.keys() - {WHOLE_FILE}
+    taken = (
+        (flow.tasks[source], flow.tasks[name]) for name in flow.tasks.keys() - passed for source in flow.files[name]
+    )
+    needed |= {source.name for source, user in taken if source.name in filters or _may_run_without(user, source)}
+    skipped = {name: holding[name] for name in passed - needed - flow.all_sources_of(needed)}
+    reasons = {one.task: skip_reason_of(one, skipped[one.task]) for one in plan.fingerprints if one.task in skipped}
+    tasks = [replace(one, skip_reason=reasons[one.name]) if one.name in reasons else one for one in plan.tasks]
+    marked = (
+        replace(one, relies_on=skipped[one.task].run_id) if one.task in skipped else one for one in plan.fingerprints
+    )
+    return replace(plan, tasks=with_needs_past_skipped(tasks), fingerprints=tuple(marked))
+
+
+def skip_reason_of(fingerprint: Fingerprint, last: LastResult) -> str:
+    """Why something is skipped, with the run that this relies on."""
+    return f"no changed file fits {NameFilter(fingerprint.paths)} since it passed in {last.title}"
+
+
+def _holding(
+    plan: Plan,
+    flow: DataFlow,
+    filters: Mapping[str, NameFilter],
+    results: Mapping[str, LastResult],
+    since: Mapping[str, Commit],
+) -> dict[str, LastResult]:
+    """The last results that are no failures, with the same definition and files, also in their sources of data."""
+    changes = {commit: ChangedFiles(one) for commit, one in since.items()}
+
+    @cache
+    def is_unchanged(commit: str, name: str) -> bool:
+        files = filters[name] if name in filters else _files_without_paths(flow.tasks[name])
+        return changes[commit].reason_to_skip(files) is not None
+
+    def compared_for(name: str) -> frozenset[str]:
+        """A task without `paths` runs in any case, so only the files of its sources count."""
+        return flow.all_sources_of({name} - {WHOLE_FILE}) | ({name} & filters.keys())
+
+    def required_for(name: str) -> frozenset[str]:
+        """Return the tasks that must have succeeded too. With `may_fail` or `when: always`, a result outlasts them."""
+        if name == WHOLE_FILE:
+            return flow.all_sources_of(flow.tasks) | {task.name for task in flow.tasks.values() if task.deploys}
+        return flow.all_sources_of({name})
+
+    return {
+        one.task: last
+        for one in plan.fingerprints
+        if (last := _of_same_definition(one, results))
+        and last.unsuccessful.isdisjoint(required_for(one.task))
+        and all(is_unchanged(last.commit, name) for name in sorted(compared_for(one.task)))
+    }
+
+
+def _files_without_paths(task: Task) -> NameFilter:
+    """Return the files that a task without `paths` may read: those of its `reuse.paths`, else the whole commit."""
+    return NameFilter() if task.reuse is None else NameFilter((*task.reuse.paths, *_READ_BY_GIT))
+
+
+def _of_same_definition(fingerprint: Fingerprint, results: Mapping[str, LastResult]) -> LastResult | None:
+    """The last result, unless it is a failure or of another definition. That of a file may have had further tasks."""
+    last = results.get(fingerprint.task)
+    is_good = last is not None and (last.has_passed or last.was_not_needed)
+    return last if last is not None and is_good and last.definitions >= set(fingerprint.definitions) else None
+
+
+def _digest(plan: Plan, task: Task, *paths: NameFilter | None) -> str:
+    """The id of the commit is left out: a task that names an image after it would otherwise never be skipped."""
+    assert plan.git is not None, "only the plan of a commit has paths"
+    commit = plan.git.commit
+    definition = (
+        codec.to_json(Task, replace(task, gang=None)),
+        *(codec.to_json(Volume, one) for one in plan.volumes if one.name in volumes_of(task)),
+        *(codec.to_json(Network, one) for one in plan.networks if _joins(task, one.name)),
+        codec.canonical_json([one and one.patterns for one in paths]),
+    )
+    return _hashed(
+        re.sub(
+            f"{re.escape(commit[:_SHORT_COMMIT_CHARS])}[0-9a-f]*",
+            lambda found: f"\0{len(found[0])}\0" if commit.startswith(found[0]) else found[0],
+            "\n".join(definition),
+        )
+    )
+
+
+def _hashed(text: str) -> str:
+    return hashlib.blake2b(text.encode(errors="replace"), digest_size=_DIGEST_BYTES).hexdigest()
+
+
+def _joins(task: Task, network: str) -> bool:
+    return any(one.network == network for context in task.contexts for one in context.networks)
+
+
+class DataFlow(Frozen):
+    """Among the `tasks` that the plan does not skip. Outputs have defaults for a skipped task; files have none."""
+
+    tasks: Mapping[str, Task]
+    files: Needs
+    outputs: Needs
+    sources: Needs  # both
+
+    @staticmethod
+    def of(plan: Plan) -> DataFlow:
+        tasks = {task.name: task for task in plan.tasks if task.skip_reason is None}
+        files = {name: tuple(_files_from(task, tasks, plan.volumes)) for name, task in tasks.items()}
+        outputs = {name: tuple(_read_by(task.late) & tasks.keys()) for name, task in tasks.items()}
+        sources = {name: (*files[name], *outputs[name]) for name in tasks}
+        return DataFlow(tasks=tasks, files=files, outputs=outputs, sources=sources)
+
+    def all_sources_of(self, names: Iterable[str]) -> frozenset[str]:
+        """The tasks whose data these get, directly or indirectly."""
+        return all_upstream_of(names, self.sources)
+
+
+def volumes_of(task: Task) -> set[str]:
+    """The names of the volumes that a task mounts."""
+    return {mount.source for one in task.containers for mount in one.mounts if mount.kind == "volume"}
+
+
+def _files_from(task: Task, tasks: Mapping[str, Task], volumes: Sequence[Volume]) -> Iterator[str]:
+    """The tasks whose artifacts it begins with, or whose volumes it goes on with, whenever its run reaches it."""
+    names = {one.task for one in task.files}
+    for volume in volumes_of(task) - {one.name for one in volumes if one.is_external}:
+        names.update(_last_with(volume, task, tasks))
+    asked = _read_by([one for one in task.late if one.kind is LateKind.WHEN and not one.at])  # it asks whether they ran
+    yield from () if task.when is When.FAILURE else (names - asked) & tasks.keys()
+
+
+def _last_with(volume: str, task: Task, tasks: Mapping[str, Task]) -> Iterator[str]:
+    """The nearest tasks before this one that mount the volume."""
+    seen, waiting = set(task.needs), list(task.needs)
+    while waiting:
+        before = tasks.get(waiting.pop())
+        if before is not None and volume in volumes_of(before):
+            yield before.name
+        elif before is not None:
+            waiting += (new := set(before.needs) - seen)
+            seen |= new
+
+
+def _may_run_without(task: Task, source: Task) -> bool:
+    """Return whether a default output can skip `source` while `task` still runs."""
+    selectors = _selectors_of(source)
+    return bool(selectors) and not selectors <= _selectors_of(task)
+
+
+def _selectors_of(task: Task) -> set[str]:
+    """Return the tasks whose outputs decide whether a task runs, or which matrix jobs it has."""
+    return _read_by([one for one in task.late if one.kind in {LateKind.WHEN, LateKind.MATRIX} and not one.at])
+
+
+def _read_by(late: Sequence[LateValue]) -> set[str]:
+    return {path[1] for one in late for path in paths_read_by(one.text) if path[0] == NEEDS}

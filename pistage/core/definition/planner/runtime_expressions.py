@@ -1,0 +1,216 @@
+"""Evaluates the late values of a task, once everything that it needs has ended."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import filterfalse
+
+from pistage.core import limits
+from pistage.core.definition.document.units import constraint_of, constraints_in, is_label_value
+from pistage.core.definition.readers.artifacts_and_caches import problem_of_key
+from pistage.core.definition.readers.images import can_be_image
+from pistage.core.definition.readers.matrix import fits_matrix, legs_of, problem_of_labels
+from pistage.core.definition.readers.outputs import with_defaults
+from pistage.core.definition.readers.runtime_expressions import LateEvaluation
+from pistage.core.definition.templates.runtime_expressions import MATRIX, paths_read_by
+from pistage.core.definition.templates.values import Fuel, TemplateError, Value, is_truthy, json_of, text_of
+from pistage.core.model import State
+from pistage.core.paths.patterns import PathPatternError, clean_pattern
+from pistage.core.plans.env_vars import bytes_of
+from pistage.core.plans.plan import Constraint, Task
+from pistage.core.plans.runtime_expressions import LateKind, LateValue, Matrix, Output
+from pistage.core.plans.service_steps import is_service_step
+from pistage.core.values.nodes import shortened
+from pistage.core.values.parameters import loads
+from pistage.core.values.text import strip_invisible
+from pistage.value import Frozen, replace
+
+
+class NeededTask(Frozen):
+    """A task that another needs: how it ended, and the JSON of the outputs that it left."""
+
+    name: str
+    state: State
+    declared: tuple[Output, ...] = ()
+    outputs: str = ""
+    legs: tuple[EndedLeg, ...] | None = None  # of a matrix, in its order
+
+
+class EndedLeg(Frozen):
+    """A leg of a task that another needs: the JSON of its values and of the outputs that it left."""
+
+    matrix: str
+    state: State
+    outputs: str
+
+
+class ResolvedTask(Frozen):
+    """The late values of a task in the order of its plan, and the constraints among them; or why it is skipped."""
+
+    values: tuple[str, ...] = ()
+    constraints: tuple[Constraint, ...] = ()
+    skip_reason: str | None = None
+    legs: tuple[ResolvedLeg, ...] | None = None  # of a matrix
+
+
+class ResolvedLeg(Frozen):
+    """One leg of a matrix: a short name, its values as JSON, and all that a task has."""
+
+    label: str
+    matrix: str
+    task: ResolvedTask
+    may_fail: bool = False
+
+
+class ResolutionError(Exception):
+    """A late value cannot be made, so the task fails. The message says why."""
+
+
+def resolved(task: Task, needed: Sequence[NeededTask]) -> ResolvedTask:
+    """The late values of `task`; ResolutionError if one of them cannot be made."""
+    evaluation = LateEvaluation({"needs": {one.name: _values_of(one) for one in needed}})
+    if task.matrix is not None:
+        return _with_legs(task, task.matrix, evaluation, needed)
+    return _resolved(task, evaluation, needed)
+
+
+def _values_of(needed: NeededTask) -> Value:
+    """What `.needs.NAME` stands for."""
+    if needed.legs is None:
+        return {"outputs": with_defaults(needed.declared, needed.outputs)}
+    return {
+        "legs": [
+            {"matrix": loads(leg.matrix), "state": leg.state, "outputs": with_defaults(needed.declared, leg.outputs)}
+            for leg in needed.legs
+        ]
+    }
+
+
+def _with_legs(task: Task, matrix: Matrix, evaluation: LateEvaluation, needed: Sequence[NeededTask]) -> ResolvedTask:
+    of_all_legs = [one for one in task.late if not one.at and one.kind is LateKind.WHEN and not _reads_matrix(one)]
+    if reason := _reasons_to_skip(of_all_legs, {}, evaluation, needed).get(""):
+        return ResolvedTask(skip_reason=reason)
+    lists = {one.name: _list(one, evaluation, needed) for one in task.late if one.kind is LateKind.MATRIX}
+    legs, count = legs_of(matrix, lists)
+    if count > limits.LEGS_MAX:
+        raise ResolutionError(f"its matrix has {count} legs; at most {limits.LEGS_MAX} are made")
+    if problem := problem_of_labels(matrix.only, legs):
+        raise ResolutionError(problem)
+    legs = [leg for leg in legs if not matrix.only or leg.label in matrix.only]
+    if not legs:
+        return ResolvedTask(skip_reason="its matrix has no legs")
+    made = []
+    size = 0
+    for leg in legs:
+        own = replace(evaluation, values={**evaluation.values, "matrix": leg.values})
+        resolved_leg = _resolved(task, own, needed)
+        size += sum(len(value) for value in resolved_leg.values)
+        if size > limits.LATE_VALUES_BYTES_MAX:
+            raise ResolutionError(f"the values from other tasks have more than {size} characters in all its legs")
+        text = json_of(leg.values, evaluation.fuel)
+        made.append(ResolvedLeg(label=leg.label, matrix=text, task=resolved_leg, may_fail=leg.may_fail))
+    reasons = [leg.task.skip_reason for leg in made]
+    if None not in reasons:
+        return ResolvedTask(skip_reason=reasons[0])
+    return ResolvedTask(legs=tuple(made))
+
+
+def _list(one: LateValue, evaluation: LateEvaluation, needed: Sequence[NeededTask]) -> Sequence[Value]:
+    value = _evaluated(one, evaluation, needed)
+    if isinstance(value, list) and fits_matrix(one.name, value):
+        return value
+    raise ResolutionError(f"{shortened(one.text.template)} is no list of single values, so it has no legs")
+
+
+def _reads_matrix(one: LateValue) -> bool:
+    return any(path[0] == MATRIX for path in paths_read_by(one.text))
+
+
+def _reasons_to_skip(
+    late: Iterable[LateValue], known: Mapping[str, str], evaluation: LateEvaluation, needed: Sequence[NeededTask]
+) -> dict[str, str]:
+    """Why places are skipped, beside those that are `known` to be; "" is the task. The first false condition counts."""
+    reasons = dict(known)
+    for one in late:
+        is_open = one.kind is LateKind.WHEN and one.at not in reasons and "" not in reasons
+        if is_open and not _holds(_evaluated(one, evaluation, needed)):
+            reasons[one.at] = f"its condition is false: {shortened(one.text.template.strip('{} '))}"
+    return reasons
+
+
+def _resolved(task: Task, evaluation: LateEvaluation, needed: Sequence[NeededTask]) -> ResolvedTask:
+    """Conditions come first: nothing is evaluated that only skipped steps would get."""
+    planned = {step.id: step.skip_reason for step in task.steps() if step.skip_reason is not None}
+    skipped = _reasons_to_skip(task.late, planned, evaluation, needed)
+    if "" in skipped:
+        return ResolvedTask(skip_reason=skipped[""])
+    running = [step for step in task.steps() if step.id not in skipped]
+    contexts, is_shared = {step.context for step in running}, any(step.shares_parameters for step in running)
+    values: list[str] = []
+    constraints: list[Constraint] = []
+    for one in task.late:
+        if one.kind is LateKind.WHEN:
+            values.append(skipped.get(one.at, ""))
+        elif one.kind is LateKind.IMAGE and one.at not in contexts and not is_service_step(one.at):
+            values.append(shortened(one.text.template))
+        elif one.kind is LateKind.MATRIX or one.at in skipped or (_is_shared_parameter(one) and not is_shared):
+            values.append("")
+        else:
+            values.append(_checked(one, str(_evaluated(one, evaluation, needed))))
+            constraints += _constraints(one, values[-1]) if one.kind is LateKind.AGENT else ()
+    size = sum(len(value.encode()) for value in values)
+    if size > limits.LATE_VALUES_BYTES_MAX:
+        raise ResolutionError(f"the values from other tasks have {size} bytes in all its steps: hand on a file")
+    return ResolvedTask(values=tuple(values), constraints=tuple(constraints))
+
+
+def _is_shared_parameter(one: LateValue) -> bool:
+    return one.kind is LateKind.PARAMETER and not one.at
+
+
+def _checked(one: LateValue, text: str) -> str:
+    """The text as its place takes it."""
+    if one.kind is LateKind.IMAGE and not can_be_image(text := strip_invisible(text)):
+        raise ResolutionError(f"{shortened(text)!r} cannot be the name of an image")
+    if one.kind is LateKind.ENV and bytes_of(f"{one.name}={text}") > limits.WORD_BYTES_MAX:
+        most = f"a process takes at most {limits.WORD_BYTES_MAX} in one: hand on a file"
+        raise ResolutionError(f"the variable {one.name} has {bytes_of(text)} bytes; {most}")
+    if one.kind is LateKind.CACHE and (problem := problem_of_key(text)):
+        raise ResolutionError(f"the key of its cache {problem}: {shortened(text)!r}")
+    return _pattern(text, may_be_anywhere=bool(one.at)) if one.kind is LateKind.PATTERN else text
+
+
+def _evaluated(one: LateValue, evaluation: LateEvaluation, needed: Sequence[NeededTask]) -> Value:
+    try:
+        is_typed = one.kind in {LateKind.WHEN, LateKind.MATRIX}
+        return evaluation.value(one.text) if is_typed else evaluation.text(one.text)
+    except TemplateError as error:
+        others = (f"{task.name!r} ended {task.state}" for task in needed if task.state is not State.SUCCEEDED)
+        reason = "; ".join([f"{shortened(one.text.template)} cannot be made: {error.message}", *others])
+        raise ResolutionError(reason[: limits.REASON_CHARS_MAX]) from None
+
+
+def _holds(value: Value) -> bool:
+    try:
+        return is_truthy(value)
+    except TemplateError as error:
+        raise ResolutionError(f"its condition cannot be decided: {error.message}") from None
+
+
+def _constraints(one: LateValue, text: str) -> list[Constraint]:
+    if one.name:
+        values = tuple(text_of(item, Fuel()) for item in loads(text)) if one.text.is_structure else (text,)
+        if (wrong := next(filterfalse(is_label_value, values), None)) is not None:
+            raise ResolutionError(f"{shortened(wrong)!r} cannot be the value of the label {one.name!r} of an agent")
+        return [Constraint(key=one.name, operator="in", values=values)]
+    found = [constraint_of(part) for part in constraints_in(text)]
+    if None in found:
+        raise ResolutionError(f"{shortened(text)!r} is not a demand on an agent's labels, as gpu=true is")
+    return [constraint for constraint in found if constraint is not None]
+
+
+def _pattern(text: str, *, may_be_anywhere: bool) -> str:
+    try:
+        return clean_pattern(text, may_be_anywhere=may_be_anywhere)
+    except PathPatternError as error:
+        raise ResolutionError(f"the path {shortened(text)!r} of its files {error}") from None

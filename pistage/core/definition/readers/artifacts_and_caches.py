@@ -1,0 +1,343 @@
+"""Reads which files of a task are kept and which it begins with: `artifacts`, `files`, `reports` and `cache`."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Iterator, Mapping
+from enum import StrEnum
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.definition.document import schemas
+from pistage.core.definition.document.declaration import KeySpec, Schema, level_of
+from pistage.core.definition.document.fields import (
+    boolean_field,
+    check_keys,
+    choice_field,
+    map_field,
+    measure_field,
+    text_field,
+    word_field,
+    wrong_kind,
+)
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.document.names import normalised_reference, problem_of_name, with_plain_spaces
+from pistage.core.definition.templates.rendering import Renderer, Special
+from pistage.core.definition.templates.runtime_expressions import LateString
+from pistage.core.definition.templates.scope import Scope
+from pistage.core.paths.patterns import PathPatternError, clean_pattern
+from pistage.core.plans.artifacts_and_caches import Artifact, Cache, FilesFrom, KeepWhen, ReportPaths
+from pistage.core.plans.plan import Workspace
+from pistage.core.plans.runtime_expressions import LateKind, LateValue
+from pistage.core.values.durations import seconds_of
+from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, is_null, shortened
+from pistage.value import Frozen
+
+FOREVER: Final = "forever"
+#: Keys whose texts may be late. `cache` has a `key`, too.
+_LATE: Final = ("paths", "exclude", "files", "key")
+_SOURCE: Final = "write it as TASK.ARTIFACT, for example dist/: build.dist"
+
+
+class Missing(StrEnum):
+    """What becomes of a task if no file is found for an artifact."""
+
+    FAIL = "fail"
+    IGNORE = "ignore"
+
+
+def _paths_schema(one: Schema) -> Schema:
+    return schemas.any_of(one, schemas.list_of(one, least=1, most=limits.ARTIFACT_PATTERNS_MAX))
+
+
+_PATHS: Final = _paths_schema(schemas.text(r"^[^/!\s]|^\s+\S"))
+_ANYWHERE: Final = _paths_schema(schemas.text())
+ARTIFACT: Final = level_of(
+    "an artifact",
+    KeySpec("paths", "Paths below /workspace; `*`, `?`, `[ab]` and `**` match names.", _PATHS),
+    KeySpec("exclude", "Paths that are left out.", _PATHS),
+    KeySpec("when", "When to upload the artifact; success by default.", schemas.choice(KeepWhen)),
+    KeySpec("keep", "How long to keep the artifact: a duration, or forever.", schemas.lasting()),
+    KeySpec("every", "The interval between checkpoints while steps run.", schemas.duration()),
+    KeySpec("resume", "Whether the next attempt starts with the latest checkpoint.", schemas.boolean()),
+    KeySpec("missing", "Whether the task fails if no file is found; it does by default.", schemas.choice(Missing)),
+)
+REPORTS: Final = level_of(
+    "reports",
+    KeySpec("junit", "JUnit XML files.", _PATHS),
+    KeySpec("coverage", "Files of Cobertura, JaCoCo, Clover or lcov, or Go's cover profiles.", _PATHS),
+)
+CACHE: Final = level_of(
+    "a cache",
+    KeySpec("paths", "Absolute paths, in the home directory (`~/`), or below the working directory.", _ANYWHERE),
+    KeySpec("key", "The name of the cache.", schemas.word()),
+    KeySpec("files", "Files whose contents select the cache, such as package-lock.json.", _ANYWHERE),
+)
+#: Keys beside `paths` that tell an artifact of another tool, which has no name there, from two that are called so.
+_OF_ONE_ARTIFACT: Final = (ARTIFACT.keys | {"expire_in", "name", "untracked", "expose_as"}) - {"paths"}
+
+
+def artifact_schema() -> Schema:
+    return schemas.any_of(_PATHS, schemas.mapping(ARTIFACT, "paths"))
+
+
+class KeptFiles(Frozen):
+    """What a group says of files, as its task has it; patterns that are known late stand in it as templates."""
+
+    artifacts: tuple[Artifact, ...] = ()
+    files: tuple[FilesFrom, ...] = ()
+    reports: ReportPaths | None = None
+    late: tuple[LateValue, ...] = ()
+
+
+def names_of_artifacts(node: Node | None) -> frozenset[str]:
+    """The names that a group declares in its `artifacts`."""
+    return frozenset(map(with_plain_spaces, node.entries)) if isinstance(node, MapNode) else frozenset()
+
+
+def workspace_with_files(
+    asked: Workspace | None, keys: Mapping[str, Node | None], report: DocumentReport
+) -> Workspace | None:
+    """The `workspace` of a group with these keys, whose files are in the one that all of its containers share."""
+    present = [key for key, node in keys.items() if node is not None]
+    if present and asked is Workspace.OWN:
+        node = keys[present[0]]
+        assert node is not None, "it is present"
+        message = f"'{present[0]}' needs one workspace for all containers of the task, not 'workspace: own'"
+        report.error(node, "own-workspace", message, "remove 'workspace: own'")
+    return Workspace.SHARED if present else asked
+
+
+def lasting_field(report: DocumentReport, node: Node | None, label: str) -> float | None:
+    """A duration in seconds without a limit, or `forever`."""
+
+    def parse(text: str) -> float | None:
+        seconds = limits.KEEP_FOREVER_S if text == FOREVER else seconds_of(text)
+        return min(seconds, limits.KEEP_FOREVER_S) if seconds else None
+
+    return measure_field(report, node, label, parse, expected="a duration or forever", sample="30d")
+
+
+class FilesReader(Frozen, kw_only=False):
+    """Reads the keys about files at one place, whose patterns may have late values.
+
+    Without `has_templates`, as in pipeline JSON, all of its texts are rendered before.
+    """
+
+    report: DocumentReport
+    renderer: Renderer
+    scope: Scope
+    has_templates: bool = True
+
+    def of_group(
+        self, artifacts: Node | None, files: Node | None, reports: Node | None, needed: Mapping[str, frozenset[str]]
+    ) -> KeptFiles:
+        """What a group says. `needed` are the groups that it needs, with the names of their artifacts."""
+        late: dict[str, LateValue] = {}
+        kept = self._artifacts(artifacts, late)
+        read = self._reports(reports, late)
+        return KeptFiles(artifacts=kept, files=self._files(files, needed), reports=read, late=tuple(late.values()))
+
+    def of_step(self, node: Node | None) -> Cache | None:
+        """The `cache` of a step, in which late texts are a LateString."""
+        cache = map_field(self.report, node, "cache", "a mapping with 'paths' and 'key'")
+        if cache is None:
+            return None
+        check_keys(self.report, cache, CACHE)
+        for needed in ("paths", "key"):
+            if cache.get(needed) is None:
+                message = f"a cache has no '{needed}'"
+                self.report.error(cache, "no-cache", message, "write for example {paths: [/root/.npm], key: node22}")
+        cache = self._rendered(cache)
+        key = word_field(self.report, cache.get("key"), "cache.key")
+        if key is not None and not isinstance(key, LateString) and (problem := problem_of_key(key)):
+            self.report.error(cache.entries["key"], "bad-cache-key", f"cache.key {problem}", "write a short line")
+        paths = self._patterns(cache.get("paths"), "cache.paths", may_be_anywhere=True)
+        files = self._patterns(cache.get("files"), "cache.files", may_be_anywhere=True)
+        return Cache(paths=paths, key=key or "", files=files)
+
+    # --- the parts of a group ------------------------------------------------------------------------------------
+
+    def _artifacts(self, node: Node | None, late: dict[str, LateValue]) -> tuple[Artifact, ...]:
+        mapping = map_field(self.report, node, "artifacts", "a mapping of names to paths")
+        found: dict[str, Artifact] = {}
+        if mapping is not None and "paths" in mapping.entries and mapping.entries.keys() & _OF_ONE_ARTIFACT:
+            message = "each artifact needs a name, but these are an artifact's options"
+            hint = "write artifacts: {site: {paths: public/, keep: 7d}}"
+            self.report.slip(mapping, "unnamed-artifact", message, hint, effect="; each is taken for an artifact")
+            if not self.report.forgives_slips:
+                return ()
+        for name, at, item in _entries_of(mapping):
+            same = _as_file_name(name)
+            if same in found:
+                message = f"the artifacts '{found[same].name}' and '{shortened(name)}' are the same on some machines"
+                self.report.error(at, "repeated-name", message, "rename one of them")
+            elif _is_artifact_name(self.report, at, name):
+                found[same] = self._artifact(with_plain_spaces(name), at, item, late)
+        if len(found) > limits.ARTIFACTS_MAX and mapping is not None:
+            message = f"a task has at most {limits.ARTIFACTS_MAX} artifacts"
+            self.report.error(mapping, "too-many-files", message, "put files together")
+        return tuple(found.values())
+
+    def _artifact(self, name: str, at: SourcePosition, item: Node, late: dict[str, LateValue]) -> Artifact:
+        label = f"artifacts.{shortened(name, 40)}"
+        node = item if isinstance(item, MapNode) else MapNode(entries={"paths": item}, keys={})
+        if isinstance(item, MapNode):
+            check_keys(self.report, item, ARTIFACT)
+        if node.get("paths") is None:
+            self.report.error(at, "empty", f"the artifact '{shortened(name)}' has no paths", f"write {name}: dist/")
+        node = self._rendered(node)
+        missing = choice_field(self.report, node.get("missing"), f"{label}.missing", Missing)
+        artifact = Artifact(
+            name=name,
+            paths=_plain(self._patterns(node.get("paths"), label), late),
+            exclude=_plain(self._patterns(node.get("exclude"), f"{label}.exclude"), late),
+            when=choice_field(self.report, node.get("when"), f"{label}.when", KeepWhen) or KeepWhen.SUCCESS,
+            keep_s=lasting_field(self.report, node.get("keep"), f"{label}.keep"),
+            every_s=self._every(node.get("every"), f"{label}.every"),
+            is_resumed=boolean_field(self.report, node.get("resume"), f"{label}.resume"),
+            may_be_missing=missing is Missing.IGNORE,
+        )
+        if artifact.is_resumed and artifact.every_s is None and artifact.when is KeepWhen.SUCCESS:
+            message = f"{label} is stored only after a success, so an attempt that fails leaves nothing to resume"
+            self.report.warn(node.keys["resume"], "no-effect", message, "add 'every: 10m' or 'when: always'")
+        return artifact
+
+    def _every(self, node: Node | None, label: str) -> float | None:
+        least = limits.CHECKPOINT_S_MIN
+
+        def parse(text: str) -> float | None:
+            seconds = seconds_of(text)
+            return seconds if seconds is not None and least <= seconds <= limits.TASK_TIMEOUT_MAX_S else None
+
+        expected = f"a duration from {least:g}s to 7d"
+        return measure_field(self.report, node, label, parse, expected=expected, sample="10m")
+
+    def _reports(self, node: Node | None, late: dict[str, LateValue]) -> ReportPaths | None:
+        mapping = map_field(self.report, node, "reports", "a mapping with 'junit' or 'coverage'")
+        if mapping is None:
+            return None
+        check_keys(self.report, mapping, REPORTS)
+        mapping = self._rendered(mapping, tuple(REPORTS.keys))
+        junit, coverage = (
+            _plain(self._patterns(mapping.get(key), f"reports.{key}"), late) for key in ("junit", "coverage")
+        )
+        return ReportPaths(junit=junit, coverage=coverage) if junit or coverage else None
+
+    def _files(self, node: Node | None, needed: Mapping[str, frozenset[str]]) -> tuple[FilesFrom, ...]:
+        mapping = map_field(self.report, node, "files", "a mapping of directories to artifacts")
+        found: dict[str, FilesFrom] = {}
+        for name, at, item in _entries_of(mapping):
+            directory = self._directory(at, name)
+            if directory is not None and directory in found:
+                message = f"two artifacts go to the directory '{shortened(name)}'"
+                self.report.error(at, "repeated-target", message, "give each a directory of its own")
+            rendered = self.renderer.node(item, self.scope, self.report) if self.has_templates else item
+            source = self._source(rendered, needed)
+            if directory is not None and source is not None:
+                found[directory] = FilesFrom(directory=directory, task=source[0], artifact=source[1])
+        return tuple(found.values())
+
+    def _directory(self, at: SourcePosition, name: str) -> str | None:
+        try:
+            directory = clean_pattern(name)
+            if re.search(r"[*?\[]", directory):
+                raise PathPatternError("is a pattern", "write the name of one directory")
+        except PathPatternError as error:
+            self.report.error(at, "bad-path", f"the directory '{shortened(name)}' in files {error}", error.hint)
+            return None
+        return "" if directory == "." else directory
+
+    def _source(self, node: Node, needed: Mapping[str, frozenset[str]]) -> tuple[str, str] | None:
+        """The group and the artifact that `build.dist` names."""
+        text = text_field(self.report, node, "an artifact in files")
+        if text is None or not isinstance(node, ScalarNode):
+            return None
+        group, dot, artifact = normalised_reference(node).text.rpartition(".")
+        if not dot or not group or not artifact:
+            self.report.error(node, "bad-artifact", f"'{shortened(text)}' names no artifact of a task", _SOURCE)
+        elif group not in needed:
+            known = ", ".join(shortened(name, 40) for name in list(needed)[:20]) or "nothing"
+            hint = f"it needs {known}: add the task to 'needs'"
+            self.report.error(node, "bad-artifact", f"this task does not need '{shortened(group, 40)}'", hint)
+        elif artifact not in needed[group]:
+            known = ", ".join(shortened(name, 40) for name in sorted(needed[group])[:20]) or "none"
+            message = f"the task '{shortened(group, 40)}' declares no artifact '{shortened(artifact, 40)}'"
+            self.report.error(node, "bad-artifact", message, f"its artifacts are {known}: add it to 'artifacts' there")
+        else:
+            return group, artifact
+        return None
+
+    # --- texts -----------------------------------------------------------------------------------------------------
+
+    def _rendered(self, node: MapNode, late_keys: tuple[str, ...] = _LATE) -> MapNode:
+        if not self.has_templates:
+            return node
+        return self.renderer.map(node, self.scope, self.report, dict.fromkeys(late_keys, Special.LATE))
+
+    def _patterns(self, node: Node | None, label: str, *, may_be_anywhere: bool = False) -> tuple[str, ...]:
+        """A pattern or a list of them."""
+        if isinstance(node, MapNode):
+            wrong_kind(self.report, node, label, "a path or a list of paths", "write for example [dist/]")
+        if node is None or is_null(node) or isinstance(node, MapNode):
+            return ()
+        items = node.items if isinstance(node, ListNode) else (node,)
+        if not items or len(items) > limits.ARTIFACT_PATTERNS_MAX:
+            message = f"{label} has {len(items) or 'no'} paths"
+            self.report.error(node, "empty", message, f"write one to {limits.ARTIFACT_PATTERNS_MAX}")
+        found: dict[str, None] = {}
+        for item in items[: limits.ARTIFACT_PATTERNS_MAX]:
+            text = text_field(self.report, item, f"a path of {label}")
+            try:
+                if text is not None:
+                    is_late = isinstance(text, LateString)
+                    found[text if is_late else clean_pattern(text, may_be_anywhere=may_be_anywhere)] = None
+            except PathPatternError as error:
+                message = f"the path '{shortened(text or '')}' of {label} {error}"
+                self.report.error(item, "bad-path", message, error.hint)
+        return tuple(found)
+
+
+def problem_of_key(text: str) -> str | None:
+    """Why a text cannot be the key of a cache, None if it can."""
+    if not text.strip():
+        return "is empty"
+    if len(text) > limits.CACHE_KEY_CHARS_MAX:
+        return f"has {len(text)} characters; at most {limits.CACHE_KEY_CHARS_MAX} are allowed"
+    return "contains a control character" if any(char < " " or char == "\x7f" for char in text) else None
+
+
+def late_patterns(patterns: tuple[str, ...], at: str = "") -> dict[str, LateValue]:
+    """The late ones among the patterns, by their templates."""
+    return {
+        str(one): LateValue(kind=LateKind.PATTERN, at=at, name=str(one), text=one.late)
+        for one in patterns
+        if isinstance(one, LateString)
+    }
+
+
+def _entries_of(mapping: MapNode | None) -> Iterator[tuple[str, SourcePosition, Node]]:
+    """Each name in a mapping, its place, and what stands behind it."""
+    if mapping is not None:
+        yield from ((name, mapping.keys[name], item) for name, item in mapping.entries.items())
+
+
+def _plain(patterns: tuple[str, ...], late: dict[str, LateValue]) -> tuple[str, ...]:
+    """The patterns as plain texts; the late ones are added to `late`."""
+    late |= late_patterns(patterns)
+    return tuple(map(str, patterns))
+
+
+def _as_file_name(name: str) -> str:
+    """What names have in common that are one file where capitals do not count."""
+    return unicodedata.normalize("NFC", with_plain_spaces(name)).casefold()
+
+
+def _is_artifact_name(report: DocumentReport, at: SourcePosition, name: str) -> bool:
+    problem = problem_of_name(name)
+    if problem is None and not re.search(r"[./\\]", name):
+        return True
+    message = f"'{shortened(name)}' cannot be the name of an artifact"
+    report.error(at, "bad-name", f"{message}: it {problem}" if problem else message, "a name has no '.' and no '/'")
+    return False

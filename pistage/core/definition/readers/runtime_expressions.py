@@ -1,0 +1,92 @@
+"""Evaluates late values, and does to them what planning does to values that are known.
+
+That is noted in `given`, under names that no template can spell. Masters of earlier releases take the value as it is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from pistage.core.definition.inputs import Domain, InputType, chars_in, value_in
+from pistage.core.definition.readers.outputs import input_of
+from pistage.core.definition.templates.runtime_expressions import LateString
+from pistage.core.definition.templates.template import Template, parse_template, render, value_of_expression
+from pistage.core.definition.templates.values import Fuel, TemplateError, Value, setting_of, text_of
+from pistage.core.plans.plan import When
+from pistage.core.plans.runtime_expressions import LateText, Output
+from pistage.core.values.json_writer import dumps
+from pistage.core.values.parameters import loads
+from pistage.core.values.structures import with_leaves
+from pistage.value import Mutable, field, replace
+
+_INPUT: Final = "$input"
+_SETTING: Final = "$setting"
+_WHEN: Final = "$when"
+FUEL_PER_CHAR: Final = 32  # of a text matched against a pattern: most run at 100 MB/s, the worst at 100 KB/s
+
+
+def as_input(text: LateString, label: str, declared: str) -> LateString:
+    """The late value as that of an input, whose declaration has this JSON: it is checked and converted."""
+    return _noted(text, _INPUT, [label, declared])
+
+
+def as_setting(text: LateString) -> LateString:
+    """The late value as that of a setting, whose text is made by `setting_of`."""
+    return _noted(text, _SETTING, True)
+
+
+def as_when(text: LateString) -> LateString:
+    """The late value as a `when` in braces, where a known value could also be the word `failure` or `always`."""
+    return _noted(text, _WHEN, True)
+
+
+def _noted(text: LateString, name: str, note: Value) -> LateString:
+    return LateString(replace(text.late, given=dumps({**loads(text.late.given), name: note})))
+
+
+class LateEvaluation(Mutable, kw_only=False):
+    """Evaluates late values of one task. `values` has what `needs` stands for; one budget bounds all templates."""
+
+    values: Mapping[str, Value]
+    fuel: Fuel = field(default_factory=Fuel)
+    _templates: dict[str, Template] = field(default_factory=dict)
+    _domains: dict[str, Domain] = field(default_factory=dict)
+
+    def text(self, late: LateText) -> str:
+        """The text; TemplateError if something in it has no value."""
+        return text_of(self.value(late), self.fuel)
+
+    def value(self, late: LateText) -> Value:
+        """The value, which keeps its type if the template is a single expression."""
+        given: dict[str, Any] = loads(late.given)
+        inner = {name: self.value(one) for name, one in late.late.items()}
+        if late.is_structure:
+            value: Value = with_leaves(loads(late.template), inner)
+        else:
+            value = self._rendered(late.template, {**self.values, **given, **inner})
+        if _INPUT in given:
+            value = self._admitted(value, *given[_INPUT])
+        if _WHEN in given and isinstance(value, str) and value.strip() in {When.FAILURE, When.ALWAYS}:
+            raise TemplateError(f"'when: {value.strip()}' has to be known before the run starts")
+        return setting_of(value, self.fuel) if _SETTING in given else value
+
+    def _rendered(self, source: str, names: Mapping[str, Value]) -> Value:
+        if source not in self._templates:
+            self._templates[source] = parse_template(source, self.fuel)
+        template = self._templates[source]
+        if template.expression is None:
+            return render(template, names, self.fuel)
+        return value_of_expression(template.expression, names, self.fuel)
+
+    def _admitted(self, value: Value, label: str, declared: str) -> Value:
+        if declared not in self._domains:
+            self._domains[declared] = input_of(Output(name="value", declared=declared)).domain
+        domain = self._domains[declared]
+        if domain.type is InputType.STRING:
+            value = text_of(value, self.fuel)  # a list, such as the legs of a task, arrives as JSON
+        self.fuel.burn(FUEL_PER_CHAR * chars_in(value) if domain.is_matched else 0)
+        made, faults = value_in(domain, value, label)
+        if faults:
+            raise TemplateError("; ".join(fault.message for fault in faults[:3]), code=faults[0].code)
+        return made

@@ -1,0 +1,144 @@
+"""Late values in templates: `.needs.GROUP.outputs.NAME`, the output of another task, known once that has ended.
+
+Planning checks what such a template names, and keeps it. The leader evaluates it when the task that has it could start.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Final
+
+from pistage.core.definition.templates.template import Branching, Segment, Template, parse_template
+from pistage.core.definition.templates.values import Expression, Fuel, Value
+from pistage.core.plans.env_vars import matrix_variable_of
+from pistage.core.plans.runtime_expressions import LateText, Output
+from pistage.core.values.json_writer import dumps
+from pistage.core.values.nodes import shortened
+from pistage.core.values.structures import leaves_of
+from pistage.value import Frozen, field
+
+NEEDS: Final = "needs"
+MATRIX: Final = "matrix"
+#: Names of templates that have values only while the run goes on, unless a parameter has the same name.
+LATE_NAMES: Final = frozenset({NEEDS, MATRIX})
+WHERE: Final = "they are for 'env', 'when', 'image', 'with', 'agent', 'cache', 'settings' and paths of files"
+
+
+class LateString(str):
+    """The template of a late value, in the place of its text. Only `late` may be made of it, never another text."""
+
+    late: LateText
+
+    def __new__(cls, late: LateText) -> LateString:
+        made = super().__new__(cls, late.template)
+        made.late = late
+        return made
+
+
+class LateNames(Frozen):
+    """What templates of a group can name: the outputs of each group that it needs, and its own matrix.
+
+    Outside of groups, `needs` is None. Groups in `with_legs` have a matrix themselves.
+    """
+
+    needs: Mapping[str, frozenset[str]] | None = None
+    with_legs: frozenset[str] = frozenset()
+    may_have_legs: frozenset[str] = frozenset()  # they are an action that is not known yet
+    matrix: frozenset[str] = frozenset()
+    versions: Mapping[str, str] = field(default_factory=dict)  # by names in `matrix`, a value such as 3.10
+    closed: frozenset[tuple[str, ...]] = frozenset()  # the paths below `.needs` of outputs that are no free text
+
+
+def names_of_group(
+    needed: Mapping[str, Sequence[Output]],
+    with_legs: Iterable[str] = (),
+    matrix: frozenset[str] = frozenset(),
+    *,
+    may_have_legs: Iterable[str] = (),
+) -> LateNames:
+    """The names for a group that needs these others, with their outputs, and has this matrix."""
+    outputs = {name: frozenset(one.name for one in outputs) for name, outputs in needed.items()}
+    return LateNames(
+        needs=outputs, with_legs=frozenset(with_legs), may_have_legs=frozenset(may_have_legs), matrix=matrix
+    )
+
+
+def late_string(source: str, late: Mapping[str, LateText], given: Mapping[str, Value]) -> LateString:
+    """The late value of a template. It uses the parameters `given`, and `late` ones."""
+    return LateString(LateText(template=source, given=dumps(given), late=late))
+
+
+def late_structure(value: Value) -> LateString | None:
+    """The late value of a list or a mapping; None if nothing in it is late."""
+    late = {place: leaf.late for place, leaf in leaves_of(value) if isinstance(leaf, LateString)}
+    return LateString(LateText(template=dumps(value), late=late)) if late else None
+
+
+def problems_of(template: Template, names: LateNames) -> Iterator[tuple[str, str]]:
+    """What is wrong with the late names in a template: a message and a hint for each."""
+    for path in _paths_in(template.segments):
+        yield from _problems_of_need(path, names) if path[0] == NEEDS else _problems_of_matrix(path, names)
+
+
+def how_scripts_read(template: Template) -> str:
+    """How a script gets the late value in a template, which must not become a part of its text."""
+    path = next(_paths_in(template.segments), ())
+    if len(path) > 1 and path[0] == MATRIX:
+        return f"a script reads ${matrix_variable_of(path[1])}"
+    if len(path) > 3 and path[2] == "outputs" and re.fullmatch(r"\w+", path[3]):
+        variable = path[3].upper()
+        return f"for a script write env: {{{variable}: '{{{{ .{'.'.join(path)} }}}}'}}, and read ${variable}"
+    return "a script reads them from its environment"
+
+
+def paths_read_by(late: LateText) -> Iterator[tuple[str, ...]]:
+    """The late names that the text is made of, each with what it asks of them: ("needs", "build", "outputs", "x")."""
+    yield from () if late.is_structure else _paths_in(parse_template(late.template, Fuel()).segments)
+    for inner in late.late.values():
+        yield from paths_read_by(inner)
+
+
+def _problems_of_matrix(path: tuple[str, ...], names: LateNames) -> Iterator[tuple[str, str]]:
+    if len(path) < 2 or path[1] not in names.matrix:
+        spelled = shortened("." + ".".join(path), 60)
+        known = ", ".join(f".matrix.{name}" for name in sorted(names.matrix)) or "no matrix"
+        yield f"'{spelled}' has no value here", f"this task has {known}"
+
+
+def _problems_of_need(path: tuple[str, ...], names: LateNames) -> Iterator[tuple[str, str]]:
+    spelled = shortened("." + ".".join(path), 60)
+    if names.needs is None:
+        yield f"'{spelled}' has a value only in a task", "write it into the task that needs the other one"
+    elif len(path) > 1 and path[1] in names.with_legs:
+        if len(path) < 3 or path[2] != "legs":
+            name = shortened(path[1], 40)
+            yield (
+                f"each matrix job of '{name}' has outputs of its own",
+                f"write .needs.{name}.legs, a list with all of them",
+            )
+    elif len(path) > 2 and path[2] == "legs" and path[1] in names.may_have_legs:
+        return
+    elif len(path) < 4 or path[2] != "outputs":
+        yield f"'{spelled}' is no value", "write .needs.TASK.outputs.NAME"
+    elif path[1] not in names.needs:
+        known = ", ".join(shortened(name, 40) for name in list(names.needs)[:20]) or "nothing"
+        yield f"this task does not need '{shortened(path[1], 40)}'", f"it needs {known}: add the task to 'needs'"
+    elif path[3] not in names.needs[path[1]]:
+        known = ", ".join(sorted(names.needs[path[1]])[:20]) or "none"
+        message = f"the task '{shortened(path[1], 40)}' declares no output '{shortened(path[3], 40)}'"
+        yield message, f"its outputs are {known}: add it to 'outputs' there"
+
+
+def _paths_in(segments: list[Segment]) -> Iterator[tuple[str, ...]]:
+    """The late names in a template, each with what is asked of it: ("needs", "build", "outputs", "version")."""
+    from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain texts do not need
+
+    for segment in segments:
+        match segment:
+            case Expression():
+                yield from paths_of(LATE_NAMES, segment.tree)
+            case Branching():
+                for condition, body in segment.branches:
+                    yield from () if condition is None else paths_of(LATE_NAMES, condition.tree)
+                    yield from _paths_in(body)

@@ -1,0 +1,130 @@
+"""Checks the scripts and images of one plan for foreign values that would be code."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.templates.scope import ForeignText, Giver, Scope
+from pistage.core.definition.templates.shell_contexts import script_for
+from pistage.core.definition.templates.taint import code_in, open_texts_in, publishers_in, traced
+from pistage.core.definition.templates.template import Segment, is_template
+from pistage.core.definition.templates.values import Fuel, TemplateError
+from pistage.core.plans.env_vars import variable_of
+from pistage.core.plans.plan import Plan
+from pistage.core.values.nodes import ListNode, Node, ScalarNode, below, shortened
+from pistage.value import Mutable, field, replace
+
+
+class ScriptChecks(Mutable, kw_only=False):
+    """`segments_of` parses a template. `injected` collects the values that were allowed to become code."""
+
+    segments_of: Callable[[str], Sequence[Segment]]
+    injected: list[ForeignText] = field(default_factory=list)
+    _chosen_images: list[tuple[DocumentReport, Node, str]] = field(default_factory=list)
+    _fuel: Fuel = field(default_factory=Fuel)  # of its own, since it renders templates a second time
+
+    def foreign_in(
+        self, node: Node, scope: Scope, report: DocumentReport, *, is_strict: bool
+    ) -> tuple[ForeignText, ...]:
+        """The foreign texts in the value of a parameter."""
+        lines = _scalars_in(node)
+        if not is_strict:
+            return tuple(dict.fromkeys(one for line in lines for one in open_texts_in(self._segments(line), scope)))
+        _, found = self._traced(lines, scope, report)
+        return tuple(found if isinstance(node, ScalarNode) else (replace(one, printed=None) for one in found))
+
+    def warn(self, node: Node, scope: Scope, report: DocumentReport, words_before: Sequence[str] | None) -> None:
+        """For lint: warn of inputs with free text that the code in `node` prints without `q`."""
+        for line in (line for _, lines in _scripts_in(node, words_before) for line in lines):
+            for name in dict.fromkeys(one.name for one in open_texts_in(self._segments(line), scope)):
+                message = f"'.{shortened(name)}' can be any text, and is a part of this script: shell syntax is refused"
+                report.warn(line, "unquoted-input", message, _how_to_read(name))
+
+    def check(self, node: Node, scope: Scope, report: DocumentReport, words_before: Sequence[str] | None) -> None:
+        """Refuse values of strangers that would be code in `node`, and note those of editors.
+
+        `words_before` is None for a script, and for a command has the words of its entrypoint.
+        """
+        if not any(one.has_syntax for entry in scope.entries.values() for one in entry.foreign):
+            return
+        for prefix, lines in () if scope.is_skipped else _scripts_in(node, words_before):
+            for one, character in code_in(*self._traced(lines, scope, report, prefix)):
+                if one.giver is Giver.STRANGER:
+                    message = f"the value of '{shortened(one.name)}' has {character!r}, which is shell syntax here"
+                    hint = f"give a value without it; or, in the pipeline, {_how_to_read(one.name)}"
+                    report.error(lines[0], "shell-syntax", message, hint)
+                else:
+                    self.injected.append(one)
+
+    def check_image(self, node: Node | None, scope: Scope, report: DocumentReport) -> None:
+        """Note the values that choose who publishes an image. `refuse_chosen_images` decides once there is a plan."""
+        if not isinstance(node, ScalarNode) or scope.is_skipped:
+            return
+        for one in publishers_in(*self._traced([node], scope, report)):
+            self.injected.append(one)
+            if one.giver is Giver.STRANGER:
+                self._chosen_images.append((report, node, one.name))
+
+    def refuse_chosen_images(self, plan: Plan) -> None:
+        """Refuse the images that strangers chose, if the plan would give them access to something that outlasts it."""
+        if not self._chosen_images or not (access := _access_of(plan)):
+            return
+        for report, node, name in self._chosen_images:
+            message = f"the free text of '{shortened(name)}' chooses who publishes this image, and the run has {access}"
+            hint = "give the input 'options' or a 'pattern', or insert it only as the tag"
+            report.error(node, "free-text", message, hint)
+
+    def _traced(
+        self, lines: Sequence[ScalarNode], scope: Scope, report: DocumentReport, script: str = ""
+    ) -> tuple[str, list[ForeignText]]:
+        found: list[ForeignText] = []
+        if not any(is_template(line.text) for line in lines) or not any(one.foreign for one in scope.entries.values()):
+            return "", found
+        for line in lines:
+            try:
+                text, texts = traced(self._segments(line), scope, self._fuel)
+            except TemplateError as error:  # rendering reports all others
+                if error.code == "template-too-large":
+                    report.error(line, error.code, error.message, error.hint)
+                continue
+            found += (replace(one, at=len(script) + one.at) for one in texts)
+            script += text + "\n"
+        return script, found
+
+    def _segments(self, line: ScalarNode) -> Sequence[Segment]:
+        return self.segments_of(line.text) if is_template(line.text) else [line.text]
+
+
+def _scripts_in(node: Node, words_before: Sequence[str] | None) -> Iterator[tuple[str, list[ScalarNode]]]:
+    """The lines of each script, with a text that stands for what reads it. Most words of a command are no script."""
+    if words_before is None or not isinstance(node, ListNode):
+        yield "", _scalars_in(node)
+        return
+    words = list(words_before)
+    for word in _scalars_in(node):
+        is_for_image = not words and " " in word.text.partition("{{")[0]  # whose entrypoint may be a shell
+        if (prefix := "" if is_for_image else script_for(words[-20:])) is not None:
+            yield prefix, [word]
+        words.append(word.text)
+
+
+def _scalars_in(node: Node) -> list[ScalarNode]:
+    return [one for one in below(node) if isinstance(one, ScalarNode)]
+
+
+def _how_to_read(name: str) -> str:
+    name = shortened(name, 40)
+    return f'write "${variable_of(name)}", or {{{{ .{name} | q }}}} outside of quotes'
+
+
+def _access_of(plan: Plan) -> str:
+    """All tasks count, since one can pass code to another in its outputs and files."""
+    for task in plan.tasks:
+        if any(task.secret_uses()) or any(one.auth for one in task.containers):
+            return "secrets"
+        if task.deploys:
+            return "a deployment"
+        if any(mount.kind == "bind" for one in task.containers for mount in one.mounts):
+            return "a directory of the host"
+    return "an external volume" if any(one.is_external for one in plan.volumes) else ""

@@ -1,0 +1,95 @@
+"""Follows values that the author of a script did not choose through templates, and finds those that would be code.
+
+A value from a runner or a payload is then refused. One from an editor runs, but without the secrets of the action.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+from pistage.core.definition.templates.git_values import names_printed_by
+from pistage.core.definition.templates.scope import ForeignText, Giver, Scope, ScopedParameter
+from pistage.core.definition.templates.shell_contexts import SYNTAX_IN_FRONT, ShellReader
+from pistage.core.definition.templates.template import Segment, printed_in, rendered_parts
+from pistage.core.definition.templates.values import Expression, Fuel, TemplateError, Value
+from pistage.value import replace
+
+_PLACE_FUEL_BYTES: Final = 256  # for finding the place of a text in its script
+
+
+def as_foreign(name: str, entry: ScopedParameter, giver: Giver) -> ScopedParameter:
+    """The parameter, all of whose value `giver` chose."""
+    if not (text := " ".join(texts_in(entry.value))):
+        return entry
+    own = ForeignText(name=name, giver=giver, text=text, has_syntax=bool(SYNTAX_IN_FRONT.search(text)))
+    return replace(entry, foreign=(*entry.foreign, own))
+
+
+def open_texts_in(segments: Sequence[Segment], scope: Scope) -> Iterator[ForeignText]:
+    """For lint, which knows no values: the inputs with free text that a template may print without the filter `q`."""
+    for name in (name for one in printed_in(segments) for name in names_printed_by(one, but_quoted=True)):
+        if name in scope.open_names:
+            yield ForeignText(name=name, giver=Giver.STRANGER, text="")
+        elif name in scope.entries:
+            yield from (one for one in scope.entries[name].foreign if one.giver is Giver.STRANGER)
+
+
+def traced(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> tuple[str, list[ForeignText]]:
+    """The text of a template, and the foreign texts at their places in it. TemplateError if it is too large."""
+    pieces, found, at = [], [], 0
+    for expression, piece in _parts_of(segments, scope, fuel):
+        bare = names_printed_by(expression, but_quoted=True) if expression else ()
+        for name in names_printed_by(expression) if expression else ():
+            entry = scope.entries.get(name, ScopedParameter("", ""))
+            fuel.burn(_PLACE_FUEL_BYTES * len(entry.foreign))
+            for one in entry.foreign:
+                if one.printed is not None and piece == entry.value:
+                    found.append(replace(one, at=at + one.at))
+                else:
+                    found.append(replace(one, at=at, printed=piece, is_quoted=name not in bare))
+        pieces.append(piece)
+        at += len(piece)
+    return "".join(pieces), list(dict.fromkeys(found))
+
+
+def _parts_of(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> Iterator[tuple[Expression | None, str]]:
+    """A letter stands for what has no value yet, such as a value of a matrix."""
+    for segment in segments:
+        try:
+            yield from list(rendered_parts([segment], scope.values, fuel))
+        except TemplateError as error:
+            if error.code == "template-too-large":
+                raise
+            yield from ((one, "x") for one in printed_in([segment]))
+
+
+def publishers_in(image: str, texts: Sequence[ForeignText]) -> Iterator[ForeignText]:
+    """Those of the texts in an image that begin its name, or are a part of its registry or namespace."""
+    for one in texts:
+        at = one.at + max((one.printed or "").find(one.text), 0)
+        if one.text and one.printed and not one.is_restricted and at <= max(image.rfind("/"), 0):
+            yield one
+
+
+def code_in(script: str, texts: Sequence[ForeignText]) -> Iterator[tuple[ForeignText, str]]:
+    """Those of the texts in a script that a shell would read as code, each with a character that does it."""
+    reader = ShellReader(script)
+    for one in sorted(texts, key=lambda one: one.at):
+        printed = one.printed or ""
+        place = reader.place_at(one.at, len(printed))
+        if (one.is_quoted and place.trusts_quoting) or not place.syntax.search(printed):
+            continue
+        # Quotes that a filter or JSON adds may end those of the script, so then any syntax of the value counts.
+        syntax = place.syntax if one.text == printed else place.unquoted
+        if character := next((char for char in dict.fromkeys(syntax.findall(one.text)) if char in printed), ""):
+            yield one, character
+
+
+def texts_in(value: Value) -> Iterator[str]:
+    """The strings in a value, at any depth."""
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, Mapping | Sequence):
+        for item in (*value, *value.values()) if isinstance(value, Mapping) else value:
+            yield from texts_in(item)

@@ -1,0 +1,62 @@
+"""Applies the commands about who a user is."""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import assert_never
+
+from pistage.core import commands as c
+from pistage.core.access import RESERVED_NAMES, UserKind
+from pistage.core.commands import versions
+from pistage.core.machine.access import accounts, group_expiry, linked_accounts, renames, rows
+from pistage.core.machine.masters import command_version
+from pistage.core.machine.outcome import Transaction
+from pistage.errors import Code, PistageError
+
+
+def carry_out(tx: Transaction, command: c.PersonCommand | c.SyncSsoUser) -> dict[str, object]:
+    """Apply any of these commands."""
+    match command:
+        case c.SyncSsoUser():
+            return sync(tx, command)
+        case c.LinkAccount():
+            linked_accounts.link(tx, command)
+        case c.UnlinkAccount():
+            linked_accounts.unlink(tx, command)
+        case c.LapseGroups():
+            for name in group_expiry.lapse(tx):
+                accounts.end_invitations_unless_operator(tx, name)
+        case c.RenameUser():
+            renames.rename(tx, command)
+        case _:
+            assert_never(command)
+    return {}
+
+
+def sync(tx: Transaction, command: c.SyncSsoUser) -> dict[str, object]:
+    """Apply the command; the answer has the user's `name`."""
+    row = tx.db.execute("SELECT name FROM user WHERE subject = ?", (command.subject,)).fetchone()
+    name = _add(tx, command) if row is None else str(row[0])
+    if command_version(tx.db) >= versions.PERSONS_SINCE:
+        tx.db.execute("UPDATE user SET groups_at = ? WHERE name = ?", (tx.at, name))
+    accounts.set_groups(tx, name, groups=command.groups, roles=command.roles, is_operator=command.is_operator)
+    issuer, _, sub = command.subject.partition(" ")
+    for login in command.logins:
+        linked_accounts.note(tx, name, issuer, sub, login)
+    return {"name": name}
+
+
+def _add(tx: Transaction, command: c.SyncSsoUser) -> str:
+    name = command.name if command_version(tx.db) >= versions.PERSONS_SINCE else _numbered(tx, command.name)
+    if rows.is_name_of_user(tx.db, name):
+        raise PistageError(Code.CONFLICT, f"the name {name!r} was taken a moment ago", hint="log in again")
+    accounts.add_user(
+        tx, c.AddUser(name=name, user_kind=UserKind.SSO, subject=command.subject, owner=accounts.SSO_OWNER)
+    )
+    return name
+
+
+def _numbered(tx: Transaction, name: str) -> str:
+    """The name that masters of version 4 give for the same command."""
+    names = (name if number == 1 else f"{name}-{number}" for number in count(1))
+    return next(one for one in names if one not in RESERVED_NAMES and not rows.is_name_of_user(tx.db, one))

@@ -1,0 +1,175 @@
+"""Ends what depends on a role that a user loses, or hands it to an heir.
+
+Triggers and receivers need no change to stop: each use checks the role of their makers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final
+
+from pistage.core import commands as c
+from pistage.core.access import RESERVED_NAMES, Account, Role
+from pistage.core.commands import versions
+from pistage.core.machine import notices
+from pistage.core.machine.access import accounts, group_expiry, owners, rows
+from pistage.core.machine.access.owners import Dependent, DependentKind
+from pistage.core.machine.audited_settings import detail_of
+from pistage.core.machine.changed_subjects import Subject
+from pistage.core.machine.masters import command_version
+from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.runs import cancellation
+from pistage.core.machine.triggers import schedules
+from pistage.errors import Code, PistageError
+from pistage.value import astuple
+
+#: The key in an answer for the fields of each `Dependent` that was stopped or handed over.
+LOST: Final = "lost"
+_FOR_OTHERS: Final = """
+SELECT id, user, COALESCE(project, ''), owner FROM token WHERE owner != user AND ends_at > ? ORDER BY id
+"""
+_RETRIED: Final = """
+SELECT project, COALESCE((SELECT user FROM former_user WHERE former_user.name = run.owner), owner),
+  repository_id IS NULL
+FROM run WHERE id = ?
+"""
+
+
+def around(
+    tx: Transaction, command: c.Command, carry_out: Callable[[Transaction, c.Command], dict[str, object]]
+) -> dict[str, object]:
+    """Carry out any command. If that lowers the role of a user, deal with all that depends on it."""
+    _refuse_for_leaver(tx, command)
+    if isinstance(command, c.RaiseVersion) and (
+        command_version(tx.db) < versions.DEPARTURES_SINCE <= command.command_version
+    ):
+        _revoke_left_behind(tx)
+    before = _accounts_changed_by(tx, command)
+    if not before or command_version(tx.db) < versions.DEPARTURES_SINCE:
+        return carry_out(tx, command)
+    found = {one.name: tx.db.execute(owners.DEPENDENTS, (one.name, tx.at)).fetchall() for one in before}
+    value = carry_out(tx, command)
+    heir = command.heir if isinstance(command, c.RemoveUser | c.RemoveMember) else ""
+    every: list[Dependent] = []
+    for account in before:
+        after = rows.account_of(tx.db, account.name)
+        lost = owners.lost_among(found[account.name], account, after)
+        if heir:
+            _refuse_unfit(tx, heir, account.name, lost)
+        every += lost
+        if isinstance(command, c.LapseGroups) and after is not None:
+            _note_lapse(tx, account, after, lost)
+        reason = f"{account.name} was removed" if after is None else f"{account.name} has lost their role"
+        for one in lost:
+            if heir and one.is_transferable:
+                _hand_over(tx, one, heir, reason)
+            else:
+                _end(tx, one, reason)
+    return value | ({LOST: [list(astuple(one)) for one in every]} if every or heir else {})
+
+
+def names_of(lost: Iterable[Sequence[Any]]) -> str | int | bool:
+    """The fields of each `Dependent`, as a detail of the audit trail."""
+    return detail_of([" ".join(filter(None, one[:3])) for one in lost])
+
+
+def _revoke_left_behind(tx: Transaction) -> None:
+    """Revoke the tokens for others whose makers lost their role while masters did not revoke them."""
+    for token_id, user, project, maker in tx.db.execute(_FOR_OTHERS, (tx.at,)).fetchall():
+        if not owners.has_role(tx, maker, project, Role.ADMIN):
+            rows.remove_tokens(tx, "id = ?", (token_id,))
+            tx.decide("tokens.remove", project, token_id, user=user, reason=f"its maker {maker} has lost their role")
+
+
+def _note_lapse(tx: Transaction, before: Account, after: Account, lost: list[Dependent]) -> None:
+    if before.is_operator != after.is_operator:
+        tx.decide("members.lapse", "", before.name, role=owners.OPERATOR, dependents=names_of(map(astuple, lost)))
+    for project, role in before.roles.items():
+        if after.roles.get(project) != role:
+            stopped = names_of(astuple(one) for one in lost if one.project == project)
+            tx.decide("members.lapse", project, before.name, role=role.value, dependents=stopped)
+
+
+def _refuse_for_leaver(tx: Transaction, command: c.Command) -> None:
+    """Refuse what was on its way when its sender lost their role, and a runner's retry of a leaver's definition."""
+    match command:
+        case c.SubmitRun() | c.SubmitRuns():
+            sender, is_refused = command.owner, _lacks(tx, command.owner, command.project, Role.RUNNER)
+        case c.CreateToken() if command.owner != command.user:
+            sender, is_refused = command.owner, _lacks(tx, command.owner, command.project or "", Role.ADMIN)
+        case c.MakeLoginLink() if command.inviter:
+            sender, is_refused = command.inviter, _lacks(tx, command.inviter, "", Role.ADMIN)
+        case c.RetryRun() if run := tx.db.execute(_RETRIED, (command.retry_of,)).fetchone():
+            project, starter, is_submitted = run
+            is_orphan = is_submitted and _lacks(tx, starter, project, Role.RUNNER)
+            if is_orphan and _lacks(tx, command.owner, project, Role.EDITOR):
+                message = f"this run is of {starter}, who has lost their role, so only an editor may retry it"
+                raise PistageError(Code.FORBIDDEN, message, hint="ask an editor to read its definition first")
+            sender, is_refused = command.owner, _lacks(tx, command.owner, project, Role.RUNNER)
+        case _:
+            return
+    if is_refused:
+        raise PistageError(Code.FORBIDDEN, f"{sender} has lost their role just now", hint="see pistage whoami")
+
+
+def _lacks(tx: Transaction, owner: str, project: str, role: Role) -> bool:
+    if owner in RESERVED_NAMES or owners.has_role(tx, owner, project, role):
+        return False
+    return command_version(tx.db) >= versions.DEPARTURES_SINCE
+
+
+def _accounts_changed_by(tx: Transaction, command: c.Command) -> list[Account]:
+    """The users whose roles the command may lower."""
+    match command:
+        case c.RemoveUser(name=name) | c.SetOperator(name=name) | c.PutMember(user=name) | c.RemoveMember(user=name):
+            names = [name]
+        case c.LinkAccount() | c.UnlinkAccount():
+            names = [command.user]
+        case c.LapseGroups():
+            names = group_expiry.due(tx)
+        case c.SyncSsoUser():
+            names = [name for (name,) in tx.db.execute("SELECT name FROM user WHERE subject = ?", (command.subject,))]
+        case _:
+            return []
+    return [account for name in names if (account := rows.account_of(tx.db, name)) is not None]
+
+
+def _refuse_unfit(tx: Transaction, heir: str, leaver: str, lost: list[Dependent]) -> None:
+    if heir == leaver:
+        raise PistageError(Code.INVALID, f"{leaver} cannot take over from themselves", hint="name another user")
+    account = accounts.known_account(tx, heir)
+    for one in lost:
+        if one.is_transferable and not one.is_allowed_to(account):
+            hint = f"pistage member add {heir} --role {one.needs} --project {one.project}"
+            raise PistageError(
+                Code.CONFLICT,
+                f"{heir} must be an {one.needs} to take over the {one.kind} {one.name}; nothing was changed",
+                hint=f"pistage user set {heir} --operator" if one.needs == owners.OPERATOR else hint,
+            )
+
+
+def _end(tx: Transaction, one: Dependent, reason: str) -> None:
+    if one.kind is DependentKind.RUN:  # what cleans up is the user's code, too
+        cancellation.cancel(tx, c.CancelRun(run_id=one.id, owner="cluster", reason=reason, is_final=True))
+    elif one.kind is DependentKind.TOKEN:
+        rows.remove_tokens(tx, "id = ?", (one.id,))
+    elif one.kind is DependentKind.RECEIVER:
+        notices.give_up_waiting(tx, one.project, one.name, f"its receiver has stopped: {reason}")
+
+
+def _hand_over(tx: Transaction, one: Dependent, heir: str, reason: str) -> None:
+    match one.kind:
+        case DependentKind.REPOSITORY:
+            tx.db.execute("UPDATE repository SET owner = ? WHERE id = ?", (heir, one.id))
+            schedules.hand_over(tx, one.id, heir)
+            tx.subjects.append(Subject("repository", one.project, one.name))
+        case DependentKind.SCHEDULE:
+            schedules.hand_over_one(tx, one.id, heir)
+            tx.subjects.append(Subject("schedule", one.project, one.name))
+        case DependentKind.AFTER:
+            tx.db.execute("UPDATE after_rule SET owner = ? WHERE id = ?", (heir, one.id))
+            tx.subjects.append(Subject("after", one.project, one.name))
+        case DependentKind.RUN:
+            pass  # a trigger made it, which is handed over
+        case _:
+            _end(tx, one, reason)  # only a new credential revives it, and the leader makes that

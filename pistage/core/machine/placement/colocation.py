@@ -1,0 +1,36 @@
+"""Gangs: the tasks of a run that share networks or volumes, and therefore an agent."""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import Final
+
+from pistage.core.machine.placement.one_task_agents import ONCE
+
+#: The agent with the networks and volumes of the gang of `task`: that of the latest attempt that was not returned.
+GANG_AGENT: Final = """(
+SELECT attempt.agent_id FROM attempt
+JOIN task AS other ON other.run_id = attempt.run_id AND other.position = attempt.position
+WHERE attempt.run_id = task.run_id AND other.gang = task.gang AND attempt.is_returned IS NULL
+ORDER BY attempt.fence DESC, attempt.id DESC LIMIT 1)
+"""
+#: Whether unfinished tasks need the networks and volumes of a row of `agent`. One-task agents go as often as tasks end,
+#: so only their own few attempts are read. Others may have a long history, so the running runs are read.
+IS_NEEDED: Final = f"""IIF({ONCE} IS NULL,
+agent.id IN (SELECT COALESCE({GANG_AGENT}, '') FROM (
+  SELECT DISTINCT task.run_id, task.gang FROM run CROSS JOIN task ON task.run_id = run.id
+  WHERE run.state = 'running' AND task.gang IS NOT NULL AND task.finished_at IS NULL) AS task),
+EXISTS (SELECT 1 FROM (
+  SELECT DISTINCT run_id, gang FROM attempt CROSS JOIN task USING (run_id, position)
+  WHERE attempt.agent_id = agent.id AND gang IS NOT NULL) AS task
+  WHERE agent.id = {GANG_AGENT} AND EXISTS (
+    SELECT 1 FROM task AS member
+    WHERE member.run_id = task.run_id AND member.gang = task.gang AND member.finished_at IS NULL)))
+"""
+_AGENT_OF: Final = f"SELECT {GANG_AGENT} FROM (SELECT ? AS run_id, ? AS gang) AS task"
+
+
+def agent_of(db: sqlite3.Connection, run_id: str, gang: str) -> str | None:
+    """The agent of a gang, which may be lost; None if it has had none."""
+    agent_id: str | None = db.execute(_AGENT_OF, (run_id, gang)).fetchone()[0]
+    return agent_id

@@ -1,0 +1,40 @@
+"""Attempts that their agents give back before a step has begun. The task is queued again, and has not failed."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pistage.core.changes import AttemptReturned, GangBound
+from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.placement import colocation
+from pistage.core.model import Result
+from pistage.core.plans.plan import FailureClass
+
+#: For each task. Further returns count as failures: a return has no backoff, and most refusals hold on every agent.
+RETURNS_MAX: Final[dict[FailureClass | None, int]] = {FailureClass.LOST: 20, FailureClass.REFUSED: 2}
+_GANG_WAIT_MS: Final = 3_000  # until the rest of its gang is returned, the task would go to the same agent
+
+_RETURNED: Final = """
+SELECT gang, ready_at,
+  (SELECT COUNT(*) FROM attempt WHERE run_id = ?1 AND position = ?2 AND is_returned AND failure = ?3),
+  EXISTS (SELECT 1 FROM step WHERE attempt_id = task.attempt_id AND started_at IS NOT NULL)
+FROM task WHERE run_id = ?1 AND position = ?2
+"""
+
+
+def take_back(tx: Transaction, key: TaskKey, attempt_id: str, result: Result) -> tuple[int, int] | None:
+    """Mark an attempt as returned, unless it counts as any other attempt (None).
+
+    Returns since when its task is ready, so that its queue_timeout keeps running, and when to place it at the earliest.
+    """
+    gang, ready_at, count, has_begun = tx.db.execute(_RETURNED, (*key.id, result.failure)).fetchone()
+    if has_begun or count >= RETURNS_MAX.get(result.failure, 0):
+        return None
+    tx.db.execute("UPDATE attempt SET is_returned = 1 WHERE id = ?", (attempt_id,))
+    tx.changes.append(AttemptReturned(key.run_id, attempt_id))
+    if gang is not None:
+        agent_id = colocation.agent_of(tx.db, key.run_id, gang)
+        tx.changes.append(GangBound(key.run_id, gang, agent_id))
+        if agent_id is not None:
+            return ready_at, tx.at + _GANG_WAIT_MS
+    return ready_at, 0

@@ -1,0 +1,128 @@
+"""Who started a run: all who caused it in any way. None of them is the second person of its approvals."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from typing import Final
+
+from pistage.core import codec, limits
+from pistage.core.commands import versions
+from pistage.core.machine import push_attribution as pushes
+from pistage.core.machine.access.linked_accounts import has_other_account, users_of
+from pistage.core.machine.masters import command_version
+from pistage.core.machine.outcome import Transaction
+from pistage.core.model import Starter
+from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.repositories.pushes import Causes, ForgeAccount
+from pistage.value import Frozen, replace
+
+_KIND: Final = "IIF(json_valid(started_by), json_extract(started_by, '$.kind'), NULL)"
+_STARTED: Final = f"""
+SELECT owner, earlier_owners, {_KIND},
+  IIF(repository_id IS NOT NULL AND json_valid(plan), json_extract(plan, '$.git'), NULL)
+FROM run WHERE id = ?
+"""
+_CAUSES: Final = f"SELECT causes, {_KIND}, repository_id, git_ref, git_commit, created_at FROM run WHERE id = ?"
+_SCHEDULE: Final = """
+SELECT schedule.owner, schedule.causes, run.repository_id, git_ref, git_commit
+FROM run JOIN schedule ON schedule.project = run.project WHERE run.id = ? AND schedule.name = ?
+"""
+_ADD_MAKER: Final = "UPDATE run SET earlier_owners = ? WHERE id = ? AND owner != ?"
+
+
+class Starters(Frozen, kw_only=False):
+    """The `names` of users and logins, and why there may be others that are `unknown`; "" if there are none."""
+
+    names: frozenset[str]
+    unknown: str = ""
+    awaited_until: int = 0  # the forge may still tell of them before this time
+
+
+def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: bool = False) -> Starters:
+    """Who started a run. For the approval of a fork's commit only the author of its pull request counts.
+
+    Who added a repository owns its runs, but starts none.
+    """
+    owner, earlier_owners, kind, facts = db.execute(_STARTED, (run_id,)).fetchone()
+    names, logins = {owner, *json.loads(earlier_owners or "[]")}, set()
+    git: GitFacts | None = facts and codec.from_json_or_none(GitFacts, facts)
+    if git is not None and (is_of_fork or kind in {Starter.REPOSITORY, Starter.SCHEDULE}):
+        author = git.pull_request.author if git.pull_request and git.event is GitEvent.PULL_REQUEST else ""
+        names = logins = {author.lower(), "" if is_of_fork else git.sender.lower()} - {""}
+    if (causes := causes_of(db, run_id)) is None:
+        return Starters(frozenset(names - {""}))
+    accounts = [one for one in causes.accounts if not is_of_fork or one.login.lower() in logins]
+    known = {one.id or one for one in accounts if _is_known(db, causes, one)}
+    strangers = sorted({one.login or "(deleted)" for one in accounts if (one.id or one) not in known})
+    unknown = "" if is_of_fork else _unknown_text(causes, strangers)
+    # Whoever merges another's pull request has caused the run. Behind a bot, that may have been its author.
+    # A starter stays one, so authors are not added while approvals still wait for the forge.
+    is_of_bot = any(_is_service(db, user) for one in accounts for user in _users_of(db, causes, one))
+    if is_of_bot or (unknown and at >= causes.awaited_until):
+        accounts += causes.authors
+    # People choose their addresses, so these only keep more users out: an account that has no other match is unknown.
+    aliases = {*logins, *(text for one in accounts for text in (one.email, one.email.partition("@")[0]))} - {""}
+    guessed = (users_of(db, forge_url=causes.forge_url, account_id=None, login=one) for one in aliases)
+    found = frozenset(names - {""}).union(*(_users_of(db, causes, one) for one in accounts), *guessed)
+    return Starters(found, unknown, 0 if is_of_fork else causes.awaited_until)
+
+
+def causes_of(db: sqlite3.Connection, run_id: str) -> Causes | None:
+    """What has caused a run beside users, as far as that is known by now; None if nothing has."""
+    if command_version(db) < versions.PUSHES_SINCE:
+        return None
+    text, kind, repository_id, ref, commit, at = db.execute(_CAUSES, (run_id,)).fetchone()
+    if text is not None:
+        return pushes.traced(db, codec.from_json(Causes, text))
+    if repository_id is not None:  # it is from before the upgrade
+        return pushes.of_last_push(db, repository_id, ref, commit, at)
+    return Causes(has_gap=True) if kind == Starter.WEBHOOK else None
+
+
+def note_causes(tx: Transaction, run_id: str, causes: Causes | None) -> None:
+    """Keep them with the run, which may outlast the pushes."""
+    if causes is not None:
+        tx.db.execute("UPDATE run SET causes = ? WHERE id = ?", (codec.to_json(Causes, causes), run_id))
+
+
+def note_schedule(tx: Transaction, run_id: str, name: str) -> None:
+    """A run of a schedule, also one by hand, is caused by who set that up; for one in a file, by who pushed it."""
+    row = tx.db.execute(_SCHEDULE, (run_id, name)).fetchone()
+    if row is None or command_version(tx.db) < versions.PUSHES_SINCE:
+        return
+    maker, text, repository_id, ref, commit = row
+    if repository_id is None:
+        tx.db.execute(_ADD_MAKER, (codec.canonical_json([maker]), run_id, maker))
+        return
+    own = pushes.of_commit(tx.db, repository_id, ref, commit, tx.at)
+    of_file = replace(own, has_gap=True) if text is None else pushes.traced(tx.db, codec.from_json(Causes, text))
+    note_causes(tx, run_id, pushes.joined(own, of_file))
+
+
+def note_manual_start(tx: Transaction, run_id: str) -> None:
+    """Beside its starter, a manual run is caused by who pushed its commit."""
+    _, _, repository_id, ref, commit, _ = tx.db.execute(_CAUSES, (run_id,)).fetchone()
+    note_causes(tx, run_id, pushes.of_past_commit(tx.db, repository_id, ref, commit))
+
+
+def _users_of(db: sqlite3.Connection, causes: Causes, account: ForgeAccount) -> frozenset[str]:
+    return users_of(db, forge_url=causes.forge_url, account_id=account.id, login=account.login)
+
+
+def _is_known(db: sqlite3.Connection, causes: Causes, account: ForgeAccount) -> bool:
+    return any(
+        not has_other_account(db, user, forge_url=causes.forge_url, account_id=account.id, login=account.login)
+        for user in _users_of(db, causes, account)
+    )
+
+
+def _is_service(db: sqlite3.Connection, user: str) -> bool:
+    return db.execute("SELECT 1 FROM user WHERE name = ? AND kind = 'service'", (user,)).fetchone() is not None
+
+
+def _unknown_text(causes: Causes, strangers: list[str]) -> str:
+    if causes.has_gap or not causes.is_traced:
+        return f"it is not known who {'pushed' if causes.repository_id else 'had the webhook called'}"
+    text = f"it is not known which user has the account {' or '.join(strangers)} at the forge" if strangers else ""
+    return text[: limits.REASON_CHARS_MAX]

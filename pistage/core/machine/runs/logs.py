@@ -1,0 +1,117 @@
+"""The state of runs' output: its size, retention, pins, drops and archives. The output itself is not in the state."""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import Final
+
+from pistage.core import commands as c
+from pistage.core.machine.deployments import IS_RELEASE
+from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.runs import artifacts_and_caches, stored_bytes
+from pistage.core.model import COUNT_MAX
+from pistage.errors import Code, PistageError
+
+#: Whether another run that is pinned or has not ended shows output of `run`, since it kept tasks of it; or a
+#: rollback may need it.
+IS_READ: Final = f"""
+(EXISTS (SELECT 1 FROM task JOIN run AS reader ON reader.id = task.run_id
+         WHERE task.kept_from = run.id AND (reader.finished_at IS NULL OR reader.is_pinned = 1)) OR {IS_RELEASE})
+"""
+#: Whether a run that has its output shows output of `run`, since it reused a task of it.
+IS_REUSED: Final = """
+EXISTS (SELECT 1 FROM task JOIN run AS reader ON reader.id = task.run_id
+        WHERE task.kept_from = run.id AND task.kept_position IS NOT NULL AND reader.output_dropped_at IS NULL)
+"""
+#: Runs to which retention applies; there is an index for this condition.
+IS_BOUND: Final = "run.finished_at IS NOT NULL AND run.output_dropped_at IS NULL AND run.is_pinned = 0"
+# TOTAL, not SUM: reported sizes could exceed an integer, and an error here would stop every master.
+_TOTAL = """
+SELECT TOTAL(MAX(0, COALESCE(step.stdout_bytes, 0) - COALESCE(step.stdout_missing, 0))
+           + MAX(0, COALESCE(step.stderr_bytes, 0) - COALESCE(step.stderr_missing, 0)))
+FROM attempt JOIN step ON step.attempt_id = attempt.id WHERE attempt.run_id = ?
+"""
+_PUT = """
+INSERT INTO retention (project, name, age_ms, bytes_max, runs_max, history_age_ms, history_runs_max)
+VALUES (?, ?, ?, ?, ?, ?, ?)
+ON CONFLICT (project, name) DO UPDATE
+SET age_ms = excluded.age_ms, bytes_max = excluded.bytes_max, runs_max = excluded.runs_max,
+    history_age_ms = excluded.history_age_ms, history_runs_max = excluded.history_runs_max
+"""
+_ARCHIVED = "INSERT INTO archived (run_id, url, place, at) VALUES (?, ?, ?, ?) ON CONFLICT (run_id) DO NOTHING"
+_DROP = f"""
+UPDATE run SET output_dropped_at = ?, output_dropped_reason = ?
+WHERE id = ? AND {IS_BOUND} AND NOT {IS_READ} AND NOT {IS_REUSED}
+RETURNING output_bytes
+"""
+
+
+def kept_bytes(db: sqlite3.Connection, run_id: str) -> int:
+    """The size of a run's output, as reported for its finished steps."""
+    (total,) = db.execute(_TOTAL, (run_id,)).fetchone()
+    return min(int(total), COUNT_MAX)
+
+
+def pin(tx: Transaction, command: c.PinRun) -> dict[str, object]:
+    """Pin or unpin the output of a run. Dropped output cannot be pinned."""
+    row = tx.db.execute(
+        "SELECT is_pinned, output_dropped_at, output_dropped_reason FROM run WHERE id = ?", (command.run_id,)
+    ).fetchone()
+    if row is None:
+        raise PistageError(Code.NOT_FOUND, f"no run {command.run_id}", hint="see pistage ps")
+    if command.is_pinned and row[1] is not None:
+        raise PistageError(Code.CONFLICT, f"its output was dropped: {row[2]}", hint="run it again: pistage retry")
+    is_new = bool(row[0]) is not command.is_pinned
+    if is_new:
+        tx.db.execute("UPDATE run SET is_pinned = ? WHERE id = ?", (int(command.is_pinned), command.run_id))
+        tx.record(command.run_id, "run_pinned" if command.is_pinned else "run_unpinned", owner=command.owner)
+    return {"is_new": is_new}
+
+
+def put_retention(tx: Transaction, command: c.PutRetention) -> dict[str, object]:
+    """Set the retention of a pipeline."""
+    bounds = command.retention
+    of_output = (bounds.age_ms, bounds.bytes_max, bounds.runs_max)
+    of_runs = (bounds.history_age_ms, bounds.history_runs_max)
+    tx.db.execute(_PUT, (command.project, command.name, *of_output, *of_runs))
+    return {}
+
+
+def delete_retention(tx: Transaction, command: c.DeleteRetention) -> dict[str, object]:
+    """Reset a pipeline to the retention of all pipelines, or that one to the defaults."""
+    gone = tx.db.execute("DELETE FROM retention WHERE project = ? AND name = ?", (command.project, command.name))
+    if gone.rowcount == 0:
+        raise PistageError(
+            Code.NOT_FOUND, f"nothing was said about the output of {command.name!r}", hint="see pistage retention ls"
+        )
+    return {}
+
+
+def drop(tx: Transaction, command: c.DropOutput) -> dict[str, object]:
+    """Drop the output of runs. The answer lists those `dropped`; the others have changed since the decision."""
+    for one in command.drops:
+        for (output_bytes,) in tx.db.execute(_DROP, (tx.at, one.reason, one.run_id)).fetchall():
+            stored_bytes.count_for_run(tx, one.run_id, -(output_bytes or 0))
+            tx.dropped.append(one.run_id)
+            artifacts_and_caches.drop_with_output(tx, one.run_id)
+            tx.record(one.run_id, "output_dropped", reason=one.reason)
+    return {"dropped": list(tx.dropped)}
+
+
+def archive(tx: Transaction, command: c.ArchiveOutput) -> dict[str, object]:
+    """Record that output of ended runs is in the archive. If it was dropped meanwhile, it is deleted there later."""
+    for run_id in command.run_ids:
+        place = (run_id, command.url, command.place, tx.at)
+        removed = tx.db.execute("SELECT 1 FROM removed_run WHERE id = ?", (run_id,)).fetchone()
+        ended = tx.db.execute("SELECT 1 FROM run WHERE id = ? AND finished_at IS NOT NULL", (run_id,)).fetchone()
+        if removed or ended:
+            added = tx.db.execute(_ARCHIVED, place)
+        if ended and added.rowcount:
+            tx.record(run_id, "output_archived", url=command.url)
+    return {}
+
+
+def forget_archive(tx: Transaction, command: c.ForgetArchive) -> dict[str, object]:
+    """Record that the runs are in no archive."""
+    tx.db.executemany("DELETE FROM archived WHERE run_id = ?", [(run_id,) for run_id in command.run_ids])
+    return {}

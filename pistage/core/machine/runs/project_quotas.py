@@ -1,0 +1,62 @@
+"""Reads the quotas of projects from the state, and checks assignments against them."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Collection, Sequence
+from typing import Any, Final
+
+from pistage.core.changes import ProjectChanged
+from pistage.core.machine.runs.untrusted import IS_APART
+from pistage.core.quotas import Quota, takes_tasks_of
+from pistage.errors import Code, PistageError
+
+#: Projects as the scheduler knows them.
+PROJECTS: Final = "SELECT name, uses_shared_agents, runs, cpus_milli, memory_bytes, gpus, stored_bytes FROM project"
+#: The tasks that hold resources. CROSS JOIN keeps this order of the tables: only running runs are read.
+RESERVING: Final = """
+run CROSS JOIN task ON run.state = 'running' AND task.state = 'running' AND task.run_id = run.id
+CROSS JOIN attempt ON attempt.id = task.attempt_id AND attempt.state IN ('queued', 'running')
+"""
+_RESERVED: Final = f"""
+SELECT TOTAL(task.cpus_milli), TOTAL(task.memory_bytes), TOTAL(task.gpus) FROM {RESERVING} WHERE run.project = ?
+"""
+_RUNNING: Final = f"SELECT COUNT(*) FROM run WHERE project = ? AND state = 'running' AND (? OR NOT {IS_APART})"
+
+
+def project_in(row: Sequence[Any]) -> ProjectChanged:
+    """The project in a row of `PROJECTS`."""
+    name, uses_shared_agents, runs, cpus_milli, memory_bytes, gpus, stored_bytes = row
+    quota = Quota(runs=runs, cpus_milli=cpus_milli, memory_bytes=memory_bytes, gpus=gpus, stored_bytes=stored_bytes)
+    return ProjectChanged(name=name, quota=quota, uses_shared_agents=bool(uses_shared_agents))
+
+
+class ProjectRoom:
+    """What a project's quota has left, read once for all assignments of a command."""
+
+    def __init__(self, db: sqlite3.Connection, name: str) -> None:
+        self._db = db
+        row = db.execute(f"{PROJECTS} WHERE name = ?", (name,)).fetchone()
+        self._project = ProjectChanged(name=name, quota=Quota()) if row is None else project_in(row)
+        self._is_limited = self._project.quota.limits_resources
+        self._used = [int(total) for total in db.execute(_RESERVED, (name,)).fetchone()] if self._is_limited else []
+
+    def refuse_unless_free(
+        self, given_to: Collection[str] | None, wanted: Sequence[int], *, is_first: bool, is_untrusted: bool = False
+    ) -> None:
+        """PistageError `conflict` unless a task may go to an agent with these projects, and the quota has room for it.
+
+        `is_first` if the task would begin its run.
+        """
+        name, quota = self._project.name, self._project.quota
+        if not takes_tasks_of(given_to, name, uses_shared_agents=self._project.uses_shared_agents):
+            raise PistageError(Code.CONFLICT, f"the agent takes no tasks of project {name}")
+        if self._is_limited and not quota.has_room(self._used, wanted):
+            raise PistageError(Code.CONFLICT, f"the quota of project {name} has no room")
+        counted = (name, is_untrusted)
+        if is_first and quota.runs is not None and self._db.execute(_RUNNING, counted).fetchone()[0] >= quota.runs:
+            raise PistageError(Code.CONFLICT, f"{quota.runs} runs of project {name} are running")
+
+    def take(self, wanted: Sequence[int]) -> None:
+        if self._is_limited:
+            self._used = [used + want for used, want in zip(self._used, wanted, strict=True)]

@@ -1,0 +1,63 @@
+"""Late tasks: parts of them are known only when all that they need has ended. The leader evaluates those then.
+
+A late task stays pending until it is resolved, and is queued then, or waits for its approval. Its values are kept
+beside it, never in its plan.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Final
+
+from pistage.core import codec
+from pistage.core import commands as c
+from pistage.core.machine import deployments
+from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.runs import approval_requests, matrix, states
+from pistage.core.model import State
+from pistage.core.plans.plan import Constraint, Task
+from pistage.core.plans.runtime_expressions import LateKind
+
+_TASK: Final = "SELECT name, state, late_state, spec, reuse_state FROM task WHERE run_id = ? AND position = ?"
+_KEEP_VALUES: Final = """
+INSERT INTO task_values (run_id, position, late, outputs) VALUES (?, ?, ?, '')
+ON CONFLICT (run_id, position) DO UPDATE SET late = excluded.late
+"""
+
+
+def resolve(tx: Transaction, command: c.ResolveTasks) -> dict[str, object]:
+    """Queue, skip or fail each task as its resolution says. The answer has the positions that were `refused`."""
+    refused = []
+    for one in command.resolutions:
+        row = tx.db.execute(_TASK, (one.run_id, one.position)).fetchone()
+        if row is None or row[1] != State.PENDING or row[2] != "due":
+            refused.append([one.run_id, one.position])  # cancelled, or resolved by an earlier leader
+            continue
+        key = TaskKey(one.run_id, one.position, row[0])
+        tx.db.execute("UPDATE task SET late_state = 'known' WHERE run_id = ? AND position = ?", key.id)
+        failure = matrix.make(tx, key, one.legs) if one.legs else one.failure
+        if failure is not None:
+            states.end_task(tx, key, State.PENDING, State.FAILED, failure)
+        elif one.skip_reason is not None:
+            # 2, not 1: it holds nobody up, and is decided anew when the run is tried again.
+            tx.db.execute("UPDATE task SET is_skip_planned = 2 WHERE run_id = ? AND position = ?", key.id)
+            states.end_task(tx, key, State.PENDING, State.SKIPPED, one.skip_reason)
+        elif not one.legs:  # those that may run are queued when the run is settled
+            tx.db.execute(_KEEP_VALUES, (*key.id, json.dumps(one.values, ensure_ascii=False)))
+            _constrain(tx, key, row[3], one.constraints)
+            if row[4] is not None:
+                states.ask_for_keys(tx, *key.id)
+            elif not deployments.hold_back(tx, key) and not approval_requests.hold_back(tx, key, key):
+                states.release_task(tx, key)
+    for run_id in dict.fromkeys(one.run_id for one in command.resolutions):
+        states.settle(tx, run_id)
+    return {"refused": refused}
+
+
+def _constrain(tx: Transaction, key: TaskKey, spec: str, constraints: tuple[Constraint, ...]) -> None:
+    """Make the task ask for an agent that meets its late constraints, too."""
+    task: Task | None = codec.from_json_or_none(Task, spec)
+    if task is None or all(one.kind is not LateKind.AGENT for one in task.late):
+        return
+    demand = matrix.demand_with(tx.db, key, constraints)
+    tx.db.execute("UPDATE task SET demand = ? WHERE run_id = ? AND position = ?", (demand, *key.id))

@@ -1,0 +1,193 @@
+"""Keeps the interval and result of each scheduled time, also after its runs are removed.
+
+The result is that of the newest run for the time, together with the runs that follow it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from pistage.core import codec, limits
+from pistage.core.cron.backfills import BackfillState, TimeState
+from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.schedule_history import backfill_rows, schedule_followers
+from pistage.core.model import State
+from pistage.core.plans.plan import Plan
+from pistage.core.plans.scheduled_time import ScheduledTime
+from pistage.errors import Code, PistageError
+from pistage.value import replace
+
+_REPLACE: Final = "UPDATE time_result SET run_id = ?, state = ? WHERE schedule_id = ? AND nominal = ?"
+_COUNT: Final = "UPDATE schedule SET results = results + 1 WHERE id = ? RETURNING results"
+_INSERT: Final = "INSERT INTO time_result (run_id, state, schedule_id, nominal) VALUES (?, ?, ?, ?)"
+_OLDEST: Final = "SELECT nominal FROM time_result WHERE schedule_id = ? AND state != ? ORDER BY nominal LIMIT 1"
+_FORGOTTEN: Final = "UPDATE schedule SET results = results - 1, forgotten_until = MAX(forgotten_until, ?) WHERE id = ?"
+_OF_BACKFILL: Final = """
+SELECT json_extract(plan, '$.scheduled.schedule_id') FROM run WHERE id = ? AND is_backfill AND json_valid(plan)
+"""
+_UNFINISHED: Final = """
+SELECT run.name, run.number FROM time_result JOIN run ON run.id = run_id
+WHERE time_result.schedule_id = ? AND time_result.nominal = ? AND run.finished_at IS NULL AND (? OR run.is_backfill)
+"""
+_SET_STATE: Final = "UPDATE time_result SET state = ? WHERE schedule_id = ? AND nominal = ? RETURNING run_id"
+_SET_INTERVAL: Final = """
+UPDATE time_result SET since = ?3, day = ?4, timezone = ?5,
+  cron = COALESCE(NULLIF(?6, ''), cron, (
+    SELECT json_extract(spec, '$.cron') FROM schedule WHERE id = ?1 AND json_valid(spec)))
+WHERE schedule_id = ?1 AND nominal = ?2 AND since IS NULL
+"""
+_FIRST_AFTER: Final = """
+SELECT nominal, since FROM time_result WHERE schedule_id = ? AND nominal > ? ORDER BY nominal LIMIT 1
+"""
+_OF_TIME: Final = "SELECT state, since, run_id FROM time_result WHERE schedule_id = ? AND nominal = ?"
+_PIN_EXPRESSION: Final = """
+UPDATE time_result SET (cron, timezone) = (
+  SELECT json_extract(spec, '$.cron'), json_extract(spec, '$.timezone') FROM schedule
+  WHERE id = schedule_id AND json_valid(spec))
+"""
+_PLANNED: Final = """
+SELECT time_result.schedule_id, time_result.nominal, json_extract(plan, '$.scheduled')
+FROM time_result CROSS JOIN run ON run.id = run_id WHERE json_valid(plan) ORDER BY 1, 2
+"""
+_ADOPT: Final = (
+    f"""
+    INSERT INTO time_result (schedule_id, nominal, run_id, state)
+    SELECT schedule_id, nominal, run_id, '{TimeState.REMOVED}' FROM fire WHERE run_id IS NOT NULL AND outcome = 'ran'
+    """,
+    f"""
+    WITH RECURSIVE tried (id, schedule_id) AS (
+      SELECT run.id, schedule.id FROM run JOIN schedule ON schedule.id = run.schedule_id
+      UNION ALL SELECT run.id, tried.schedule_id FROM tried JOIN run ON run.retry_of = tried.id)
+    INSERT OR REPLACE INTO time_result (schedule_id, nominal, run_id, state)
+    SELECT tried.schedule_id, nominal, id, IIF(finished_at IS NULL, '{TimeState.RUNNING}', state)
+    FROM tried JOIN run USING (id) ORDER BY id
+    """,
+    f"""
+    UPDATE schedule SET results = (SELECT COUNT(*) FROM time_result WHERE schedule_id = schedule.id),
+      forgotten_until = (SELECT IIF(COUNT(*) < {limits.FIRES_KEPT}, 0, MIN(nominal) - 1) FROM fire
+                         WHERE schedule_id = schedule.id)
+    """,
+)
+
+
+def refuse_if_running(tx: Transaction, time: ScheduledTime | None) -> None:
+    """PistageError `conflict` if a run for a past time would write the same data as another one at the same moment."""
+    if reason := reason_to_wait(tx, time):
+        raise PistageError(Code.CONFLICT, reason, hint="wait for it, or cancel it")
+
+
+def reason_to_wait(tx: Transaction, time: ScheduledTime | None) -> str:
+    """Name the unfinished run or stored interval that a new run for this time would overlap; "" if none."""
+    if time is None:
+        return ""
+    key = (time.schedule_id, time.nominal)
+    if row := tx.db.execute(_UNFINISHED, (*key, time.is_backfill)).fetchone():
+        return f"{row[0]}#{row[1]} is for the same scheduled time, and has not ended"
+    row = tx.db.execute(_OF_TIME, key).fetchone()
+    if row and row[0] == TimeState.RUNNING and backfill_rows.has_intervals(tx.db):
+        record = backfill_rows.load(tx.db, time.schedule_id)
+        if time.is_backfill or (record is not None and row[2] in record.running):
+            return "a run that follows the run for the same scheduled time has not ended"
+    return reason_to_replan(tx, time)
+
+
+def reason_to_replan(tx: Transaction, time: ScheduledTime | None) -> str:
+    """Check the interval of a new run against the history, which may have grown since the leader read it."""
+    if time is None or not time.cron or time.nominal is None:
+        return ""
+    if row := tx.db.execute(_OF_TIME, (time.schedule_id, time.nominal)).fetchone():
+        overlaps = row[1] not in {None, time.since}
+    else:
+        row = tx.db.execute(_FIRST_AFTER, (time.schedule_id, time.since)).fetchone()
+        overlaps = row is not None and (row[0] if row[1] is None else row[1]) < time.nominal
+    return "another run has covered a part of this interval in the meantime" if overlaps else ""
+
+
+def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None = None) -> None:
+    """Let a new run decide the result of its scheduled time, if it has one and the schedule still exists."""
+    if retry_of is not None:
+        schedule_followers.hand_over(tx, retry_of, run_id)
+    if (time := plan.scheduled) is None:
+        if retry_of is not None:  # of a run from before the upgrade
+            sql = "UPDATE time_result SET run_id = ?, state = ? WHERE run_id = ? RETURNING schedule_id, nominal"
+            for key in tx.db.execute(sql, (run_id, TimeState.RUNNING, retry_of)).fetchall():
+                schedule_followers.clear(tx, key)
+        return
+    if not time.schedule_id or time.nominal is None:
+        return
+    key = (time.schedule_id, time.nominal)
+    if tx.db.execute(_REPLACE, (run_id, TimeState.RUNNING, *key)).rowcount:
+        schedule_followers.clear(tx, key)
+    else:
+        _insert(tx, run_id, key)
+    if backfill_rows.has_intervals(tx.db):
+        _set_interval(tx, key, time)
+
+
+def _insert(tx: Transaction, run_id: str, key: schedule_followers.TimeKey) -> None:
+    schedule_id = key[0]
+    for (count,) in tx.db.execute(_COUNT, (schedule_id,)).fetchall():
+        tx.db.execute(_INSERT, (run_id, TimeState.RUNNING, *key))
+        if count > limits.TIME_RESULTS_KEPT:
+            _delete_oldest(tx, schedule_id)
+
+
+def _delete_oldest(tx: Transaction, schedule_id: str) -> None:
+    """Delete the oldest result, but no unfinished one, since a backfill tracks its followers by it."""
+    spared = TimeState.RUNNING if backfill_rows.has_intervals(tx.db) else ""
+    for (oldest,) in tx.db.execute(_OLDEST, (schedule_id, spared)).fetchall():
+        tx.db.execute("DELETE FROM time_result WHERE schedule_id = ? AND nominal = ?", (schedule_id, oldest))
+        tx.db.execute(_FORGOTTEN, (oldest, schedule_id))
+        schedule_followers.clear(tx, (schedule_id, oldest))
+
+
+def _set_interval(tx: Transaction, key: schedule_followers.TimeKey, time: ScheduledTime) -> None:
+    tx.db.execute(_SET_INTERVAL, (*key, time.since, time.date, time.timezone, time.cron))
+
+
+def run_ended(tx: Transaction, run_id: str, state: State, afters: Sequence[tuple[str, bool]] = ()) -> None:
+    """Record the end of a run, or of the placeholder of a follower. `afters` is as for `followers.note_end`.
+
+    Once a scheduled run and all its followers have ended, its backfill counts it and has room for the next.
+    """
+    found = schedule_followers.note_end(
+        tx, run_id, state, afters if afters and backfill_rows.has_intervals(tx.db) else ()
+    )
+    if found is None:  # its result may have been deleted
+        for (schedule_id,) in tx.db.execute(_OF_BACKFILL, (run_id,)).fetchall():
+            if schedule_id:
+                _count_in_backfill(tx, schedule_id, run_id, state)
+    elif found[1] != TimeState.RUNNING:
+        key, result = found
+        ((scheduled_run,),) = tx.db.execute(_SET_STATE, (result, *key)).fetchall()
+        _count_in_backfill(tx, key[0], scheduled_run, result)
+
+
+def _count_in_backfill(tx: Transaction, schedule_id: str, run_id: str, result: str) -> None:
+    if (record := backfill_rows.load(tx.db, schedule_id)) is None:
+        return
+    tx.schedules += [schedule_id] if record.has_room else []  # it may wait for this time
+    if run_id in record.running:
+        has_failed = result != TimeState.SUCCEEDED
+        if has_failed and record.stops_on_failure and record.state is BackfillState.RUNNING:
+            record = replace(record, state=BackfillState.STOPPED, reason="a run did not succeed")
+        running = tuple(one for one in record.running if one != run_id)
+        backfill_rows.save(tx, replace(record, running=running, failed=record.failed + has_failed))
+
+
+def adopt_intervals(tx: Transaction) -> None:
+    """Give earlier results the intervals in the plans of their runs, when the cluster starts to store intervals.
+
+    A result whose run is gone gets only the present expression, from which readers infer its interval.
+    """
+    tx.db.execute(_PIN_EXPRESSION)
+    for schedule_id, nominal, text in tx.db.execute(_PLANNED).fetchall():
+        if text and (time := codec.from_json_or_none(ScheduledTime, text)):
+            _set_interval(tx, (schedule_id, nominal), time)
+
+
+def adopt_earlier(tx: Transaction) -> None:
+    """Take the results of earlier times from the runs and the history, when the cluster begins to keep them."""
+    for statement in _ADOPT:
+        tx.db.execute(statement)

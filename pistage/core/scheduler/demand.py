@@ -1,0 +1,91 @@
+"""Counts the tasks that would start now if there were enough agents: the demand that autoscalers read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+from pistage.core.demand import Demand
+from pistage.core.limits import LEGS_MAX
+from pistage.core.scheduler.projects import ProjectLoad, amounts_of
+from pistage.core.scheduler.shapes import Shape
+from pistage.core.scheduler.task_queues import Gate, Gates, WaitingLine
+from pistage.core.scheduler.view import View
+from pistage.value import Frozen
+
+#: For each shape. There are more only if runs have a queue or a group each; those count once the first have started.
+LINES_MAX: Final = 100
+_UNGROUPED, _BEGUN = Gate(), Gate(is_begun=True)
+
+
+class Shortage(Frozen):
+    """So many tasks of a project with the same demand wait only for a machine."""
+
+    project: str
+    demand: Demand
+    tasks: int
+    followers: int = 0  # those that go to the agent of another waiting task of their gang
+    begun: int = 0  # those whose runs have begun
+
+
+def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shortage]:
+    """Of 100 runs with `concurrency: 1`, one counts. The cost depends on shapes and limits, not on the tasks.
+
+    Only `is_detailed` looks at single tasks: as many of each line as a matrix can have.
+    """
+    lines = [line for one in view.shapes if one.pin is None for line in islice(_open_lines(view, one), LINES_MAX)]
+    lines.sort(key=lambda line: (-line.band.level(now), line.first))
+    counts, begun = dict[WaitingLine, int](), list[str]()
+    reserved: dict[ProjectLoad, list[int]] = {}
+    try:
+        for line in lines:
+            project, want = line.shape.project, amounts_of(line.shape.demand.resources)
+            used = reserved.get(project, project.reserved)
+            amounts = zip(project.quota.resources, used, want, strict=True)
+            fitting = [max(0, most - taken) // each for most, taken, each in amounts if most is not None and each]
+            counts[line] = count = _let_through(view.gates, line, min([len(line), *fitting]), begun)
+            reserved[project] = [taken + count * each for taken, each in zip(used, want, strict=True)]
+    finally:
+        for run_id in begun:
+            view.gates.release(run_id)
+    gangs = set[tuple[str, str]]()
+    return [_shortage(view, line, n, gangs, LEGS_MAX if is_detailed else 0) for line, n in counts.items() if n]
+
+
+def _shortage(view: View, line: WaitingLine, count: int, gangs: set[tuple[str, str]], examined: int) -> Shortage:
+    """The first `count` tasks of a line. Adds the gangs of those that are `examined` to `gangs`."""
+    followers = begun = 0
+    for _, run_id, position in islice(line, min(count, examined)):
+        begun += run_id in view.gates.begun
+        if (entry := view.entry((run_id, position))) and (gang := entry.task.gang) is not None:
+            followers += (run_id, gang) in gangs
+            gangs.add((run_id, gang))
+    shape = line.shape
+    return Shortage(project=shape.project.name, demand=shape.demand, tasks=count, followers=followers, begun=begun)
+
+
+def _open_lines(view: View, shape: Shape) -> Iterator[WaitingLine]:
+    for key in shape.bands:
+        band = view.bands[key]
+        lines = band.lines[shape]
+        if view.gates.is_open(band, _UNGROUPED):
+            yield from (line for gate, line in lines.items() if view.gates.is_open(band, gate))
+        elif _BEGUN in lines:
+            yield lines[_BEGUN]
+
+
+def _let_through(gates: Gates, line: WaitingLine, most: int, begun: list[str]) -> int:
+    """How many tasks of the line its limits admit. Their runs hold places in `gates`, and are added to `begun`."""
+    band, gate = line.band, line.gate
+    if gate.is_begun or (gate.group is None and band.queue.limit is None and band.project.quota.runs is None):
+        return most
+    for count, (_, run_id, _) in zip(range(most), line, strict=False):
+        if run_id not in gates.begun:
+            if not gates.is_open(band, gate):
+                return count
+            gates.hold(run_id, band.queue.name, gate.group, band.project.name)
+            begun.append(run_id)
+            if band.is_untrusted or band.is_backfill:
+                gates.apart.add(run_id)
+    return most

@@ -1,0 +1,233 @@
+"""The stored files that are an invited agent's own: those that its running tasks begin with, and those that it sent.
+
+A digest proves nothing, since that of a short file can be guessed. So for each block that an agent sends the masters
+keep a receipt, and take from it only bundles for whose blocks it has receipts. A receipt is a block itself: every
+master can find it, and it goes as all blocks do that nothing names.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import logging
+from collections import OrderedDict
+from collections.abc import Sequence
+from contextlib import suppress
+from sqlite3 import Row
+from typing import Final
+
+from pistage.core.commands import ArtifactStored, AttemptEvent, CacheStored, Finished
+from pistage.core.model import Result, State
+from pistage.core.plans.plan import FailureClass, Task
+from pistage.errors import Code, PistageError
+from pistage.master.agents.credentials import InvitedAgent
+from pistage.master.consensus.freshness import until_fresh
+from pistage.master.consensus.replica import Replica
+from pistage.master.files.store import BlockStore
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries import assignment_queries, attempt_queries, file_queries, invitation_queries
+from pistage.value import Mutable, field, replace
+from pistage.wire.bundles import block_of, unpack_root
+
+log = logging.getLogger(__name__)
+
+_ATTEMPTS_KEPT: Final = 1_000  # of others the state says again what they may read
+
+
+class _Readable(Mutable, kw_only=False):
+    """The bundles that an attempt was found to have, and the digests of all their blocks."""
+
+    bundles: set[str] = field(default_factory=set)
+    digests: set[bytes] = field(default_factory=set)
+
+
+class OwnFiles:
+    """Decides which blocks an invited agent may read, store and name."""
+
+    def __init__(self, replica: Replica, blocks: BlockStore, token: str | None) -> None:
+        self._replica, self._blocks = replica, blocks
+        self._key = (token or "").encode("utf-8", "surrogateescape")
+        self._readable: OrderedDict[str, _Readable] = OrderedDict()  # by attempt, the last used at the end
+
+    # --- reading ------------------------------------------------------------------------------------------------
+
+    async def refuse_foreign_block(self, agent: InvitedAgent, digest: bytes) -> None:
+        """PistageError `forbidden` unless a running task of the agent has the block, whether that exists or not."""
+        if not await self._may_read(agent, digest):
+            await until_fresh(self._replica)  # maybe the task came a moment ago, and this master is behind
+            if not await self._may_read(agent, digest):
+                raise PistageError(Code.FORBIDDEN, "no task that runs on this agent has this block")
+
+    async def refuse_foreign_cache(self, attempt_id: str, key: str) -> None:
+        """PistageError `forbidden` unless a step of the attempt has a cache with this key."""
+        if key not in _cache_keys(await self._task_of(attempt_id)):
+            raise PistageError(Code.FORBIDDEN, "no step of this task has a cache with this key")
+
+    async def let_read(self, attempt_id: str, bundle: str) -> None:
+        """Let an attempt read a bundle to its end, even if another takes its place meanwhile."""
+        readable = self._readable.setdefault(attempt_id, _Readable())
+        self._readable.move_to_end(attempt_id)
+        if len(self._readable) > _ATTEMPTS_KEPT:
+            self._readable.popitem(last=False)
+        if bundle not in readable.bundles:
+            with suppress(ValueError):
+                readable.digests.add(bytes.fromhex(bundle))  # if the root is lost, the agent is to be told so
+            readable.digests.update(await self._digests_in(bundle))
+            readable.bundles.add(bundle)
+
+    async def _may_read(self, agent: InvitedAgent, digest: bytes) -> bool:
+        attempts = await self._running(agent)
+        if any(self._is_readable(attempt["id"], digest) for attempt in attempts):
+            return True
+        for attempt in attempts:
+            for bundle in await self._bundles_of(attempt):
+                await self.let_read(attempt["id"], bundle)
+                if self._is_readable(attempt["id"], digest):
+                    return True
+        return False
+
+    def _is_readable(self, attempt_id: str, digest: bytes) -> bool:
+        return attempt_id in self._readable and digest in self._readable[attempt_id].digests
+
+    async def _bundles_of(self, attempt: Row) -> list[str]:
+        """What an attempt begins with, and the caches that its steps may be given."""
+        task = await self._task_of(attempt["id"])
+        if task is None or not (task.files or task.artifacts or _cache_keys(task)):
+            return []
+        bundles: list[str] = []
+        async with self._replica.reader.single() as snapshot:
+            with suppress(PistageError):  # it has ended, or lacks files; that must not hold up other attempts
+                bundles += await _caches_of(snapshot, attempt, task)
+                named = replace(task, name=attempt["name"])
+                bundles += [one.bundle for one in await file_queries.files_at_start(snapshot, attempt["run_id"], named)]
+        return bundles
+
+    # --- storing ------------------------------------------------------------------------------------------------
+
+    async def refuse_unless_storing(self, agent: InvitedAgent) -> None:
+        """PistageError `forbidden` unless a running task of the agent has an artifact or a cache."""
+        if not await self._is_storing(agent):
+            await until_fresh(self._replica)
+            if not await self._is_storing(agent):
+                raise PistageError(Code.FORBIDDEN, "no task that runs on this agent stores files")
+
+    async def _is_storing(self, agent: InvitedAgent) -> bool:
+        for attempt in await self._running(agent):
+            task = await self._task_of(attempt["id"])
+            if task is not None and (task.artifacts or _cache_keys(task)):
+                return True
+        return False
+
+    async def note_sent(self, agent: InvitedAgent, digest: bytes) -> None:
+        """Keep the receipt for a block that is stored. PistageError as for any block."""
+        receipt = self._receipt(agent, digest)
+        await self._blocks.put(block_of(receipt).digest, receipt)
+
+    async def missing(self, agent: InvitedAgent, digests: Sequence[bytes]) -> list[bytes]:
+        """Those of the blocks that the agent has to send. Of what others have stored it learns nothing."""
+        receipts = await self._blocks.run(self._receipts, agent, digests)
+        unsent = set(await self._blocks.missing(receipts.values()))
+        sent = {digest for digest, receipt in receipts.items() if receipt not in unsent}
+        sent.difference_update(await self._blocks.missing(sent))
+        return [digest for digest in receipts if digest not in sent]
+
+    def _receipt(self, agent: InvitedAgent, digest: bytes) -> bytes:
+        """Its content, which nobody can make without the cluster's token."""
+        return hmac.digest(self._key, b"pistage receipt " + agent.credential.encode() + digest, "sha256")
+
+    def _receipts(self, agent: InvitedAgent, digests: Sequence[bytes]) -> dict[bytes, bytes]:
+        """The digests of the receipts, by those of their blocks."""
+        return {digest: block_of(self._receipt(agent, digest)).digest for digest in digests}
+
+    # --- naming -------------------------------------------------------------------------------------------------
+
+    async def checked(self, agent: InvitedAgent, events: Sequence[AttemptEvent]) -> tuple[AttemptEvent, ...]:
+        """What is recorded for these events of the agent. PistageError `unavailable` if that cannot be told now.
+
+        A cache that is not its own is left out. For such an artifact the attempt is lost: it must not succeed without.
+        """
+        return tuple([one for event in events if (one := await self._checked(agent, event)) is not None])
+
+    async def _checked(self, agent: InvitedAgent, event: AttemptEvent) -> AttemptEvent | None:
+        if not isinstance(event, ArtifactStored | CacheStored):
+            return event
+        attempt = next((one for one in await self._running(agent) if one["id"] == event.attempt_id), None)
+        if attempt is None or await self._is_own(agent, attempt, event):  # of one that has ended nothing is recorded
+            return event
+        log.warning("agent=%s attempt=%s names files that it has not sent", agent.agent_id, event.attempt_id)
+        if isinstance(event, CacheStored):
+            return None
+        async with self._replica.reader.single() as snapshot:
+            # After a restart an agent repeats its events, also checkpoints whose receipts have long gone.
+            if await file_queries.is_recorded(snapshot, attempt["run_id"], event):
+                return None
+        reason = "its agent reported an artifact with files that the masters did not get from it"
+        result = Result(state=State.LOST, failure=FailureClass.LOST, reason=reason)
+        return Finished(at=event.at, attempt_id=event.attempt_id, fence=event.fence, result=result)
+
+    async def _is_own(self, agent: InvitedAgent, attempt: Row, event: ArtifactStored | CacheStored) -> bool:
+        task = await self._task_of(event.attempt_id)
+        if isinstance(event, CacheStored):
+            if event.key not in _cache_keys(task):
+                return False
+        elif task is None or all(artifact.name != event.name for artifact in task.artifacts):
+            return False
+        async with self._replica.reader.single() as snapshot:
+            credential = await invitation_queries.credential(snapshot, agent.credential)
+        granted_from = None if credential is None else credential["granted_from"]
+        if granted_from is None or attempt["fence"] < granted_from:  # it may have sent to masters that kept no receipts
+            return True
+        digests = await self._digests_in(event.bundle)
+        if digests and await self._has_sent(agent, digests):
+            return True
+        given = self._readable.get(event.attempt_id, _Readable()).bundles
+        return event.bundle in given or event.bundle in await self._bundles_of(attempt)  # a cache that did not change
+
+    async def _has_sent(self, agent: InvitedAgent, digests: Sequence[bytes]) -> bool:
+        receipts = await self._blocks.run(self._receipts, agent, digests)
+        try:
+            for receipt in await self._blocks.missing(receipts.values()):  # while a master is away one copy is enough
+                await self._blocks.get(receipt)
+        except PistageError as refusal:
+            if refusal.code is not Code.NOT_FOUND:
+                raise
+            return False
+        return True
+
+    # --- what all of that reads ---------------------------------------------------------------------------------
+
+    async def _running(self, agent: InvitedAgent) -> list[Row]:
+        async with self._replica.reader.single() as snapshot:
+            return await attempt_queries.held_by(snapshot, agent.agent_id)
+
+    async def _task_of(self, attempt_id: str) -> Task | None:
+        async with self._replica.reader.single() as snapshot:
+            return await assignment_queries.task_of_attempt(snapshot, attempt_id)
+
+    async def _digests_in(self, bundle: str) -> list[bytes]:
+        """The digests of all blocks of a bundle, its root included; none if there is no such bundle."""
+        try:
+            digest = bytes.fromhex(bundle)
+            root = await asyncio.to_thread(unpack_root, await self._blocks.get(digest))
+        except ValueError:
+            return []
+        except PistageError as error:
+            if error.code not in {Code.NOT_FOUND, Code.INVALID}:
+                raise
+            return []
+        return [digest, *(block.digest for block in (*root.entries, *root.contents))]
+
+
+def _cache_keys(task: Task | None) -> set[str]:
+    return set() if task is None else {step.cache.key for step in task.steps() if step.cache is not None}
+
+
+async def _caches_of(snapshot: Snapshot, attempt: Row, task: Task) -> list[str]:
+    """The bundles of all caches that an attempt could be given, the newest first."""
+    storing = await file_queries.storing_attempt(snapshot, attempt["id"], attempt["fence"], None)
+    found = [
+        await file_queries.best_cache(snapshot, storing, key, files_hash)
+        for key in sorted(_cache_keys(task))
+        for files_hash in await file_queries.cache_hashes(snapshot, storing.project, key)
+    ]
+    return list(dict.fromkeys(cache["bundle"] for cache in found if cache is not None))

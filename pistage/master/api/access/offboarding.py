@@ -1,0 +1,120 @@
+"""Shows what stops when a user leaves, and hands it to an heir with new credentials."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterable, Mapping
+from sqlite3 import Row
+from typing import Any, Final, cast
+
+from aiohttp import web
+
+from pistage import wire
+from pistage.api_types.access import UserDependent, UserDependents
+from pistage.core import codec
+from pistage.core import commands as c
+from pistage.core.access import Account, Role
+from pistage.core.machine.access import owners
+from pistage.core.machine.access.owners import Dependent, DependentKind
+from pistage.core.machine.offboarding import LOST
+from pistage.core.notices import Receiver, redacted_url
+from pistage.core.trigger_settings import Webhook
+from pistage.errors import Code, PistageError
+from pistage.master.audit.descriptions import printable
+from pistage.master.audit.recorder import ChangeRow
+from pistage.master.audit.requests import entry_of
+from pistage.master.consensus.replica import Replica
+from pistage.master.secrets.credentials import Credentials
+from pistage.master.state.queries import notice_queries, webhook_queries
+from pistage.master.state.queries.access import dependent_queries
+from pistage.master.web import http
+from pistage.master.web.caller import CALLER, digest_of_token, new_token
+from pistage.value import Frozen, replace
+
+_SECRET_BYTES: Final = 32
+#: The kinds that get a new credential, with the action of that in the audit trail.
+_RENEWED: Final = {DependentKind.WEBHOOK: "webhooks.set", DependentKind.TOKEN: "tokens.create"}
+
+
+async def answer_dependents(replica: Replica, before: Account, after: Account | None) -> web.Response:
+    """Answer with what stops if an account changes in this way. None is a user who is removed."""
+    async with replica.reader.snapshot() as snapshot:
+        lost = owners.lost_among(
+            await dependent_queries.of_user(snapshot, before.name, replica.now_ms()), before, after
+        )
+        items = [_shown(one) for one in lost]
+        for item in (one for one in items if one["kind"] == DependentKind.RECEIVER):
+            row = await notice_queries.receiver(snapshot, item["project"], item["name"])
+            item["url"] = redacted_url(codec.from_json(Receiver, row["spec"]).url)
+    return http.answer(UserDependents(items=items))
+
+
+class DependentTransfer(Frozen, kw_only=False):
+    """A request that removes a user or a role, and names an heir."""
+
+    replica: Replica
+    credentials: Credentials
+    request: web.Request
+
+    async def answer(self, command: c.RemoveUser | c.RemoveMember) -> web.Response:
+        """Carry it out. The removal comes first, so that whatever gets no new credential stays stopped."""
+        leaver, heir = self.request.match_info["name"], self.request.query["transfer_to"]
+        if not heir:
+            raise PistageError(Code.USAGE, "transfer_to: expected the name of a user", hint="is a variable not set?")
+        if leaver in self.request[CALLER].witnesses:
+            message = f"{leaver} would see the new credentials, or has seen the token of this request"
+            raise PistageError(Code.CONFLICT, message, hint="ask another user to do this with their own token")
+        async with self.replica.reader.single() as snapshot:
+            tokens = await dependent_queries.tokens_of_others(snapshot, leaver)
+        value = (await self.replica.propose(replace(command, heir=heir))).value
+        lost = map(Dependent.of, cast("Iterable[list[Any]]", value[LOST]))
+        items = [_shown(one) | await self._renewed(one, heir, tokens) for one in lost]
+        return http.answer(UserDependents(items=items), status=201, headers={"Cache-Control": "no-store"})
+
+    async def _renewed(self, one: Dependent, heir: str, tokens: Mapping[str, Row]) -> UserDependent:
+        """A failure must not lose the secrets of the others, which only this answer has."""
+        if not one.is_transferable or one.kind not in _RENEWED:
+            return {}
+        entry = replace(entry_of(self.request, _RENEWED[one.kind]), project=one.project, target=printable(one.name))
+        known_by = tuple(name for name in self.request[CALLER].witnesses if name != heir)
+        try:
+            with self.replica.witnessed_by(ChangeRow(lambda _: entry)):
+                if one.kind is DependentKind.WEBHOOK:
+                    return await self._renew_webhook(one, heir, known_by)
+                return await self._renew_token(tokens.get(one.id), heir, known_by)
+        except PistageError as error:
+            return {"problem": error.message}
+
+    async def _renew_webhook(self, one: Dependent, heir: str, known_by: tuple[str, ...]) -> UserDependent:
+        async with self.replica.reader.single() as snapshot:
+            row = await webhook_queries.webhook_with_id(snapshot, one.id)
+        if row is None:
+            return {"problem": "it was removed just now"}
+        secret = secrets.token_urlsafe(_SECRET_BYTES)
+        kept = {key: row[key] for key in ("project", "name", "source", "action")}
+        command = c.PutWebhook(
+            **kept,
+            id=wire.new_id(),
+            owner=heir,
+            webhook=codec.from_json(Webhook, row["spec"]),
+            secret=secret,
+            secret_if_new="",
+            known_by=known_by,
+        )
+        await self.credentials.put_webhook(command)
+        return {"secret": secret}
+
+    async def _renew_token(self, former: Row | None, heir: str, known_by: tuple[str, ...]) -> UserDependent:
+        if former is None:
+            return {"problem": "it was made just now, and is revoked"}
+        token_id, text = new_token()
+        kept = {key: former[key] for key in ("user", "project", "ends_at", "name")}
+        role = None if former["role"] is None else Role(former["role"])
+        await self.replica.propose(
+            c.CreateToken(**kept, id=token_id, digest=digest_of_token(text), role=role, owner=heir, known_by=known_by)
+        )
+        return {"secret": text}
+
+
+def _shown(one: Dependent) -> UserDependent:
+    return {"kind": one.kind, "project": one.project, "name": one.name, "is_transferable": one.is_transferable}

@@ -1,0 +1,116 @@
+"""Shows files of an artifact in a browser: a report works with its links, and can do nothing to the cluster."""
+
+from __future__ import annotations
+
+import mimetypes
+from typing import Final, assert_never
+from urllib.parse import quote, unquote_to_bytes
+
+from aiohttp import web
+
+from pistage.errors import Code, PistageError
+from pistage.master.access.authorization import ClientGate
+from pistage.master.access.directory import Directory
+from pistage.master.api.declaration import BYTES, TEXT, By, Route, summary
+from pistage.master.api.files.content import send_part
+from pistage.master.api.files.signed_urls import FileTickets, HolderKind, TicketHolder, ended_ticket
+from pistage.master.consensus.freshness import until_fresh
+from pistage.master.consensus.replica import Replica
+from pistage.master.files.storage import FileStorage
+from pistage.master.state.queries import artifact_queries
+from pistage.master.web.caller import NOBODY, Caller
+from pistage.master.web.permissions import Permission, refuse_unless_permitted
+from pistage.value import Mutable
+from pistage.wire.bundles import FileKind
+
+#: The page has no origin: it cannot read or ask anything as the one who looks at it.
+POLICY: Final = "sandbox allow-scripts allow-popups allow-downloads"
+_HEADERS: Final = {
+    "Content-Security-Policy": POLICY,
+    "X-Content-Type-Options": "nosniff",
+    "Referrer-Policy": "no-referrer",  # the address is a permission
+    "Access-Control-Allow-Origin": "*",  # without an origin, the page is a stranger to its own files
+    "Cache-Control": "private, max-age=3600",
+}
+_INDEX: Final = "index.html"
+_TEXTS: Final = frozenset({"", "cfg", "conf", "csv", "ini", "log", "lock", "md", "out", "toml", "txt", "yaml", "yml"})
+_SHOWN: Final = {"text/html": str, **TEXT, **BYTES}  # and whatever else a report has
+_TYPES: Final = mimetypes.MimeTypes()  # without those of the machine: all masters answer the same
+
+
+class ShownFileHandlers(Mutable, kw_only=False):
+    """The handler of /files/{ticket}/{path}."""
+
+    replica: Replica
+    directory: Directory
+    gate: ClientGate
+    files: FileStorage
+    tickets: FileTickets
+
+    @Route(
+        "GET",
+        "/files/{ticket}/{path:.*}",
+        Permission.TICKET,
+        By.THIS_MASTER,
+        answers={200: _SHOWN, 206: _SHOWN, 302: None},
+    )
+    @summary("""Show a file of an artifact in a browser, for 12 hours, until it is removed, or until the credential
+    that asked for the address may no longer read it. `view=1` gives the address.""")
+    async def show(self, request: web.Request) -> web.StreamResponse:
+        bundle, holder = self.tickets.read(request.match_info["ticket"])
+        if not (self._may_read(holder) and await self._is_kept(bundle, holder)):
+            await until_fresh(self.replica)  # another master may have made the address a moment ago
+            await self.directory.until_current()
+            if not self._may_read(holder):
+                raise ended_ticket()
+            if not await self._is_kept(bundle, holder):
+                raise PistageError(Code.NOT_FOUND, "this artifact was removed or replaced")
+        path = unquote_to_bytes(request.rel_url.raw_path.split("/", 3)[3]).decode("utf-8", "surrogateescape")
+        root = await self.files.reader.root(bundle)
+        is_directory = path.endswith("/") or not path
+        found = await self.files.reader.find(bundle, root, path + _INDEX if is_directory else path)
+        if found is not None and found.entry.kind is FileKind.DIRECTORY:
+            raise web.HTTPFound(f"{request.rel_url.raw_path}/")  # so that its relative links are right
+        if found is None or found.entry.kind is not FileKind.FILE:
+            raise PistageError(Code.NOT_FOUND, f"the artifact has no {_INDEX if is_directory else 'such file'} there")
+        headers = _HEADERS | {"Content-Type": _type_of(found.entry.path)}
+        return await send_part(request, self.files.reader, root, (found.offset, found.entry.size), headers)
+
+    def _may_read(self, holder: TicketHolder | None) -> bool:
+        if holder is None:
+            return not self.gate.is_cluster_token_revoked
+        try:
+            caller = self._caller_of(holder)
+            refuse_unless_permitted(caller, Permission.VISITOR, holder.project, self.directory.projects)
+            self.gate.refuse_if_cut_off(caller, Permission.VISITOR)
+        except PistageError:
+            return False
+        return True
+
+    def _caller_of(self, holder: TicketHolder) -> Caller:
+        match holder.kind:
+            case HolderKind.TOKEN:
+                return self.gate.caller_of_token(self.directory.tokens.get(holder.digest))
+            case HolderKind.SESSION:
+                return self.gate.caller_of_session(self.directory.sessions.get(holder.digest))
+            case HolderKind.NOTHING:
+                return NOBODY
+            case other:
+                assert_never(other)
+
+    async def _is_kept(self, bundle: str, holder: TicketHolder | None) -> bool:
+        """Whether the holder's project has the bundle. That another has the same files must not show."""
+        async with self.replica.reader.single() as snapshot:
+            return await artifact_queries.has_bundle(snapshot, bundle, None if holder is None else holder.project)
+
+
+def shown_path(tickets: FileTickets, bundle: str, path: str, holder: TicketHolder | None = None) -> str:
+    """The address at which a browser may read that file for some hours."""
+    return f"/files/{tickets.make(bundle, holder)}/{quote(path.encode('utf-8', 'surrogateescape'))}"
+
+
+def _type_of(path: str) -> str:
+    name = path.rpartition("/")[2]
+    if name.rpartition(".")[2].lower() in _TEXTS or "." not in name:
+        return "text/plain; charset=utf-8"
+    return _TYPES.guess_type(name)[0] or "application/octet-stream"

@@ -1,0 +1,79 @@
+"""Encodes output for an answer: lines in any format, and pieces as events that fit into a slice."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import aclosing
+from typing import Final
+
+from pistage.core import limits
+from pistage.master.api.logs.formats import JsonFormat, LineFormat
+from pistage.master.api.logs.request import AnswerFormat, OutputOptions
+from pistage.master.api.logs.streaming import SLICE_BYTES, SlicedResponse
+from pistage.master.logs.reading.files import OutputFiles
+from pistage.master.logs.reading.lines import PART_BYTES, LineSpan, parts_of, whole_characters
+from pistage.master.logs.reading.selection import StreamSelection
+from pistage.master.logs.reading.walk import OutputPiece
+from pistage.value import replace
+
+_PART_BYTES: Final = 8 * limits.KIB  # of a piece in an event: usually its JSON fits into a slice then
+
+
+class LineWriter:
+    """Writes lines and gaps to `sender`, as JSON, text or bytes. `more` is for `JsonFormat`."""
+
+    def __init__(
+        self,
+        options: OutputOptions,
+        selection: StreamSelection,
+        files: OutputFiles,
+        sender: SlicedResponse,
+        *,
+        more: str = "",
+    ) -> None:
+        self._form, self._selection, self._files, self._sender = options.form, selection, files, sender
+        self._json = JsonFormat(selection, more)
+        self._text = LineFormat(has_controls=options.has_controls, has_times=options.has_times)
+
+    async def line(self, line: LineSpan) -> None:
+        """Add a line to the answer, a long one in parts."""
+        if line.data is not None and line.length <= PART_BYTES:
+            await self._write(line, line.data, is_cut=False)
+            return
+        async with aclosing(parts_of(line, self._files, self._selection.sources[line.source])) as parts:
+            async for data, is_cut in parts:
+                await self._write(line, data, is_cut=is_cut)
+
+    async def gap(self, item: OutputPiece) -> None:
+        """Add a gap to the answer."""
+        assert item.missing is not None, "a gap"
+        if self._form is AnswerFormat.JSON:
+            await self._sender.add(self._json.gap(item, item.missing) + "\n")
+        elif self._form is AnswerFormat.TEXT:
+            await self._sender.add(self._text.gap(item.record, item.missing))
+
+    async def _write(self, line: LineSpan, data: bytes, *, is_cut: bool) -> None:
+        if self._form is AnswerFormat.JSON:
+            await self._sender.add(self._json.line(line, data, is_cut=is_cut) + "\n")
+        elif self._form is AnswerFormat.TEXT:
+            await self._sender.add(self._text.line(line, data, is_cut=is_cut))
+        else:
+            await self._sender.add_bytes(data if is_cut else data + b"\n")
+
+
+def encode_events(json_format: JsonFormat, item: OutputPiece, data: bytes) -> Iterator[tuple[str, int, str]]:
+    """The events for a piece, each as (event id, the byte of the piece at which it ends, data)."""
+    at, size = 0, _PART_BYTES
+    while True:
+        part = data[at : at + size]
+        is_last = at + len(part) == len(data)
+        if not is_last:
+            part = part[: whole_characters(part)]
+        encoded = json_format.piece(replace(item, skip=item.skip + at), part)
+        if len(encoded) > SLICE_BYTES and len(part) > 1:
+            size = max(1, len(part) // 2)
+            continue
+        at += len(part)
+        yield (str(item.id) if is_last else f"{item.id}.{item.skip + at}"), item.skip + at, encoded
+        if is_last:
+            return

@@ -1,0 +1,160 @@
+"""The stream of a run's output as server-sent events, for one of possibly thousands of followers."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from pistage.core import limits
+from pistage.master.api.logs.event_cache import Event, EventPage, RunEvents
+from pistage.master.api.logs.live_run import LiveRunStatus
+from pistage.master.api.logs.streaming import SLICE_BYTES, SlicedResponse
+from pistage.master.logs.reading.fair_share import FairShare
+from pistage.master.logs.reading.locate import OutputPosition
+from pistage.master.logs.reading.selection import SOURCE_RECORDS_MAX, StreamSelection
+from pistage.master.logs.reading.walk import OutputPiece
+from pistage.master.logs.run_index import FrameRecord
+
+_HEARTBEAT: Final = b": still here\n\n"
+
+
+class EventStream:
+    """Sends events from `start` on until the run ends, a slice in each turn. Holds no data while it waits."""
+
+    def __init__(
+        self,
+        selection: StreamSelection,
+        start: OutputPosition,
+        *,
+        run_events: RunEvents,
+        turns: FairShare,
+        live: LiveRunStatus,
+        sender: SlicedResponse,
+    ) -> None:
+        self._selection, self._run_events, self._turns = selection, run_events, turns
+        self._live, self._sender = live, sender
+        self._source, self._at, self._part = start.source, start.record, start.skip
+        self._sent_at = time.monotonic()
+
+    async def write(self) -> None:
+        """Send the whole stream."""
+        while self._source < len(self._selection.sources):
+            self._run_events.include(self._selection)
+            begins_at = self._at
+            if begins_at == 0:
+                await self._write_gaps("dropped", 0)
+            if self._live.is_read(self._selection, self._source):
+                await self._write_source()
+                await self._write_gaps("lost", begins_at)
+            if self._selection.is_growing(self._source):
+                await self._live.update_sources(self._selection)
+            self._source, self._at, self._part = self._source + 1, 0, 0
+        await self._sender.end_events()
+
+    async def _write_source(self) -> None:
+        """Send the output of a source; for the run itself, continue until it ends."""
+        run_id = self._selection.sources[self._source]
+        is_growing = self._selection.is_growing(self._source)
+        count = None if is_growing else await self._live.readable(run_id)
+        is_over = not is_growing
+        await self._turns.take()
+        while True:
+            news = self._live.news(run_id)
+            if (page := self._run_events.cached_page(self._source, self._at)) is None:
+                self._turns.done()
+                async with self._run_events.loading:  # limits how many pages are in memory outside the cache
+                    page = await self._run_events.page(self._source, self._at, self._live, news, count)
+                    if page is not None:
+                        await self._turns.take()
+                        await self._send_slice(page)
+                if page is None:
+                    if is_over:
+                        return
+                    # Look once more for output that came just before the end.
+                    is_over = await self._run_events.is_over(self._live, news)
+                    if not is_over:
+                        await self._run_events.wait(news)
+                        await self._send_heartbeat()
+                    else:
+                        await self._turns.take()
+                    continue
+            else:
+                await self._send_slice(page)
+            page = None  # free its memory: thousands of followers may wait here
+            await self._sender.drain()
+            await self._turns.take()
+
+    async def _send_slice(self, page: EventPage) -> None:
+        """Send the next slice without waiting for the reader, and end the turn."""
+        try:
+            if events := self._slice_of(page):
+                await self._sender.write(b"".join(events))
+                self._sent_at = time.monotonic()
+        finally:
+            self._turns.done()
+
+    def _slice_of(self, page: EventPage) -> list[bytes]:
+        """The next events: as many as fit into a slice, at least one."""
+        events: list[bytes] = []
+        size = 0
+        while self._at < page.end:
+            record = page.items[self._at - page.start].record
+            if not self._is_selected(record):
+                self._at, self._part = self._at + 1, 0
+                continue
+            for end, event in self._events(page, record):
+                if events and size + len(event) > SLICE_BYTES:
+                    return events
+                events.append(event)
+                size += len(event)
+                self._part = end
+            self._at, self._part = self._at + 1, 0
+        return events
+
+    def _is_selected(self, record: FrameRecord) -> bool:
+        if record.is_barrier:
+            return False
+        selection, known = self._selection, self._run_events.selection.attempts
+        if record.attempt_id not in selection.attempts and record.attempt_id in known:
+            selection.set_attempts(known)
+        return selection.includes(self._source, record.key) and selection.query.includes_time(record.at)
+
+    def _events(self, page: EventPage, record: FrameRecord) -> Sequence[Event]:
+        """The events of the current piece, after the bytes that the client already has."""
+        events = self._run_events.events(page, self._at)
+        if not self._part:
+            return events
+        left = [(end, event) for end, event in events if end > self._part]
+        if len(left) == len(events) or events[-len(left) - 1][0] == self._part:
+            return left
+        data = page.data[self._at - page.start][self._part :]
+        return self._run_events.encode(OutputPiece(self._source, self._at, record, 0, self._part, len(data)), data)
+
+    async def _write_gaps(self, what: str, first: int) -> None:
+        """Send the gaps that are not in the records, from number `first` on."""
+        number = 0 if what == "dropped" else SOURCE_RECORDS_MAX // 2
+        for record, missing in await self._run_events.gaps(what, self._source, self._live):
+            if number >= first and self._includes_gap(record):
+                ((_, event),) = self._run_events.encode(
+                    OutputPiece(self._source, number, record, 0, missing=missing), b""
+                )
+                await self._sender.send(event)
+            number += 1
+
+    def _includes_gap(self, gap: FrameRecord) -> bool:
+        if gap.step and not (
+            self._selection.includes(self._source, gap.key) and self._selection.query.includes_time(gap.at)
+        ):
+            return False
+        return self._selection.origin(gap.attempt_id).is_of(self._selection.query.task)
+
+    async def _send_heartbeat(self) -> None:
+        """Send a comment if nothing was sent for long. Called during a turn, which continues."""
+        if time.monotonic() - self._sent_at >= limits.SSE_HEARTBEAT_S / 2:
+            try:
+                await self._sender.write(_HEARTBEAT)
+            except BaseException:  # the stream ends here, so end the turn as well
+                self._turns.done()
+                raise
+            self._sent_at = time.monotonic()

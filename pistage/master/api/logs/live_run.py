@@ -1,0 +1,137 @@
+"""The status of a run while its output is read: how far it is replicated, whether it has ended, what is missing."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from pistage.errors import Code, PistageError
+from pistage.master.api.logs.request import OFFSET_MAX
+from pistage.master.api.logs.streaming import SlicedResponse
+from pistage.master.consensus.replica import Replica
+from pistage.master.logs.reading import gaps
+from pistage.master.logs.reading.files import OutputFiles
+from pistage.master.logs.reading.gaps import MissingOutput
+from pistage.master.logs.reading.locate import SelectionLayout
+from pistage.master.logs.reading.selection import StreamSelection
+from pistage.master.logs.replication import OutputReplication
+from pistage.master.logs.run_index import FrameRecord, RecordKind
+from pistage.master.logs.store import OutputStore
+from pistage.master.state.queries import log_queries, run_queries
+from pistage.master.state.timestamps import rfc3339
+from pistage.value import Frozen, replace
+
+
+class OutputContext(Frozen, kw_only=False):
+    """The parts of a master that know how far the output of a run is."""
+
+    replica: Replica
+    output_store: OutputStore
+    replication: OutputReplication
+
+
+class LiveRunStatus(Frozen):
+    """Implements `LiveRuns` of `pistage.master.logs.reading.walk` for one answer, which `sender` sends.
+
+    The methods without a description do what it says there.
+    """
+
+    context: OutputContext
+    files: OutputFiles
+    is_stale: bool
+    includes_kept: bool
+    has_gaps: bool  # whether the answer can tell of gaps
+    sender: SlicedResponse
+
+    def news(self, run_id: str) -> asyncio.Event:
+        return self.context.output_store.signals.changed(run_id)
+
+    async def readable(self, run_id: str) -> int:
+        """How many records may be read. PistageError `unavailable` if this master no longer leads."""
+        return OFFSET_MAX if self.is_stale else await self.context.replication.readable(run_id)
+
+    async def is_over(self, run_id: str, news: asyncio.Event) -> bool:
+        return await self._has_ended(run_id)
+
+    async def _has_ended(self, run_id: str) -> bool:
+        async with self.context.replica.reader.snapshot() as snapshot:
+            return await run_queries.is_over(snapshot, run_id)
+
+    async def update_attempts(self, selection: StreamSelection) -> None:
+        async with self.context.replica.reader.snapshot() as snapshot:
+            selection.set_attempts(await log_queries.attempts_with_output(snapshot, selection.run_id))
+
+    async def update_sources(self, selection: StreamSelection) -> None:
+        if self.includes_kept:
+            async with self.context.replica.reader.snapshot() as snapshot:
+                sources = tuple(await log_queries.output_sources(snapshot, selection.run_id))
+            if len(sources) > len(selection.sources):
+                await self.update_attempts(selection)
+                selection.sources = sources
+
+    async def wait(self, news: asyncio.Event) -> None:
+        await self.sender.wait(news)
+
+    async def lost(self, selection: StreamSelection, source: int) -> Sequence[tuple[FrameRecord, MissingOutput]]:
+        run_id = selection.sources[source]
+        if not self.has_gaps or not self.is_read(selection, source) or not await self._has_ended(run_id):
+            return ()
+        async with self.context.replica.reader.snapshot() as snapshot:
+            rows = await log_queries.ended_steps(snapshot, run_id)
+        ends = [
+            (
+                FrameRecord(row["attempt_id"], row["id"], stream, 0, row[2 * stream], row["finished_at"]),
+                row[2 * stream + 1],
+            )
+            for row in rows
+            for stream in (1, 2)
+            if row[2 * stream] and selection.includes(source, (row["attempt_id"], row["id"], stream))
+        ]
+        if not ends:
+            return ()
+        there = (await self.layout(selection)).sizes[source]
+        found = []
+        for end, missing in ends:
+            if (count := end.offset - missing - there[end.key]) > 0:
+                offset = end.offset - count
+                record = FrameRecord(*end.key, count, offset, end.at, place=there[end.key], kind=RecordKind.GAP_LOST)
+                found.append((record, gaps.lost(count)))
+        return [(record, missing) for record, missing in found if selection.query.includes_time(record.at)]
+
+    async def refuse_if_lost(self, selection: StreamSelection) -> None:
+        """PistageError `storage` if any of the selection is lost. For an answer that would be empty without a word."""
+        for source in range(len(selection.sources)):
+            if lost := await replace(self, has_gaps=True).lost(selection, source):
+                count = sum(record.length for record, _ in lost)
+                raise PistageError(Code.STORAGE, f"the masters that had its {count:,} bytes are gone")
+
+    async def layout(self, selection: StreamSelection) -> SelectionLayout:
+        """The layout of the output that may be read now."""
+        readable = [
+            await self.readable(run_id) if self.is_read(selection, source) else 0
+            for source, run_id in enumerate(selection.sources)
+        ]
+        directories = [self.files.of(run_id) for run_id in selection.sources]
+        return await self.files.do(lambda: SelectionLayout(selection, directories, readable))
+
+    async def dropped(self, selection: StreamSelection, source: int) -> Sequence[tuple[FrameRecord, MissingOutput]]:
+        run_id = selection.sources[source]
+        if run_id == selection.run_id or not self.has_gaps or not self.is_read(selection, source):
+            return ()
+        async with self.context.replica.reader.snapshot() as snapshot:
+            found = (await log_queries.output_dropped(snapshot, [run_id])).get(run_id)
+            if found is None:
+                return ()
+            rows = await log_queries.kept_tasks(snapshot, selection.run_id, run_id)
+            title = (await run_queries.run_titles(snapshot, [run_id]))(run_id)
+        at, reason = found
+        missing = gaps.dropped(title, str(rfc3339(at)), reason)
+        return [
+            (FrameRecord(row["attempt_id"], "", 0, 0, 0, at), missing)
+            for row in rows
+            if row["attempt_id"] and selection.query.task in {None, row["name"], row["leg_of"]}
+        ]
+
+    def is_read(self, selection: StreamSelection, source: int) -> bool:
+        """Whether a source is read: the run's own output always, that of kept tasks on request."""
+        return self.includes_kept or selection.sources[source] == selection.run_id

@@ -1,0 +1,206 @@
+"""The options of a request for output, from its query and its headers."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
+from enum import Enum, auto
+from typing import Final
+
+from aiohttp import web
+
+from pistage.errors import Code, PistageError
+from pistage.master.logs.reading.locate import OutputUnit
+from pistage.master.logs.reading.pattern import LinePattern
+from pistage.master.logs.reading.selection import OutputQuery
+from pistage.master.state.timestamps import FOREVER
+from pistage.master.web import http
+from pistage.value import Frozen, replace
+
+STREAMS: Final = {"stdout": 1, "stderr": 2}
+OFFSET_MAX: Final = http.LAST_EVENT  # bytes, lines or records; beyond any file
+_EVENT_ID = re.compile(r"(\d{1,19})(?:\.(\d{1,18}))?", re.ASCII)
+_RUN_EVENT_MAX: Final = (1 << 63) - 1  # the largest integer of the state
+WITHOUT_LIMIT: Final = 1 << 62
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_OFFSET = re.compile(r"-?\d{1,18}", re.ASCII)
+
+
+class AnswerFormat(Enum):
+    """The format of an answer."""
+
+    BYTES = auto()
+    TEXT = auto()
+    JSON = auto()
+    EVENTS = auto()
+
+
+class OutputOptions(Frozen):
+    """Which output is wanted, and in which format. `by` is the unit of `offset` and `limit`.
+
+    `part` is the number of bytes that the client already has of the piece at `offset`.
+    """
+
+    form: AnswerFormat
+    query: OutputQuery
+    by: OutputUnit
+    offset: int
+    limit: int
+    part: int = 0
+    includes_kept: bool = False
+    pattern: LinePattern | None = None  # only lines that match; `limit` counts them
+    has_hits: bool = False  # only the numbers of the matching lines; `limit` is how many of them are listed
+    has_controls: bool = False
+    has_times: bool = False
+    is_by_time: bool = False
+    is_followed: bool = False
+    is_stale: bool = False
+
+    @property
+    def has_lines(self) -> bool:
+        """Whether the answer consists of lines, and not of pieces as they arrived."""
+        if self.pattern is not None:
+            return True
+        is_by_line = self.by is OutputUnit.LINE
+        return (self.form is AnswerFormat.JSON and is_by_line) or (
+            self.form is AnswerFormat.TEXT and (is_by_line or self.has_times)
+        )
+
+    @property
+    def counts_lines(self) -> bool:
+        """Whether `limit` counts lines."""
+        return self.by is OutputUnit.LINE or self.pattern is not None
+
+    @property
+    def is_simple_stream(self) -> bool:
+        """Whether it is a stream of events from a known piece on, which needs no search for its start."""
+        is_all = self.by is OutputUnit.PIECE and self.offset >= 0 and self.limit == WITHOUT_LIMIT
+        return self.form is AnswerFormat.EVENTS and is_all and not self.query.since
+
+
+def options_in(request: web.Request) -> OutputOptions:
+    """The options of a request. PistageError `usage` for invalid ones."""
+    query = request.query
+    # A link cannot say what it accepts.
+    form = AnswerFormat.BYTES if http.is_set(request, "download") else _form(request.headers.get("Accept", ""))
+    usual = OutputUnit.BYTE if form in {AnswerFormat.BYTES, AnswerFormat.TEXT} else OutputUnit.PIECE
+    options = OutputOptions(
+        form=form,
+        query=query_in(request),
+        by=OutputUnit(_one_of(request, "by", [str(by) for by in OutputUnit], usual)),
+        offset=_offset(query.get("offset", "0")),
+        limit=http.number_in(request, "limit", WITHOUT_LIMIT, least=1),
+        includes_kept="kept" not in query or http.is_set(request, "kept"),
+        pattern=pattern_in(request),
+        has_hits=http.is_set(request, "hits"),
+        has_controls=http.is_set(request, "ansi"),
+        has_times=http.is_set(request, "timestamps"),
+        is_by_time=_one_of(request, "order", ["arrival", "time"], "arrival") == "time",
+        is_followed=http.is_set(request, "follow"),
+        is_stale=http.is_set(request, "stale"),
+    )
+    return _event_options(request, options) if form is AnswerFormat.EVENTS else _refuse_contradictions(options)
+
+
+def query_in(request: web.Request) -> OutputQuery:
+    """The part of a request's options that selects output."""
+    query = request.query
+    stream = query.get("stream")
+    if stream is not None and stream not in STREAMS:
+        raise PistageError(Code.USAGE, f"stream: expected stdout or stderr, got {stream[:50]!r}")
+    return OutputQuery(
+        task=query.get("task"),
+        step=query.get("step"),
+        attempt=query.get("attempt"),
+        stream=STREAMS.get(stream or ""),
+        since=time_in(request, "since", 0),
+        until=time_in(request, "until", FOREVER),
+    )
+
+
+def pattern_in(request: web.Request) -> LinePattern | None:
+    """The pattern that lines must match, None without a search."""
+    text = request.query.get("grep")
+    if text is None:
+        return None
+    return LinePattern(text, is_regex=http.is_set(request, "regex"), ignores_case=http.is_set(request, "ignore_case"))
+
+
+def last_event(request: web.Request) -> tuple[int, int] | None:
+    """The last event that the client has, and how many bytes of it (0: all). None without a valid event id."""
+    match = _event_id_in(request)
+    return None if match is None else (min(int(match[1]), OFFSET_MAX), int(match[2] or 0))
+
+
+def last_run_event(request: web.Request) -> int:
+    """The last event of a run that the client has, 0 for none. Ids after a restore are beyond `LAST_EVENT`."""
+    match = _event_id_in(request)
+    number = 0 if match is None else int(match[1])
+    return _RUN_EVENT_MAX if number == http.LAST_EVENT else min(number, _RUN_EVENT_MAX)
+
+
+def _event_id_in(request: web.Request) -> re.Match[str] | None:
+    return _EVENT_ID.fullmatch(request.headers.get("Last-Event-ID", request.query.get("after", "")))
+
+
+def _event_options(request: web.Request, options: OutputOptions) -> OutputOptions:
+    if options.counts_lines or options.is_by_time:
+        raise PistageError(
+            Code.USAGE, "events are pieces in the order in which they come: without by=line, grep and order=time"
+        )
+    options = replace(options, is_followed=True)
+    last = last_event(request)
+    if last is None:
+        return options
+    number, part = last
+    return replace(options, by=OutputUnit.PIECE, offset=number if part else number + 1, part=part)
+
+
+def _refuse_contradictions(options: OutputOptions) -> OutputOptions:
+    if options.has_hits and (options.form is not AnswerFormat.JSON or options.pattern is None or options.is_by_time):
+        raise PistageError(Code.USAGE, "hits: needs grep=, an answer in JSON lines, and no order=time")
+    if options.is_by_time and options.is_followed:
+        raise PistageError(Code.USAGE, "order=time sorts what there is: it cannot follow")
+    return options
+
+
+def _form(accept: str) -> AnswerFormat:
+    if "text/event-stream" in accept:
+        return AnswerFormat.EVENTS
+    if "json" in accept:
+        return AnswerFormat.JSON
+    return AnswerFormat.BYTES if "application/octet-stream" in accept else AnswerFormat.TEXT
+
+
+def _one_of(request: web.Request, name: str, known: Sequence[str], default: str) -> str:
+    text = request.query.get(name, default)
+    if text not in known:
+        raise PistageError(Code.USAGE, f"{name}: expected {' or '.join(known)}, got {text[:50]!r}")
+    return text
+
+
+def _offset(text: str) -> int:
+    if not _OFFSET.fullmatch(text) or abs(int(text)) > OFFSET_MAX:
+        raise PistageError(Code.USAGE, f"offset: expected a whole number up to {OFFSET_MAX}, got {text[:50]!r}")
+    return int(text)
+
+
+def time_in(request: web.Request, name: str, default: int) -> int:
+    """A time of the query, milliseconds UTC. PistageError `usage` for anything else."""
+    text = request.query.get(name)
+    if text is None:
+        return default
+    if text.isascii() and text.isdigit() and len(text) <= 15:
+        return int(text)
+    try:
+        moment = datetime.fromisoformat(text.replace(" ", "+"))  # a bare + in a query means a space
+    except ValueError:
+        moment = None
+    if moment is None or moment.tzinfo is None or moment < _EPOCH:
+        raise PistageError(
+            Code.USAGE,
+            f"{name}: expected a time, got {text[:50]!r}",
+            hint="as 2026-10-07T08:00:00Z, or in milliseconds since 1970 UTC",
+        )
+    return (moment - _EPOCH) // timedelta(milliseconds=1)

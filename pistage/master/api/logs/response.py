@@ -1,0 +1,353 @@
+"""Answers a request for output: finds where to begin, then reads, selects and encodes the output until its end."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
+from contextlib import aclosing, contextmanager
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import Final, assert_never
+
+from pistage.core import limits
+from pistage.core.access import DEFAULT_PROJECT
+from pistage.core.shares import SharedPlaces
+from pistage.errors import Code, PistageError
+from pistage.master.api.logs.encoding import LineWriter, encode_events
+from pistage.master.api.logs.event_cache import EventCache
+from pistage.master.api.logs.event_stream import EventStream
+from pistage.master.api.logs.formats import JsonFormat, TextFormat
+from pistage.master.api.logs.live_run import LiveRunStatus
+from pistage.master.api.logs.request import WITHOUT_LIMIT, AnswerFormat, OutputOptions
+from pistage.master.api.logs.search_hits import LISTED_DEFAULT, write_hits
+from pistage.master.api.logs.streaming import SLICE_BYTES, SlicedResponse
+from pistage.master.logs.reading.fair_share import FairShare
+from pistage.master.logs.reading.files import OutputFiles
+from pistage.master.logs.reading.gaps import RETENTION
+from pistage.master.logs.reading.line_starts import LineStart, line_starts_of
+from pistage.master.logs.reading.lines import LineSpan, LineSplitter, open_lines
+from pistage.master.logs.reading.locate import OutputPosition, OutputUnit, SelectionLayout
+from pistage.master.logs.reading.search import LineSearch, SearchPool
+from pistage.master.logs.reading.selection import SOURCE_RECORDS_MAX, StreamSelection
+from pistage.master.logs.reading.walk import (
+    OutputPiece,
+    PieceBatch,
+    RecordWalk,
+    limited,
+    sorted_by_time,
+    split_large,
+    with_data,
+)
+from pistage.master.logs.run_index import StreamKey
+from pistage.master.state.timestamps import FOREVER
+from pistage.value import replace
+
+#: The header with the number of lines that there are, of those streams that are asked for.
+LINES: Final = "Pistage-Lines"
+_READ_BYTES: Final = 256 * limits.KIB  # at a time, for one reader
+_FEW_READERS: Final = 64  # up to so many, large reads are worth their memory
+_LINES_AT_ONCE: Final = 256
+
+
+class ReaderResources:
+    """What all readers of a master's output share: open files, the search pool, turns on the event loop, a cache."""
+
+    def __init__(self, directory: Path) -> None:
+        self.files = OutputFiles(directory)
+        self.searchers = SearchPool()
+        self.turns = FairShare()
+        self._places = SharedPlaces("readers of output")
+        self.event_cache = EventCache(self.files, self.turns)
+
+    @contextmanager
+    def reader(self, *, is_visitor: bool = False, project: str = DEFAULT_PROJECT) -> Iterator[None]:
+        """Count a reader while the block runs. PistageError `unavailable` if there are too many."""
+        most = limits.READERS_MAX // 2 if is_visitor else limits.READERS_MAX  # they must leave room for members
+        if self.turns.readers >= most:
+            raise PistageError(
+                Code.UNAVAILABLE, f"{most} other clients are reading logs from this master", hint="try again"
+            )
+        self.turns.readers += 1
+        try:
+            with self._places.taken(project, limits.READERS_MAX):
+                yield
+        finally:
+            self.turns.readers -= 1
+
+
+class OutputResponse:
+    """One answer. Call `prepare` first, which may raise, then `write`."""
+
+    def __init__(
+        self,
+        options: OutputOptions,
+        selection: StreamSelection,
+        *,
+        resources: ReaderResources,
+        live: LiveRunStatus,
+        sender: SlicedResponse,
+    ) -> None:
+        self._options, self._selection = options, selection
+        self._resources, self._files, self._search_pool = resources, resources.files, resources.searchers
+        self._live, self._sender = live, sender
+        self._start = OutputPosition()
+        self._to_skip = 0  # bytes or lines to skip before the first wanted one
+        self._first_line = 0
+        self._left = WITHOUT_LIMIT if options.has_hits else options.limit
+        self.next_line = 0  # after all lines that were searched
+        self.total_lines = 0  # with those that have not ended; only if lines are counted
+        self._layout: SelectionLayout
+
+    async def prepare(self) -> None:
+        """Find where to begin. PistageError if this master cannot answer."""
+        if self._options.is_simple_stream:  # fast: a thousand of them may arrive at the same time
+            await self._live.readable(self._selection.run_id)
+            self._start = OutputPosition(*divmod(self._options.offset, SOURCE_RECORDS_MAX), self._options.part)
+            return
+        self._layout = await self._live.layout(self._selection)
+        is_empty = not any(sizes.total() for sizes in self._layout.sizes)
+        if is_empty and self._options.form is AnswerFormat.BYTES and not self._options.is_stale:
+            await self._live.refuse_if_lost(self._selection)
+        await self._files.do(self._find_start)
+        if self._options.counts_lines:
+            self.total_lines = await self._files.do(lambda: self._layout.lines + len(self._layout.open_lines()))
+            self._sender.headers[LINES] = str(self.total_lines)
+        if self._options.pattern is not None:
+            async with self._search_pool.slot():  # refuse now if there is none: later the answer has begun
+                pass
+
+    def _find_start(self) -> None:
+        options, layout = self._options, self._layout
+        if options.offset < 0:
+            self._start, self._first_line = layout.find_from_end(options.by, -options.offset)
+            if (
+                options.by is OutputUnit.LINE and not options.has_lines
+            ):  # an unfinished line begins after the last newline
+                self._start, _ = layout.find(OutputUnit.LINE, min(self._first_line, layout.lines))
+        else:
+            self._start, self._to_skip = layout.find(options.by, options.offset)
+            self._first_line = options.offset if options.by is OutputUnit.LINE else 0
+        if options.part:
+            self._start = replace(self._start, skip=options.part)
+        if options.query.since:
+            self._start = max(self._start, layout.find_first_in_time())
+
+    async def write(self) -> None:
+        """Write the whole answer to `sender`."""
+        if self._options.has_hits:
+            return await self._write_hits()
+        if self._options.has_lines:
+            return await self._write_lines()
+        if self._options.form is AnswerFormat.EVENTS and self._options.limit == WITHOUT_LIMIT:
+            return await self._stream()
+        async with aclosing(self._batches()) as batches:
+            match self._options.form:
+                case AnswerFormat.BYTES:
+                    await self._write_bytes(batches)
+                case AnswerFormat.TEXT:
+                    await self._write_text(batches)
+                case AnswerFormat.JSON:
+                    await self._write_pieces(batches)
+                case AnswerFormat.EVENTS:
+                    await self._write_events(batches)
+                case _:
+                    assert_never(self._options.form)
+
+    async def _batches(self) -> AsyncGenerator[PieceBatch, None]:
+        """The pieces from the start on, in the requested order, up to the limit."""
+        options, layout = self._options, self._layout
+        walk = RecordWalk(
+            files=self._files,
+            selection=self._selection,
+            live=self._live,
+            ends=[layout.end_in_time(source) for source in range(len(layout.counts))],
+            is_followed=options.is_followed,
+            has_all_times=options.has_lines,
+        )
+        limit = WITHOUT_LIMIT if options.counts_lines else options.limit
+        async with (
+            aclosing(walk.batches(self._start)) as arrived,
+            aclosing(sorted_by_time(arrived) if options.is_by_time else arrived) as ordered,
+            aclosing(limited(ordered, options.by, self._to_skip, limit)) as wanted,
+        ):
+            async for batch in wanted:
+                yield batch
+
+    def _read(self, batches: AsyncIterator[PieceBatch]) -> AsyncIterator[list[tuple[OutputPiece, bytes]]]:
+        # A piece of up to 256 KiB stays in memory while a reader is slow. Bytes and text can be split into less.
+        is_divisible = not self._options.has_lines and self._options.form in {AnswerFormat.BYTES, AnswerFormat.TEXT}
+        if is_divisible and self._resources.turns.readers > _FEW_READERS:
+            return with_data(self._files, self._selection, split_large(batches, _READ_BYTES // 8), _READ_BYTES // 8)
+        return with_data(self._files, self._selection, batches, _READ_BYTES)
+
+    async def _stream(self) -> None:
+        run_events = self._resources.event_cache.of(self._selection.run_id, self._selection.sources)
+        stream = EventStream(
+            self._selection,
+            self._start,
+            run_events=run_events,
+            turns=self._resources.turns,
+            live=self._live,
+            sender=self._sender,
+        )
+        await stream.write()
+
+    # --- pieces -----------------------------------------------------------------------------------------------
+
+    async def _write_bytes(self, batches: AsyncIterator[PieceBatch]) -> None:
+        async for pieces in self._read(batches):
+            data = b"".join(data for _, data in pieces) if len(pieces) > 1 else pieces[0][1]
+            pieces.clear()
+            if self._options.by is OutputUnit.LINE:
+                data = self._cut_to_lines(data)
+            sending = self._sender.send(data)
+            del data
+            await sending
+            if not self._left:
+                return
+
+    def _cut_to_lines(self, data: bytes) -> bytes:
+        """Cut off the lines before the first wanted one and after the last."""
+        start, end = 0, len(data)
+        while self._to_skip and start < len(data):
+            newline = data.find(b"\n", start)
+            start = newline + 1 if newline >= 0 else len(data)
+            self._to_skip -= newline >= 0
+        if self._left < WITHOUT_LIMIT:
+            at = start
+            while self._left and (newline := data.find(b"\n", at)) >= 0:
+                at = newline + 1
+                self._left -= 1
+            end = end if self._left else at
+        return data[start:end]
+
+    async def _write_text(self, batches: AsyncIterator[PieceBatch]) -> None:
+        text = TextFormat(has_controls=self._options.has_controls)
+        async for pieces in self._read(batches):
+            for item, data in pieces:
+                if item.missing is None:
+                    await self._add_in_slices(partial(text.piece, item.record), data)
+                else:
+                    await self._sender.add(text.gap(item.record, item.missing))
+            await self._sender.flush()
+        await self._sender.add(text.rest())
+
+    async def _add_in_slices(self, text_of: Callable[[bytes], str], data: bytes) -> None:
+        """A whole piece with control sequences would keep the loop for so long that a busy leader is deposed."""
+        for start in range(0, len(data), SLICE_BYTES):
+            if start:
+                await self._sender.flush()
+            await self._sender.add(text_of(data[start : start + SLICE_BYTES]))
+
+    async def _write_pieces(self, batches: AsyncIterator[PieceBatch]) -> None:
+        json_format = JsonFormat(self._selection)
+        async for pieces in self._read(batches):
+            for item, data in pieces:
+                encoded = json_format.piece(item, data) if item.missing is None else json_format.gap(item, item.missing)
+                await self._sender.add(encoded + "\n")
+            await self._sender.flush()
+
+    async def _write_events(self, batches: AsyncIterator[PieceBatch]) -> None:
+        json_format = JsonFormat(self._selection)
+        async for pieces in self._read(batches):
+            for item, data in pieces:
+                if item.missing is None:
+                    for event_id, _, encoded in encode_events(json_format, item, data):
+                        await self._sender.event(event_id, "output", encoded)
+                else:
+                    await self._sender.event(str(item.id), "gap", json_format.gap(item, item.missing))
+            await self._sender.flush()
+        await self._sender.end_events()
+
+    # --- lines ---------------------------------------------------------------------------------------------------
+
+    async def _write_lines(self) -> None:
+        writer = LineWriter(self._options, self._selection, self._files, self._sender)
+        async with aclosing(self.lines()) as found:
+            async for lines in found:
+                for one in lines:
+                    if isinstance(one, OutputPiece):
+                        await writer.gap(one)
+                    else:
+                        await writer.line(one)
+                await self._sender.flush()
+
+    async def _write_hits(self) -> None:
+        listed_max = LISTED_DEFAULT if self._options.limit == WITHOUT_LIMIT else self._options.limit
+        async with aclosing(self.lines()) as found:
+            await write_hits(
+                found, self._sender, searched=lambda: self.next_line, total=self.total_lines, listed_max=listed_max
+            )
+
+    async def lines(self) -> AsyncGenerator[Sequence[LineSpan | OutputPiece], None]:
+        """The selected lines and gaps, in batches. Unfinished lines come last."""
+        options, lines, search = self._options, LineSplitter(self._start.line), None
+        if options.pattern is not None:
+            search = LineSearch(options.pattern, self._search_pool, self._files, self._selection, self._start)
+        # Lines sorted by time are matched one by one, since `LineSearch` finds them in the order of arrival.
+        is_searched = search is not None and not options.is_by_time
+        async with aclosing(self._batches()) as batches:
+            found = search.found(batches) if search is not None and is_searched else self._all_lines(batches, lines)
+            async with aclosing(found):
+                async for some in found:
+                    self.next_line = search.number if search is not None else lines.number
+                    yield self._select(some if search is None or is_searched else await _filter_matching(search, some))
+                    if not self._left:
+                        return
+        for line in await self._open_lines(search if search is not None and is_searched else lines):
+            if search is None or await search.matches(line):
+                yield self._select([line])
+                if not self._left:
+                    return
+
+    async def _all_lines(
+        self, batches: AsyncIterator[PieceBatch], lines: LineSplitter
+    ) -> AsyncGenerator[list[LineSpan | OutputPiece], None]:
+        """All lines and gaps, without a search."""
+        async for pieces in self._read(batches):
+            for source, keys in lines.unknown_streams([item for item, _ in pieces]).items():
+                lines.set_line_starts(source, await self._line_starts(source, keys))
+            for item, data in pieces:
+                found = lines.feed(item, data)
+                while some := list(islice(found, _LINES_AT_ONCE)):
+                    yield some
+
+    async def _line_starts(self, source: int, keys: set[StreamKey]) -> dict[StreamKey, LineStart]:
+        directory = self._files.of(self._selection.sources[source])
+        return await self._files.do(lambda: line_starts_of(directory, keys, self._start.record))
+
+    async def _open_lines(self, read: LineSplitter | LineSearch) -> list[LineSpan]:
+        """The unfinished lines: of streams that were read, as they were then; of the others, as they are now."""
+        options, until = self._options, self._selection.query.until
+        is_counted = options.limit < WITHOUT_LIMIT and not options.counts_lines
+        if is_counted or (self._start == OutputPosition() and until == FOREVER):
+            return open_lines(read.unfinished(), read.number)
+        layout = await self._live.layout(self._selection) if options.is_followed else self._layout
+        starts = await self._files.do(layout.open_lines)
+        found = {
+            (source, key): LineSpan(0, source, start.last, start.place, start.length, None, is_open=True)
+            for (source, key), start in starts.items()
+        }
+        if until < FOREVER:  # a line that was unfinished then may have ended since
+            return open_lines(found, layout.lines)
+        return open_lines({key: found[key] for key in found.keys() - read.streams} | read.unfinished(), read.number)
+
+    def _select(self, found: Sequence[LineSpan | OutputPiece]) -> list[LineSpan | OutputPiece]:
+        """Select lines and gaps by number and time, up to the limit."""
+        wanted: list[LineSpan | OutputPiece] = []
+        times = self._selection.query
+        for one in found:
+            if isinstance(one, OutputPiece):
+                # A gap by retention has the time of the removal, so the time filter does not apply.
+                if times.includes_time(one.record.at) or (one.missing is not None and one.missing.reason == RETENTION):
+                    wanted.append(one)
+            elif one.number >= self._first_line and times.includes_time(one.record.at):
+                wanted.append(one)
+                self._left -= self._options.counts_lines
+                if not self._left:
+                    break
+        return wanted
+
+
+async def _filter_matching(search: LineSearch, found: Sequence[LineSpan | OutputPiece]) -> list[LineSpan | OutputPiece]:
+    return [one for one in found if isinstance(one, LineSpan) and await search.matches(one)]

@@ -1,0 +1,147 @@
+"""The route that reads the output of a run."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterator
+from typing import Final
+
+from aiohttp import web
+
+from pistage.api_types.logs import PrintedGap, PrintedLine, PrintedPiece
+from pistage.core import limits
+from pistage.errors import Code, PistageError
+from pistage.master.api.callers import Callers
+from pistage.master.api.declaration import BYTES, EVENTS, JSON_LINES, TEXT, By, Route, summary
+from pistage.master.api.logs.download import attachment
+from pistage.master.api.logs.formats import STREAM_NAMES
+from pistage.master.api.logs.live_run import LiveRunStatus, OutputContext
+from pistage.master.api.logs.request import AnswerFormat, OutputOptions, last_event, options_in
+from pistage.master.api.logs.response import OutputResponse, ReaderResources
+from pistage.master.api.logs.streaming import SlicedResponse
+from pistage.master.api.masters import Masters
+from pistage.master.api.read_consistency import freshness_of_output
+from pistage.master.consensus.replica import Replica
+from pistage.master.logs.reading.selection import OutputQuery, StreamSelection
+from pistage.master.state.queries import log_queries, run_queries
+from pistage.master.state.timestamps import rfc3339
+from pistage.master.web import http
+from pistage.master.web.permissions import Permission
+from pistage.value import Mutable, field
+
+log = logging.getLogger(__name__)
+
+_ASKED_AGAIN_S: Final = 10.0
+_CONTENT_TYPES: Final = {
+    AnswerFormat.BYTES: "application/octet-stream",
+    AnswerFormat.TEXT: "text/plain",
+    AnswerFormat.JSON: "application/x-ndjson",
+    AnswerFormat.EVENTS: "text/event-stream",
+}
+
+
+class OutputHandlers(Mutable, kw_only=False):
+    """The handler of /api/v1/runs/{id}/logs."""
+
+    replica: Replica
+    masters: Masters
+    callers: Callers
+    readers: ReaderResources
+    output_context: OutputContext
+    #: Why answers broke off, and when (monotonic seconds): their clients ask again at once, and are told then.
+    _unreadable: dict[tuple[str, OutputQuery], tuple[PistageError, float]] = field(default_factory=dict)
+
+    @Route(
+        "GET",
+        "/api/v1/runs/{id}/logs",
+        Permission.VISITOR,
+        By.LEADER,
+        query="task step attempt stream kept since until ansi timestamps offset limit by order follow grep regex"
+        " ignore_case hits download",
+        ignored="min_index",
+        answers={200: {**TEXT, **BYTES, JSON_LINES: PrintedPiece | PrintedGap | PrintedLine, **EVENTS}, 204: None},
+    )
+    @summary("""Read the logs of a run. ?task= &step= &attempt= &stream= &kept= &stale= &since= &until= select it.
+    `Accept` sets the format: `application/octet-stream` bytes, `application/x-ndjson` pieces or lines,
+    `text/event-stream` numbered events, anything else text for people, which has &ansi= and &timestamps=. &offset=
+    and &limit= count bytes, pieces or lines, as ?by= says. &order=time sorts, and &follow= continues until the run
+    ends. ?grep= selects the lines that contain a text, or match it with &regex= or &ignore_case=; &hits= tells only
+    their numbers, how many there are, and how far the search is. ?download= gives bytes as a file, whatever
+    `Accept` says.""")
+    async def logs(self, request: web.Request) -> web.StreamResponse:
+        options = options_in(request)
+        if options.form is AnswerFormat.EVENTS and last_event(request) == (http.LAST_EVENT, 0):
+            return http.no_more_events()
+        with self.readers.reader(is_visitor=self.callers.is_visitor(request), project=self.callers.project_of(request)):
+            return await self._logs(request, options)
+
+    async def _logs(self, request: web.Request, options: OutputOptions) -> web.StreamResponse:
+        selection, title = await self._selection(request, options)
+        known = self._unreadable.pop((selection.run_id, options.query), None)
+        if known is not None and time.monotonic() < known[1] + _ASKED_AGAIN_S:
+            raise known[0]
+        if not options.is_stale:
+            await self.replica.read_barrier()  # a deposed leader that does not know it yet has only a part
+        sender = SlicedResponse(request, _CONTENT_TYPES[options.form], self.readers.turns)
+        if options.form is AnswerFormat.BYTES:
+            sender.headers["Content-Disposition"] = attachment(_names_of(title, options.query))
+        if options.is_stale:
+            sender.headers.update(freshness_of_output(self.masters))
+        live = LiveRunStatus(
+            context=self.output_context,
+            files=self.readers.files,
+            is_stale=options.is_stale,
+            includes_kept=options.includes_kept,
+            has_gaps=options.form is not AnswerFormat.BYTES,
+            sender=sender,
+        )
+        await live.update_attempts(selection)
+        answer = OutputResponse(options, selection, resources=self.readers, live=live, sender=sender)
+        try:
+            await answer.prepare()
+            if options.is_followed or options.pattern is not None or request.method == "HEAD":
+                await sender.begin()  # the first bytes may take long
+            await answer.write()
+            return await sender.end()
+        except PistageError as refusal:
+            error = _unreadable(title, refusal) if refusal.code is Code.STORAGE else refusal
+            if error is not refusal:
+                log.error("run=%s output cannot be read: %s", selection.run_id, refusal.message)
+            if not sender.has_begun:
+                raise error from None
+            if error is not refusal:
+                self._remember((selection.run_id, options.query), error)
+            # Break the connection off, so that the client knows that there is more: this master may lead no longer.
+            request.protocol.force_close()
+            raise ConnectionError(str(refusal)) from None
+
+    def _remember(self, asked: tuple[str, OutputQuery], error: PistageError) -> None:
+        self._unreadable[asked] = (error, time.monotonic())
+        if len(self._unreadable) > limits.READERS_MAX:
+            del self._unreadable[next(iter(self._unreadable))]
+
+    async def _selection(self, request: web.Request, options: OutputOptions) -> tuple[StreamSelection, str]:
+        """The selected output of the run, and what people call the run."""
+        async with self.replica.reader.snapshot() as snapshot:
+            run_id = await self.callers.run_of(request, snapshot, task=options.query.task)
+            sources = await log_queries.output_sources(snapshot, run_id, options.query.task)
+            dropped = (await log_queries.output_dropped(snapshot, [run_id])).get(run_id)
+            title = (await run_queries.run_titles(snapshot, [run_id]))(run_id)
+        if dropped is not None:
+            at, reason = dropped
+            raise PistageError(Code.NOT_FOUND, f"the logs of {title} were deleted at {rfc3339(at)}: {reason}")
+        return StreamSelection(run_id, sources, options.query), title
+
+
+def _unreadable(title: str, cause: PistageError) -> PistageError:
+    hint = cause.hint or "the logs of other tasks may be complete: request them one by one"
+    return PistageError(Code.STORAGE, f"output of {title} is lost: {cause.message}", hint=hint)
+
+
+def _names_of(title: str, query: OutputQuery) -> Iterator[str]:
+    """What the name of a file says: of which run it is, and which part of its output."""
+    yield from title.rsplit("#", 1)
+    for name, value in (("", query.task), ("attempt", query.attempt), ("step", query.step)):
+        yield f"{name} {value}".strip() if value else ""
+    yield STREAM_NAMES.get(query.stream or 0, "")

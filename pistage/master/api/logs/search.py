@@ -1,0 +1,240 @@
+"""The route that searches the output of many runs, the newest first, for a limited time per answer."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import re
+import time
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import Final
+
+from aiohttp import web
+
+from pistage.api_types.logs import PrintedLine, SearchEnd, UnreadRun
+from pistage.core import limits
+from pistage.core.model import State
+from pistage.errors import Code, PistageError
+from pistage.master.api.callers import Callers
+from pistage.master.api.declaration import JSON_LINES, By, Route, summary
+from pistage.master.api.logs.encoding import LineWriter
+from pistage.master.api.logs.live_run import LiveRunStatus, OutputContext
+from pistage.master.api.logs.request import AnswerFormat, OutputOptions, pattern_in, query_in
+from pistage.master.api.logs.response import OutputResponse, ReaderResources
+from pistage.master.api.logs.streaming import SlicedResponse
+from pistage.master.api.masters import Masters
+from pistage.master.api.read_consistency import freshness_of_output
+from pistage.master.consensus.replica import Replica
+from pistage.master.logs.reading.lines import LineSpan
+from pistage.master.logs.reading.locate import OutputUnit
+from pistage.master.logs.reading.selection import StreamSelection
+from pistage.master.state.queries import log_queries
+from pistage.master.web import http
+from pistage.master.web.permissions import Permission
+from pistage.value import Frozen, Mutable, replace
+
+_RUNS_AT_ONCE: Final = 64  # compared with other masters at the same time
+#: How far the clocks of agents may be off: timestamps of output may be before or after those of its run.
+_CLOCKS_MS: Final = 3_600_000
+_CURSOR = re.compile(r"([0-9a-z]{26})(?:\.(\d{1,18})(?:\.(\d{1,18}))?)?", re.ASCII)
+
+
+class _Cursor(Frozen, kw_only=False):
+    """Where to continue: at a line of a run. `sent` lines with this number were sent: parts around a gap share it."""
+
+    run_id: str
+    line: int = 0
+    sent: int = 0
+
+    def __str__(self) -> str:
+        return f"{self.run_id}.{self.line}" + (f".{self.sent}" if self.sent else "")
+
+
+class _SearchedRun(Frozen, kw_only=False):
+    """A run whose output is searched."""
+
+    id: str
+    name: str
+    number: int
+
+    @property
+    def pairs(self) -> str:
+        """The JSON keys and values that each of its lines gets."""
+        named = {"run": self.id, "name": self.name, "number": self.number}
+        return json.dumps(named, ensure_ascii=False)[1:-1] + ", "
+
+
+class SearchHandlers(Mutable, kw_only=False):
+    """The handler of /api/v1/logs."""
+
+    replica: Replica
+    masters: Masters
+    callers: Callers
+    readers: ReaderResources
+    output_context: OutputContext
+
+    @Route(
+        "GET",
+        "/api/v1/logs",
+        Permission.VISITOR,
+        By.LEADER,
+        query="grep regex ignore_case name state since until task step stream limit cursor",
+        ignored="min_index",
+        answers={200: {JSON_LINES: PrintedLine | UnreadRun | SearchEnd}},
+    )
+    @summary("""Search the logs of all runs, the newest first, for lines that contain ?grep=, or match it with
+    &regex=. &ignore_case= ignores case; &name= &state= &since= &until= &task= &step= &stream= select runs and
+    output. An answer has at most &limit= lines, and ends after ten seconds. Its last object has `next`: the
+    &cursor= to continue, or null.""")
+    async def search(self, request: web.Request) -> web.StreamResponse:
+        pattern = pattern_in(request)
+        if pattern is None:
+            raise PistageError(Code.USAGE, "grep: give the text to search for")
+        state = request.query.get("state")
+        if state is not None and state not in set(State):
+            raise PistageError(Code.USAGE, f"state: expected one of {', '.join(State)}, got {state[:50]!r}")
+        options = OutputOptions(
+            form=AnswerFormat.JSON,
+            query=query_in(request),
+            by=OutputUnit.LINE,
+            offset=0,
+            limit=http.number_in(request, "limit", limits.FOUND_DEFAULT, least=1, most=limits.FOUND_MAX),
+            pattern=pattern,
+            is_stale=http.is_set(request, "stale"),
+        )
+        cursor = _cursor_in(request)
+        if not options.is_stale:
+            await self.replica.read_barrier()
+        with self.readers.reader(is_visitor=self.callers.is_visitor(request), project=self.callers.project_of(request)):
+            async with self.readers.searchers.slot():  # refuse now if there is none: later the answer has begun
+                pass
+            sender = SlicedResponse(request, "application/x-ndjson", self.readers.turns)
+            if options.is_stale:
+                sender.headers.update(freshness_of_output(self.masters))
+            await sender.begin()
+            try:
+                search = _Search(self.output_context, self.readers, sender, options)
+                await search.run(self._runs(request, options, cursor.run_id), cursor)
+                return await sender.end()
+            except PistageError as refusal:  # break the connection off, so that the client knows that there is more
+                request.protocol.force_close()
+                raise ConnectionError(str(refusal)) from None
+
+    async def _runs(
+        self, request: web.Request, options: OutputOptions, newest: str
+    ) -> AsyncGenerator[list[_SearchedRun], None]:
+        """The runs to search, from `newest` on, a page at a time."""
+        project, state, name = self.callers.project_of(request), request.query.get("state"), request.query.get("name")
+        until = min(options.query.until, 1 << 53) + _CLOCKS_MS
+        since = options.query.since - _CLOCKS_MS
+        before = newest + "~" if newest else "~"
+        while True:
+            async with self.replica.reader.snapshot() as snapshot:
+                rows = await log_queries.runs_to_search(
+                    snapshot,
+                    project,
+                    state=state,
+                    name=name,
+                    before=before,
+                    since=since,
+                    until=until,
+                    count=_RUNS_AT_ONCE,
+                )
+            if not rows:
+                return
+            yield [_SearchedRun(row["id"], row["name"], row["number"]) for row in rows]
+            before = rows[-1]["id"]
+
+
+class _Search:
+    """A search over many runs, for one answer."""
+
+    def __init__(
+        self, context: OutputContext, resources: ReaderResources, sender: SlicedResponse, options: OutputOptions
+    ) -> None:
+        self._context, self._resources, self._sender, self._options = context, resources, sender, options
+        self._left = options.limit
+        self._searched_runs = 0
+        self._deadline = time.monotonic() + limits.SEARCH_S
+
+    async def run(self, pages: AsyncGenerator[list[_SearchedRun], None], cursor: _Cursor) -> None:
+        """Search the runs and write the matching lines, then where to continue."""
+        after: _Cursor | None = None
+        async with aclosing(pages):
+            async for runs in pages:
+                if not self._options.is_stale:
+                    await self._compare(runs)
+                for run in runs:
+                    start = cursor if run.id == cursor.run_id else _Cursor(run.id)
+                    after = start if self._is_done() else await self._search_run(run, start)
+                    if after is not None:
+                        break
+                if after is not None:
+                    break
+        end = {"kind": "end", "next": after and str(after), "runs": self._searched_runs}
+        await self._sender.add(json.dumps(end) + "\n")
+
+    def _is_done(self) -> bool:
+        # Search at least one run, or else repeated requests would never get further.
+        return not self._left or (self._searched_runs > 0 and time.monotonic() > self._deadline)
+
+    async def _compare(self, runs: list[_SearchedRun]) -> None:
+        """Compare the runs with other masters, all at once, so that this master fetches what it lacks."""
+        async with asyncio.TaskGroup() as group:
+            for run in runs:
+                group.create_task(self._compare_run(run.id))
+
+    async def _compare_run(self, run_id: str) -> None:
+        with contextlib.suppress(PistageError):  # reading the run raises it again
+            await self._context.replication.readable(run_id)
+
+    async def _search_run(self, run: _SearchedRun, at: _Cursor) -> _Cursor | None:
+        """Write the matching lines of a run from `at` on. Returns where to continue, None at its end."""
+        options = replace(self._options, offset=at.line, limit=self._left + at.sent)
+        skipped = at.sent
+        selection = StreamSelection(run.id, [run.id], options.query)
+        live = LiveRunStatus(
+            context=self._context,
+            files=self._resources.files,
+            sender=self._sender,
+            is_stale=options.is_stale,
+            includes_kept=False,
+            has_gaps=False,
+        )
+        await live.update_attempts(selection)
+        answer = OutputResponse(options, selection, resources=self._resources, live=live, sender=self._sender)
+        writer = LineWriter(options, selection, self._resources.files, self._sender, more=run.pairs)
+        self._searched_runs += 1
+        try:
+            await answer.prepare()
+            async with aclosing(answer.lines()) as found:
+                async for lines in found:
+                    for one in lines:
+                        assert isinstance(one, LineSpan), "a search returns no gaps"
+                        if skipped and one.number == options.offset:
+                            skipped -= 1
+                            continue
+                        await writer.line(one)
+                        self._left -= 1
+                        at = replace(at, line=one.number, sent=at.sent + 1 if one.number == at.line else 1)
+                        if not self._left:
+                            break
+                    await self._sender.flush()
+                    if not self._left or time.monotonic() > self._deadline:
+                        return at if at.line >= answer.next_line else _Cursor(run.id, answer.next_line)
+        except PistageError as refusal:
+            if refusal.code is not Code.STORAGE:
+                raise
+            # Damaged output of one run must not end the search of the others.
+            await self._sender.add(f'{{"kind": "refused", {run.pairs}"text": {json.dumps(str(refusal))}}}\n')
+        return None
+
+
+def _cursor_in(request: web.Request) -> _Cursor:
+    text = request.query.get("cursor", "")
+    match = _CURSOR.fullmatch(text)
+    if text and match is None:
+        raise PistageError(Code.USAGE, f"cursor: expected what `next` was, got {text[:50]!r}")
+    return _Cursor(match[1], int(match[2] or 0), int(match[3] or 0)) if match is not None else _Cursor("")

@@ -1,0 +1,54 @@
+"""The answer to a search that wants to know where matches are, and how many: their line numbers, and how far it is."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import Final
+
+from pistage.master.api.logs.streaming import SlicedResponse
+from pistage.master.logs.reading.lines import LineSpan
+from pistage.master.logs.reading.walk import OutputPiece
+
+#: How many line numbers an answer has unless it says so; the others are only counted.
+LISTED_DEFAULT: Final = 100_000
+_TOLD_EACH_S: Final = 0.2
+_NUMBERS_AT_ONCE: Final = 2_000
+
+
+async def write_hits(
+    found: AsyncIterator[Sequence[LineSpan | OutputPiece]],
+    sender: SlicedResponse,
+    *,
+    searched: Callable[[], int],
+    total: int,
+    listed_max: int,
+) -> None:
+    """Write the numbers of the `found` lines as they come, the first `listed_max` of them, and count all.
+
+    Between them the answer says how many of the `total` lines were `searched`.
+    """
+    count, listed, last = 0, 0, -1
+    numbers: list[int] = []
+    told_at = time.monotonic()
+
+    async def tell(kind: str, at: int) -> None:
+        place = {"count": count, "searched": at, "total": total}
+        await sender.add(json.dumps({"kind": kind, "lines": numbers} | place) + "\n")
+        await sender.flush()
+        numbers.clear()
+
+    async for lines in found:
+        for one in lines:
+            if isinstance(one, LineSpan) and one.number != last:  # what a gap broke off has the number of the next line
+                last = one.number
+                count += 1
+                if listed < listed_max:
+                    listed += 1
+                    numbers.append(one.number)
+        if len(numbers) >= _NUMBERS_AT_ONCE or time.monotonic() - told_at > _TOLD_EACH_S:
+            await tell("hits", min(max(searched(), last + 1), total))
+            told_at = time.monotonic()
+    total = max(total, searched())
+    await tell("end", total)

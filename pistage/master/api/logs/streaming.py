@@ -1,0 +1,150 @@
+"""Streamed answers with back-pressure: at most a slice is buffered for a slow reader, and a dead one is detected."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import MutableMapping
+from typing import Final
+
+from aiohttp import web
+from aiohttp.http import StreamWriter
+
+from pistage.core import limits
+from pistage.master.logs.reading.fair_share import FairShare
+from pistage.master.web import http
+
+SLICE_BYTES: Final = 16 * limits.KIB  # small, since there may be thousands of answers at the same time
+_ENCODE_S: Final = 8e-9  # the time to encode one byte of JSON or text
+_EVENTS: Final = "text/event-stream"
+
+
+class SlicedResponse:
+    """A streamed answer: call `begin`, then any of the methods that write, then `end`.
+
+    Without `begin`, the header is sent with the first bytes: an error before those can still be answered as one.
+    With `turns`, each slice waits for its turn among all readers. Every method raises ConnectionError once the reader
+    is gone.
+    """
+
+    def __init__(self, request: web.Request, content_type: str, turns: FairShare | None = None) -> None:
+        self._request, self._turns = request, turns
+        self._is_events = content_type == _EVENTS
+        headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no", "X-Content-Type-Options": "nosniff"}
+        self._response = web.StreamResponse(headers=headers)
+        self._response.content_type = content_type
+        if content_type != "application/octet-stream":
+            self._response.charset = "utf-8"
+        self._buffer: list[bytes] = []
+        self._buffer_bytes = 0
+
+    @property
+    def headers(self) -> MutableMapping[str, str]:
+        """The headers of the answer, until `begin` sends them."""
+        return self._response.headers
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the header is sent."""
+        return self._response.prepared
+
+    async def begin(self) -> None:
+        """Send the header."""
+        if self._request.transport is not None:
+            _configure_socket(self._request.transport, is_one_of_many=self._is_events)
+        await http.begin(self._request, self._response)
+
+    async def send(self, data: bytes) -> None:
+        """Send data now, after everything that was added, and wait until the reader has room for more."""
+        await self.flush()
+        if data:
+            await self._write_in_turn(data)
+        del data  # free the memory: a slow reader may take long
+        await self.drain()
+
+    async def write(self, data: bytes) -> None:
+        """Send up to 64 KiB without waiting for the reader. Call `drain` before the next write."""
+        if not self.has_begun:
+            await self.begin()
+        writer = self._request.writer
+        assert isinstance(writer, StreamWriter)
+        await writer.write(data, drain=False)
+
+    async def drain(self) -> None:
+        """Wait until the reader has room for more."""
+        if self.has_begun:
+            await self._request.writer.drain()
+
+    async def _write_in_turn(self, data: bytes, *, encoding_s: float = 0.0) -> None:
+        if self._turns is None:
+            return await self.write(data)
+        await self._turns.take()
+        try:
+            await self.write(data)
+        finally:
+            self._turns.done(encoding_s)
+
+    async def add(self, text: str) -> None:
+        """Buffer text, and send it once there is a slice of it. `flush` sends the rest."""
+        await self.add_bytes(text.encode("utf-8", "replace"))
+
+    async def add_bytes(self, data: bytes) -> None:
+        """Like `add`, for bytes."""
+        self._buffer.append(data)
+        self._buffer_bytes += len(data)
+        if self._buffer_bytes >= SLICE_BYTES:
+            await self.flush()
+
+    async def flush(self) -> None:
+        """Send what is buffered."""
+        if self._buffer:
+            data = b"".join(self._buffer)
+            self._buffer.clear()
+            self._buffer_bytes = 0
+            await self._write_in_turn(data, encoding_s=len(data) * _ENCODE_S)
+            del data
+            await self.drain()
+
+    async def event(self, event_id: str, kind: str, data: str) -> None:
+        """Add a server-sent event; `data` is one line."""
+        await self.add(f"{f'id: {event_id}{chr(10)}' if event_id else ''}event: {kind}\ndata: {data}\n\n")
+
+    async def end_events(self) -> None:
+        """Add the event that ends the stream. A client that reconnects later gets `http.no_more_events`."""
+        await self.event(str(http.LAST_EVENT), "end", "{}")
+
+    async def end(self) -> web.StreamResponse:
+        """Send the rest, and end the answer."""
+        await self.flush()
+        if not self.has_begun:
+            await self.begin()
+        await self._response.write_eof()
+        return self._response
+
+    async def wait(self, news: asyncio.Event) -> None:
+        """Wait for news, but only until the next heartbeat is due. A stream of events sends it as a comment."""
+        await self.flush()
+        try:
+            async with asyncio.timeout(limits.SSE_HEARTBEAT_S):
+                await news.wait()
+        except TimeoutError:
+            if self._is_events:
+                await self.send(b": still here\n\n")
+
+
+def _configure_socket(transport: asyncio.Transport, *, is_one_of_many: bool) -> None:
+    """Make the system detect a dead reader, and buffer little for a slow one."""
+    transport.set_write_buffer_limits(high=SLICE_BYTES // 4 if is_one_of_many else SLICE_BYTES)
+    connection = transport.get_extra_info("socket")
+    if connection is None or connection.family not in {socket.AF_INET, socket.AF_INET6}:
+        return
+    silent_s = limits.READER_SILENT_S
+    for option, value in (
+        (socket.TCP_KEEPIDLE, silent_s // 4),
+        (socket.TCP_KEEPINTVL, silent_s // 4),
+        (socket.TCP_USER_TIMEOUT, silent_s * 1000),
+    ):
+        connection.setsockopt(socket.IPPROTO_TCP, option, value)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    if is_one_of_many:  # else the system may buffer megabytes for each
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 * SLICE_BYTES)

@@ -1,0 +1,91 @@
+"""The route by which an agent gets the address and the credentials for the checkout of an attempt."""
+
+from __future__ import annotations
+
+import json
+from sqlite3 import Row
+from typing import Any
+
+from aiohttp import web
+
+from pistage.core import limits
+from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.plans.secrets import SECRET_OF_REPOSITORY
+from pistage.core.repositories.submodule_urls import is_same_repository, is_same_server
+from pistage.errors import Code, PistageError
+from pistage.master.api.declaration import By, Route, summary
+from pistage.master.audit.recorder import AuditTrail
+from pistage.master.audit.secret_access import handout_entries, note_refused
+from pistage.master.consensus.replica import Replica
+from pistage.master.repositories.agent_remotes import AgentRemotes
+from pistage.master.repositories.remotes import Remotes
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries import attempt_queries
+from pistage.master.state.queries.repositories import checkout_queries, repository_queries
+from pistage.master.web import http
+from pistage.master.web.authentication import AGENT
+from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
+from pistage.wire.git import CHECKOUT_PATH, CheckoutAccess, CheckoutRequest, GitRemote
+from pistage.wire.stored_files import pack_fields, unpack_fields
+
+
+class CheckoutHandlers(Mutable, kw_only=False, dict=True):
+    """The handler of /agent/v1/checkouts."""
+
+    replica: Replica
+    remotes: Remotes
+    audit: AuditTrail
+
+    def __post_init__(self) -> None:
+        self._for_agents = AgentRemotes(self.remotes)
+
+    @Route("POST", CHECKOUT_PATH, Permission.AGENT, By.READ)
+    @summary("Give an agent the address and the credentials for the checkout of an attempt, or for a submodule of it.")
+    async def give(self, request: web.Request) -> web.Response:
+        asked = unpack_fields(CheckoutRequest, await http.read_body(request, bytes_max=limits.MIB))
+        async with self.replica.reader.snapshot() as snapshot:
+            attempt = await attempt_queries.asking_attempt(snapshot, asked, request.get(AGENT))
+            _refuse_unless_planned(json.loads(attempt["spec"]).get("checkout"), asked)
+            name, stranger = await checkout_queries.repository_and_stranger(snapshot, attempt["run_id"])
+            own = await repository_queries.named(snapshot, attempt["project"], name)
+            if own is None:
+                raise PistageError(Code.NOT_FOUND, f"the repository {name} was removed")
+            wanted = await _permitted(snapshot, attempt, own, asked.submodule) if asked.submodule else own
+        if wanted is None:
+            remote = await self._anonymous(own, asked.submodule)
+        else:
+            try:
+                remote = await self._for_agents.remote_of(wanted, is_strict=attempt["is_strict"])
+            except PistageError as refusal:
+                note_refused(request, attempt, {SECRET_OF_REPOSITORY + wanted.name: refusal.message})
+                raise
+        if wanted is not None and remote.password:
+            await self.audit.write(handout_entries(request, attempt, [SECRET_OF_REPOSITORY + wanted.name]))
+        forge_url = (
+            (await self.remotes.load_forge(own.project, own.settings.forge)).settings.url if own.settings.forge else ""
+        )
+        access = CheckoutAccess(remote=remote, repository_id=own.id, stranger=stranger, forge_url=forge_url)
+        return web.Response(body=pack_fields(access), content_type="application/msgpack")
+
+    async def _anonymous(self, own: StoredRepository, url: str) -> GitRemote:
+        is_beside = is_same_server(url, own.settings.url)
+        return GitRemote(url=url, authority=(await self.remotes.remote_of(own)).authority if is_beside else "")
+
+
+def _refuse_unless_planned(checkout: dict[str, Any] | None, asked: CheckoutRequest) -> None:
+    if checkout is None:
+        raise PistageError(Code.FORBIDDEN, "the task of this attempt has no checkout")
+    if asked.submodule and not checkout.get("has_submodules"):
+        raise PistageError(Code.FORBIDDEN, "the checkout of this attempt has no submodules")
+
+
+async def _permitted(snapshot: Snapshot, attempt: Row, own: StoredRepository, url: str) -> StoredRepository | None:
+    """The repository at this address, if the attempt may have its credentials."""
+    others = [] if attempt["is_untrusted"] else await checkout_queries.of_project(snapshot, own.project)
+    same = (
+        one
+        for one in (own, *others)
+        if is_same_repository(one.settings.url, url, ignores_case=bool(one.settings.forge))
+    )
+    return next(same, None)

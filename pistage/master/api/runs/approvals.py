@@ -1,0 +1,190 @@
+"""Routes of approvals: list those that wait, approve and reject."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from sqlite3 import Row
+from typing import Final
+
+from aiohttp import web
+
+from pistage.api_types.approvals import WaitingApproval
+from pistage.api_types.requests.runs import ApprovalBody
+from pistage.api_types.runs import Run, RunHead
+from pistage.core import codec, limits
+from pistage.core.access import Role
+from pistage.core.approvals import ApprovalTerms, Approver, approver_of, refusal_of
+from pistage.core.commands import DecideApproval
+from pistage.core.definition.inputs import schema_of
+from pistage.core.definition.readers.approvals import checked_inputs, declared_inputs
+from pistage.core.machine.access.group_expiry import as_approver
+from pistage.core.model import Starter
+from pistage.core.plans.plan import Task
+from pistage.errors import Code, PistageError
+from pistage.master.access.directory import Directory
+from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers, answer_run
+from pistage.master.api.pagination import limit_in
+from pistage.master.api.views import runs
+from pistage.master.repositories.push_attribution import ask_who_pushed
+from pistage.master.repositories.remotes import Remotes
+from pistage.master.state.queries import approval_queries, run_queries
+from pistage.master.web import bodies, http
+from pistage.master.web.permissions import Permission
+
+_EXPECTED: Final = '{"task": name, "reject": false, "with": {…}, "comment": text}'
+_CURSOR: Final = re.compile(r"([0-9a-z]{26})-([0-9]{1,9})")
+
+
+class ApprovalHandlers(ClientHandlers, kw_only=False):
+    """Handlers of /api/v1/approvals, and of the decision on one."""
+
+    directory: Directory
+    why_waiting: runs.WhyWaiting
+    remotes: Remotes | None = None
+
+    @Route(
+        "GET",
+        "/api/v1/approvals",
+        Permission.VIEWER,
+        By.READ,
+        query="run limit cursor",
+        answers={200: PageOf(WaitingApproval)},
+    )
+    @summary("""List the tasks that wait for an approval, of all runs or of ?run=, the oldest run first; &limit=
+    &cursor=. "may_approve" says whether the caller may decide.""")
+    async def list(self, request: web.Request) -> web.Response:
+        run = request.query.get("run")
+        limit = limit_in(request)
+        async with self.replica.reader.snapshot() as snapshot:
+            run_id = None if run is None else await self.callers.run_of(request, snapshot, run)
+            project = self.callers.project_of(request)
+            found = await approval_queries.waiting(snapshot, project, _cursor_in(request), limit + 1, run_id=run_id)
+            rows = found[:limit]
+            secrets = {name for row in rows for name in _terms_of(row).secrets}
+            demands = await approval_queries.demands(snapshot, project, secrets)
+            has_people = await approval_queries.has_people(snapshot)
+            heads = await runs.runs_of(snapshot, sorted({row["run_id"] for row in rows}))
+            applied_index = await snapshot.applied_index()
+        name = self.callers.owner_of(request)
+        is_strict = project in self.directory.projects and self.directory.projects[project].is_strict
+        account = as_approver(self.directory.accounts.get(name), is_strict=is_strict, at=self.replica.now_ms())
+        who = approver_of(name, account, project, self._role_of(request, project))
+        # On a thread, since patterns are compiled.
+        items = await asyncio.to_thread(_listed, rows, heads, who, demands, has_people=has_people)
+        cursor = f"{rows[-1]['run_id']}-{rows[-1]['position']}" if len(found) > limit else None
+        return http.answer({"items": items, "next": cursor, "applied_index": applied_index})
+
+    @Route(
+        "POST",
+        "/api/v1/runs/{id}/approve",
+        Permission.RUNNER,
+        By.LEADER,
+        not_in_query="task reject with comment",
+        body=ApprovalBody,
+        answers={200: Run},
+    )
+    @summary("""Approve or reject a waiting task: {"task", "reject", "with", "comment"}. 403 if the caller is not an
+    approver; 409 if another decision came first. A task that needs two approvers still waits after the first. 409
+    also if one of the task's secrets was set after the approval was requested: the task then asks again.""")
+    async def decide(self, request: web.Request) -> web.Response:
+        sent = await bodies.read(request, ApprovalBody, expected=_EXPECTED)
+        async with self.replica.reader.snapshot() as snapshot:
+            run_id = await self.callers.run_of(request, snapshot, task=sent.task)
+            task = await approval_queries.planned_task(snapshot, run_id, sent.task)
+        command = DecideApproval(
+            run_id=run_id,
+            task=sent.task,
+            owner=self.callers.owner_of(request),
+            role_max=self._role_of(request, self.callers.project_of(request)),
+            is_approved=not sent.reject,
+            comment=sent.comment.strip(),
+            inputs=await asyncio.to_thread(_inputs_in, sent, task),
+        )
+        if command.is_approved and self.remotes is not None:
+            await ask_who_pushed(self.replica, self.remotes, run_id, sent.task)
+        if change := (await self.replica.propose(command)).value.get("change"):
+            hint = "if that change is right, approve the task once more; else reject it"
+            raise PistageError(Code.CONFLICT, f"{change}, so the task asks again", hint=hint)
+        return await answer_run(self.replica, run_id, self.why_waiting)
+
+    def _role_of(self, request: web.Request, project: str) -> Role:
+        return self.callers.caller_of(request).role_in(project) or Role.VIEWER
+
+
+def _cursor_in(request: web.Request) -> tuple[str, int]:
+    if not (text := request.query.get("cursor")):
+        return "", 0
+    if (found := _CURSOR.fullmatch(text)) is None:
+        raise PistageError(Code.USAGE, "cursor: expected the `next` of an earlier page")
+    return found[1], int(found[2])
+
+
+def _terms_of(row: Row) -> ApprovalTerms:
+    terms: ApprovalTerms = codec.from_json(ApprovalTerms, row["terms"])
+    return terms
+
+
+def _listed(
+    rows: Iterable[Row],
+    heads: Mapping[str, RunHead],
+    who: Approver,
+    demands: Mapping[str, Sequence[str]],
+    *,
+    has_people: bool,
+) -> list[WaitingApproval]:
+    items: list[WaitingApproval] = []
+    for row in rows:
+        terms = _terms_of(row)
+        own = {name: demands[name] for name in terms.secrets if name in demands}
+        refusal = refusal_of(who, terms, own, has_people=has_people)
+        schema = None if refusal else schema_of(row["task"], "", declared_inputs(row["declared"] or "{}"))
+        git = heads[row["run_id"]]["git"]
+        opened_by, pushed_by = _people_at_forge(heads[row["run_id"]])
+        items.append(
+            {
+                **approval_queries.approval_view(row),
+                **run_queries.caption_view(row),
+                "run_id": row["run_id"],
+                "name": row["name"],
+                "number": row["number"],
+                "owner": row["owner"],
+                "reason": row["reason"],
+                "environment": row["environment"],
+                "demands": {name: list(by) for name, by in own.items()},
+                "debugged": run_queries.debugged_view(row["debugged"]),
+                "may_approve": refusal is None,
+                "refusal": "" if refusal is None else refusal.message,
+                "schema": schema,
+                "git": None if git is None else dict(git),
+                "opened_by": opened_by,
+                "pushed_by": pushed_by,
+            }
+        )
+    return items
+
+
+def _people_at_forge(run: RunHead) -> tuple[str | None, str | None]:
+    """Who opened the pull request of a run, and who pushed its commit. Its `owner` is only who added the repository."""
+    git = run["git"]
+    pull = git["pull_request"] if git else None
+    is_pushed = not pull and run["started_by"]["kind"] == Starter.REPOSITORY
+    return pull["author"] if pull else None, git["sender"] if git and is_pushed else None
+
+
+def _inputs_in(sent: ApprovalBody, task: Task | None) -> dict[str, str]:
+    """The checked inputs of a decision. `task` is None for a leg."""
+    if task is None:
+        raise PistageError(Code.CONFLICT, f"{sent.task!r} is a leg", hint="one approval is for all: name its matrix")
+    if task.approval is None:
+        message = f"the task {sent.task!r} has no approval"
+        raise PistageError(Code.CONFLICT, message, hint="pistage approve lists what waits for one")
+    if sent.reject:
+        if sent.parameters:
+            raise PistageError(Code.INVALID, "a rejection takes no inputs", hint="say why in the comment")
+        return {}
+    share = limits.PARAMETERS_SPREAD_BYTES_MAX // 2 // max(1, sum(1 for _ in task.steps()))  # of an assignment
+    bytes_max = min(limits.APPROVAL_INPUTS_BYTES_MAX, share)
+    return checked_inputs(declared_inputs(task.approval.inputs), sent.parameters, bytes_max)

@@ -1,0 +1,70 @@
+"""The rows of secrets that are handed to an attempt, or refused to it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager
+from sqlite3 import Row
+
+from aiohttp import web
+
+from pistage.core.commands import AuditEntry, AuditOutcome
+from pistage.errors import Code, PistageError
+from pistage.master.audit.descriptions import SECRET_GIVEN_ACTION, printable, target_of_secret
+from pistage.master.audit.requests import REFUSED_AS, REFUSED_SECRETS, entry_of_agent
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.attempt_queries import asking_attempt
+from pistage.master.web.authentication import AGENT
+from pistage.value import replace
+from pistage.wire.secrets import RegistryLoginRequest, SecretsRequest
+
+
+def handout_entries(request: web.Request, attempt: Row, names: Iterable[str]) -> list[AuditEntry]:
+    """A row for each secret that the agent of this request gets. `attempt` is from `asking_attempt`."""
+    entry = _entry_of_attempt(request, attempt)
+    return [replace(entry, target=target_of_secret(name)) for name in names]
+
+
+def note_refused(request: web.Request, attempt: Row, reasons: Mapping[str, str]) -> None:
+    """Have a row written for each of these secrets, by name, when the request ends with its refusal."""
+    entry = request[REFUSED_AS] = _entry_of_attempt(request, attempt)
+    refused = replace(entry, outcome=AuditOutcome.REFUSED)
+    request[REFUSED_SECRETS] = [
+        replace(refused, target=target_of_secret(name), details={**entry.details, "reason": printable(reason)})
+        for name, reason in reasons.items()
+    ]
+
+
+@asynccontextmanager
+async def refusal_noted(
+    request: web.Request,
+    snapshot: Snapshot,
+    asked: SecretsRequest | RegistryLoginRequest,
+    explain: Callable[[Row], Awaitable[Mapping[str, str]]] | None = None,
+) -> AsyncIterator[None]:
+    """If the block refuses a secret to the attempt, the row of that refusal names its project and its run.
+
+    `explain` gives the reason for each secret that is refused to an attempt; without it the error names the `secret`.
+    """
+    try:
+        yield
+    except PistageError as refusal:
+        if refusal.code is Code.FORBIDDEN:
+            attempt = await asking_attempt(snapshot, asked, request.get(AGENT))
+            named = {str(refusal.details["secret"]): refusal.message} if "secret" in refusal.details else {}
+            note_refused(request, attempt, named if explain is None else await explain(attempt))
+        raise
+
+
+def _entry_of_attempt(request: web.Request, attempt: Row) -> AuditEntry:
+    return replace(
+        entry_of_agent(request, SECRET_GIVEN_ACTION, attempt["agent_name"]),
+        project=attempt["project"],
+        details={
+            "run": attempt["run_id"],
+            "pipeline": printable(attempt["name"]),
+            "task": printable(attempt["task_name"]),
+            "attempt": attempt["attempt_id"],
+        }
+        | {key: printable(attempt[key]) for key in ("repository", "ref", "commit") if attempt["repository_id"]},
+    )

@@ -1,0 +1,281 @@
+"""Bootstrap of a group of masters: the founders learn each other's ids and begin with the same membership.
+
+A master with an empty directory is a founder only if none of its configured peers has a group yet. A voter that lost
+its data could vote twice in a term (§4.4 of Ongaro's dissertation), so it must join under a new id instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+import os
+import ssl
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import aiohttp
+from aiohttp import web
+from yarl import URL
+
+from pistage import raft, wire
+from pistage.background import finish_even_if_cancelled
+from pistage.config.addresses import split_address
+from pistage.config.services import MasterConfig
+from pistage.core import ids
+from pistage.errors import Code, PistageError
+from pistage.master.consensus.handshake import HELLO_PATH, fetch_hello, hello_of, other_key_error
+from pistage.master.consensus.raft_log import Identity, RaftLog
+from pistage.master.state.checksums import damaged
+from pistage.master.state.directories import sync_directory
+from pistage.master.state.layout import MasterPath
+from pistage.master.web import http
+from pistage.master.web.authentication import require_token
+from pistage.master.web.credentials import headers_of_master
+from pistage.master.web.server import PortTls, listening
+from pistage.value import Frozen, Hidden
+from pistage.wire.peers import PeerHello, pack_hello
+
+log = logging.getLogger(__name__)
+
+_ASK_EVERY_S = 0.3
+_REMIND_EVERY = 30  # rounds
+
+
+class Founder(Frozen):
+    """The configuration of a founder. `peers` are the URLs of all founders, its own included."""
+
+    data_dir: Path
+    listen: tuple[str, int]
+    url: str
+    peers: tuple[str, ...]
+    token: str | None
+    port_tls: PortTls | None = None
+    tls: ssl.SSLContext | None = None  # for connections to the others
+    cluster_keys: tuple[str, ...] = ()  # fingerprints
+    key_proofs: Hidden[tuple[str, ...]] = ()
+    may_join: bool = False  # a group that the others have already
+
+
+def advertised_url(settings: MasterConfig) -> str:
+    """The URL at which others reach this master. Its port is 0 if the system is to choose one."""
+    if settings.advertise:
+        return _master_url(settings, "advertise", settings.advertise)
+    host, port = split_address(settings.listen)
+    if host in {"0.0.0.0", "::"} and settings.peers:
+        raise PistageError(
+            Code.USAGE,
+            f"listen: the other masters cannot reach the address {settings.listen}",
+            hint="set advertise to the URL at which they do",
+        )
+    shown = "127.0.0.1" if host in {"0.0.0.0", "localhost"} else f"[{host}]" if ":" in host else host
+    return f"{'https' if settings.tls == 'on' else 'http'}://{shown}:{port}"
+
+
+def _master_url(settings: MasterConfig, key: str, text: str) -> str:
+    """Check and normalise the URL of a master: URLs are compared as text. With `tls: on` all masters speak TLS."""
+    try:
+        url = URL(text)
+        host = (url.host or "").encode("idna")
+    except ValueError:
+        host = b""
+    if not host or url.scheme not in {"http", "https"} or url.path not in {"", "/"} or url.query_string:
+        raise PistageError(
+            Code.USAGE, f"{key}: expected the URL of a master, got {text!r}", hint="for example http://10.0.0.1:8470"
+        )
+    is_plain = url.scheme == "http" and settings.tls == "on"
+    return text.rstrip("/").replace("http", "https", 1) if is_plain else text.rstrip("/")
+
+
+def peer_urls(settings: MasterConfig) -> frozenset[str]:
+    """The URLs in `peers`, normalised. PistageError `usage` for one that is none."""
+    return frozenset(_master_url(settings, "peers", peer) for peer in settings.peers)
+
+
+def founder_of(
+    settings: MasterConfig, token: str | None, port_tls: PortTls | None = None, tls: ssl.SSLContext | None = None
+) -> Founder:
+    """The founder that the settings describe. PistageError `usage` if they contradict each other."""
+    url = advertised_url(settings)
+    peers = tuple(sorted({*peer_urls(settings), url}))
+    is_founded = MasterPath.RAFT_LOG.within(
+        settings.data_dir
+    ).exists()  # peers may have changed since, to let the group grow
+    if not is_founded and settings.bootstrap_expect not in (None, len(peers)):
+        raise PistageError(
+            Code.USAGE,
+            f"bootstrap_expect is {settings.bootstrap_expect}, but with this master ({url}) peers names {len(peers)}:"
+            f" {', '.join(peers)}",
+            hint="list every initial master in peers, and set advertise if the others know this master by another URL",
+        )
+    return Founder(
+        data_dir=settings.data_dir,
+        listen=split_address(settings.listen),
+        url=url,
+        peers=peers,
+        token=token,
+        port_tls=port_tls,
+        tls=tls,
+        may_join=settings.rejoin,
+    )
+
+
+async def open_log(founder: Founder) -> RaftLog:
+    """Open the Raft log in the master's directory. If there is none, found the group first, which waits for the others.
+
+    PistageError: `storage` if the log is damaged, `conflict` if the others have a group that it may not join.
+    """
+    path = MasterPath.RAFT_LOG.within(founder.data_dir)
+    candidacy = MasterPath.FOUNDER_ID.within(founder.data_dir)
+    if not path.exists():
+        states = (entry.within(founder.data_dir) for entry in (MasterPath.STATE, MasterPath.SNAPSHOTS))
+        for left in (path.with_suffix(".mark"), *states):
+            if left.exists():
+                raise damaged(path, f"it is gone, but {left} is there")
+        _refuse_data_without_state(founder.data_dir)
+        identity = await _found_group(founder, candidacy)
+        is_founder = identity.node_id in identity.founders  # else it has no vote until the leader gives it one
+        base = raft.Base(config=raft.Membership(voters=tuple(identity.founders))) if is_founder else raft.Base()
+        await asyncio.to_thread(RaftLog.create, path, identity, base)
+    # From here on this id may vote, so it must never be used again without its log.
+    candidacy.unlink(missing_ok=True)
+    opening = asyncio.get_running_loop().run_in_executor(None, RaftLog, path)
+    return await finish_even_if_cancelled(opening, discard=RaftLog.close)
+
+
+def _refuse_data_without_state(data_dir: Path) -> None:
+    """A new cluster names no stored file, and would remove them all."""
+    output, blocks = MasterPath.OUTPUT.within(data_dir), MasterPath.BLOCKS.within(data_dir)
+    found = next(output.glob("*/index"), None) or next(blocks.glob("??/*"), None)
+    if found is not None:
+        raise PistageError(
+            Code.CONFLICT,
+            f"{data_dir} holds no master, but {found.parents[1].name}/ of a cluster",
+            hint="run `pistage cluster restore` or `pistage cluster join` first; for a new cluster, move logs/ and"
+            " files/ away",
+        )
+
+
+async def _found_group(founder: Founder, candidacy: Path) -> Identity:
+    if len(founder.peers) <= 1:
+        node_id = wire.new_id()
+        return Identity(node_id=node_id, group_id=wire.new_id(), founders={node_id: founder.url})
+    node_id = _candidate_id(candidacy)
+    ours = Identity(node_id=node_id, group_id="", founders={})
+    hello = hello_of(ours, founder.url, founder.peers, cluster_keys=founder.cluster_keys)
+    headers = headers_of_master(founder.token, founder.key_proofs)
+    async with (
+        _placeholder_server(founder, hello),
+        aiohttp.ClientSession(headers=headers, connector=aiohttp.TCPConnector(ssl=founder.tls or True)) as session,
+    ):
+        return await _agree_on_founders(founder, hello, session)
+
+
+def _candidate_id(path: Path) -> str:
+    """The id to found with. Kept over a restart, since the others may have founded the group with it meanwhile."""
+    if path.exists() and ids.is_id(known := path.read_text(encoding="ascii").strip()):
+        return known
+    made = wire.new_id()
+    with path.open("w", encoding="ascii") as file:
+        file.write(made + "\n")
+        file.flush()
+        os.fsync(file.fileno())  # the others may use it at once
+    sync_directory(path.parent)
+    return made
+
+
+async def _agree_on_founders(founder: Founder, hello: PeerHello, session: aiohttp.ClientSession) -> Identity:
+    others = [url for url in founder.peers if url != founder.url]
+    rounds = 0
+    while True:
+        answers = await asyncio.gather(*(_fetch_founder(session, url, hello) for url in others))
+        known = {url: one for url, one in zip(others, answers, strict=True) if isinstance(one, PeerHello)}
+        if identity := _group_of_another_founder(founder, hello, known) or _group_of_all_founders(
+            founder, hello, known
+        ):
+            if identity.node_id in identity.founders:
+                log.info("the group of masters is founded: %s", ", ".join(sorted(identity.founders.values())))
+            else:
+                log.warning("%s holds no master: it joins the group of its peers as a new member", founder.data_dir)
+            return identity
+        if rounds % _REMIND_EVERY == 0:
+            missing = "; ".join(str(one) for one in answers if isinstance(one, PistageError))
+            here = len(known) + 1
+            log.info(
+                "waiting for the other initial masters: %d of %d have started; %s", here, len(founder.peers), missing
+            )
+        rounds += 1
+        await asyncio.sleep(_ASK_EVERY_S)
+
+
+async def _fetch_founder(session: aiohttp.ClientSession, url: str, ours: PeerHello) -> PeerHello | PistageError:
+    """The hello of another founder, or why it does not count. Either of the two may have the wrong cluster key."""
+    theirs = await fetch_hello(session, url)
+    return theirs if isinstance(theirs, PistageError) else other_key_error(ours, theirs) or theirs
+
+
+def _group_of_another_founder(founder: Founder, hello: PeerHello, known: Mapping[str, PeerHello]) -> Identity | None:
+    """The group that another founder has already begun, if any: with this master in it, or for it to join."""
+    if founder.may_join and len({one.group_id for one in known.values()} - {""}) > 1:
+        raise PistageError(
+            Code.CONFLICT,
+            f"the peers belong to different groups: {', '.join(sorted(known))}",
+            hint="list the masters of only one cluster in peers",
+        )
+    for url, one in known.items():
+        if one.group_id and (founder.may_join or hello.node_id in one.founders):
+            return Identity(node_id=hello.node_id, group_id=one.group_id, founders=one.founders)
+        if one.group_id:
+            raise PistageError(
+                Code.CONFLICT,
+                f"{founder.data_dir} holds no master, but {url} already belongs to a cluster",
+                hint="to add a new master, or one that lost its data, run `pistage cluster join` with its"
+                " configuration; then start it again",
+            )
+    return None
+
+
+def _group_of_all_founders(founder: Founder, hello: PeerHello, known: Mapping[str, PeerHello]) -> Identity | None:
+    """The new group; None until every founder answers. PistageError if their configured peers differ."""
+    if len(known) < len(founder.peers) - 1:
+        return None
+    for url, one in known.items():
+        if one.peers != founder.peers:
+            raise PistageError(
+                Code.CONFLICT,
+                f"{url} is configured with other peers: {', '.join(one.peers)}",
+                hint="peers must be the same in the configuration of every master",
+            )
+    founders = {one.node_id: one.url for one in (hello, *known.values())}
+    if len(founders) != len(founder.peers):
+        raise PistageError(
+            Code.CONFLICT, "two of the URLs in peers lead to the same master", hint="name each master once"
+        )
+    listed = "\n".join(f"{node_id} {url}" for node_id, url in sorted(founders.items()))
+    group_id = ids.make_id(0, hashlib.sha256(listed.encode()).digest()[:10])
+    return Identity(node_id=hello.node_id, group_id=group_id, founders=founders)
+
+
+@asynccontextmanager
+async def _placeholder_server(founder: Founder, hello: PeerHello) -> AsyncIterator[None]:
+    """Serve the master's port while it waits: answer the other founders, and tell everybody else to wait."""
+
+    async def introduce(request: web.Request) -> web.Response:
+        return web.Response(body=pack_hello(hello), content_type="application/octet-stream")
+
+    async def live(request: web.Request) -> web.Response:
+        return web.Response(text="ok\n")
+
+    async def wait(request: web.Request) -> web.Response:
+        raise PistageError(
+            Code.UNAVAILABLE,
+            f"this master waits for the other initial masters of its cluster: {', '.join(founder.peers)}",
+            hint="start them",
+        )
+
+    routes = [("GET", HELLO_PATH, introduce), ("GET", "/livez", live), ("*", "/{path:.*}", wait)]
+    async with listening(
+        routes, [http.explain_errors, require_token(founder.token)], *founder.listen, founder.port_tls
+    ):
+        yield

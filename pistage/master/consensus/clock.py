@@ -1,0 +1,158 @@
+"""The master's clock: this process uses the time that the masters' clocks agree on, whatever this machine's shows.
+
+So a leader whose machine is an hour off still leads, by the others' time. If an uncorrected clock (in a group of one,
+or of masters of an earlier version) has put times into the log that are ahead, the next leader turns the log back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import logging
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Protocol
+
+from pistage.core import limits
+from pistage.core.clocks import READING_MS, ClockAgreement, ConservativeBase, Reading
+from pistage.core.commands import TurnBack, versions
+from pistage.errors import PistageError
+from pistage.master.consensus.replica import AHEAD_MAX_MS, Replica
+from pistage.wire import clock
+
+log = logging.getLogger(__name__)
+
+_UPDATE_EVERY_S = 1.0
+
+
+class Machine(Protocol):
+    """The clocks of the machine, and the time of this process. `wire.clock` is one."""
+
+    def own_base_ms(self) -> int:
+        """When the machine started, according to its own clock; milliseconds UTC."""
+
+    def boottime_ms(self) -> int:
+        """Milliseconds since the machine started."""
+
+    def boot_id(self) -> str:
+        """An id of this start of the machine."""
+
+    def go_by(self, base_ms: int | None) -> None:
+        """Make this process count time from `base_ms`, when the machine started."""
+
+
+class MasterClock:
+    """Agrees on the time with the other masters. Run `serve` on every master; `correct_log` is for the leader.
+
+    `file` keeps the agreed time for the next master process on this machine.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        readings: Callable[[], Mapping[str, Reading]],
+        file: Path,
+        *,
+        machine: Machine = clock,
+    ) -> None:
+        self._replica, self._readings, self._machine = replica, readings, machine
+        self._file = file
+        self._saved_base_ms = self._load()
+        self._agreement = ClockAgreement(self._saved_base_ms)
+        self._witness = replica.newest_ms - machine.boottime_ms() if replica.newest_ms else None
+        self._sure = ConservativeBase(machine.own_base_ms() if self._witness is None else self._witness)
+        self._base_ms = 0
+        self._is_warned = False
+        self._log_is_wrong = asyncio.Event()
+        self.update()
+
+    async def serve(self) -> None:
+        """Keep this process on the agreed time, until cancelled."""
+        try:
+            while True:
+                await asyncio.sleep(_UPDATE_EVERY_S)
+                self.update()
+        finally:
+            self._machine.go_by(None)
+
+    def update(self) -> None:
+        """Agree anew, from this machine's clock and the latest readings of the others."""
+        now = self._machine.boottime_ms()
+        others = [one.base_ms for one in self._others().values()]
+        self._base_ms = self._agreement.look(self._machine.own_base_ms(), others, now, witness=self._witness)
+        self._machine.go_by(self._base_ms)
+        self._sure.follow(self._base_ms, now)
+        if self._saved_base_ms is None or abs(self._base_ms - self._saved_base_ms) > limits.CLOCK_OFF_MS:
+            self._save()
+        if (is_off := abs(self.offset_ms) > limits.CLOCK_OFF_MS) and not self._is_warned:
+            why = "the other masters agree on another time; set it, best by NTP" if others else "it may be set back"
+            log.warning("the clock of this machine is %.1f s off and ignored: %s", self.offset_ms / 1000, why)
+        self._is_warned = is_off
+        if self._is_log_wrong():
+            self._log_is_wrong.set()
+
+    def _load(self) -> int | None:
+        """The time that the master process before this one used, if the machine has not restarted since."""
+        with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+            known = json.loads(self._file.read_text(encoding="utf-8"))
+            if known["boot_id"] == self._machine.boot_id() != "":
+                return int(known["base_ms"])
+        return None
+
+    def _save(self) -> None:
+        """Save the agreed time: a clock that is set while no master runs here must not be trusted at once either."""
+        self._saved_base_ms = self._base_ms
+        with contextlib.suppress(OSError):  # without the file, the next master trusts the machine's clock at once
+            self._file.write_text(json.dumps({"boot_id": self._machine.boot_id(), "base_ms": self._saved_base_ms}))
+
+    def _others(self) -> dict[str, Reading]:
+        members, since = self._replica.membership.members, self._machine.boottime_ms() - READING_MS
+        return {node: one for node, one in self._readings().items() if node in members and one.at_ms > since}
+
+    # --- readings --------------------------------------------------------------------------------------
+
+    def now_ms(self) -> int:
+        """The agreed time, milliseconds UTC."""
+        return self._base_ms + self._machine.boottime_ms()
+
+    @property
+    def offset_ms(self) -> int:
+        """How far this machine's clock is ahead of the agreed time."""
+        return self._machine.own_base_ms() - self._base_ms
+
+    def offset_of(self, node_id: str) -> int | None:
+        """How far a master's clock is ahead of the agreed time; None if unknown."""
+        if node_id == self._replica.node_id:
+            return self.offset_ms
+        reading = self._others().get(node_id)
+        return None if reading is None else reading.base_ms - self._base_ms
+
+    def earliest_ms(self) -> int:
+        """A time that has certainly passed, for what cannot be undone: a clock set ahead counts an hour later."""
+        # The base is the difference of two clocks that were each rounded down, so it may be a millisecond too late.
+        return self._sure.base_ms + self._machine.boottime_ms() - 1
+
+    # --- on the leader -------------------------------------------------------------------------------------------
+
+    async def correct_log(self) -> None:
+        """Turn the time of the log back if it is ahead."""
+        self._log_is_wrong.clear()
+        if self._is_log_wrong():
+            now, was = self.now_ms(), self._replica.newest_ms
+            log.warning("a wrong clock put the time of the log %.0f s ahead: turning it back", (was - now) / 1000)
+            try:
+                await self._replica.propose(TurnBack(at=now, was=was))
+            except PistageError as refusal:  # we do not lead any more
+                log.info("the time of the log was not turned back: %s", refusal)
+
+    async def until_log_is_wrong(self) -> None:
+        """Wait until `correct_log` has something to do."""
+        await self._log_is_wrong.wait()
+
+    def _is_log_wrong(self) -> bool:
+        return (
+            self._replica.newest_ms > self.now_ms() + AHEAD_MAX_MS
+            and self._agreement.is_sure(self._machine.boottime_ms())
+            and self._replica.command_version > versions.FIRST
+        )

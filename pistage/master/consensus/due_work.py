@@ -1,0 +1,108 @@
+"""Work that the state makes due, such as runs to start: done by the leader at once, and again after a refusal."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, Generic, TypeVar
+
+from pistage.core.machine import Outcome
+from pistage.errors import Code, PistageError
+from pistage.master.consensus.replica import Replica
+
+log = logging.getLogger(__name__)
+K = TypeVar("K")
+
+_CHECK_EVERY_S: Final = 5.0  # a safety net: every change also wakes the loop
+_RETRY_S: Final = 0.5
+_NO_SPACE_S: Final = 5.0
+
+
+class DueWork:
+    """Run `serve` while this master leads.
+
+    `do` does what is due, or a part of it, and returns whether there was anything. `is_new` tells whether a command has
+    made something due. `waiting` is the subject of the log's line when a refusal delays it.
+    """
+
+    def __init__(
+        self, replica: Replica, do: Callable[[], Awaitable[bool]], *, is_new: Callable[[Outcome], bool], waiting: str
+    ) -> None:
+        self._do, self._is_new, self._waiting = do, is_new, waiting
+        self._has_new = asyncio.Event()
+        replica.on_applied(self._note)
+
+    def _note(self, outcome: Outcome) -> None:
+        if self._is_new(outcome):
+            self._has_new.set()
+
+    async def serve(self) -> None:
+        """Do what is due, until cancelled."""
+        while True:
+            self._has_new.clear()
+            try:
+                was_due = await self._do()
+            except PistageError as refusal:
+                await wait_after(refusal, self._waiting)
+                continue
+            if not was_due:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(_CHECK_EVERY_S):
+                        await self._has_new.wait()
+
+
+class DueWorkers(Generic[K]):
+    """Run `serve` while this master leads. Each subject with due tasks has a worker, so a slow one stalls no other.
+
+    `due` lists the subjects. `do` does what is due for one, and returns whether to look again at once.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        due: Callable[[], Awaitable[Sequence[K]]],
+        do: Callable[[K], Awaitable[bool]],
+        *,
+        waiting: str,
+        is_new: Callable[[Outcome], bool] = lambda outcome: outcome.has_due_tasks,
+    ) -> None:
+        self._due, self._do, self._waiting = due, do, waiting
+        self._busy: dict[K, bool] = {}  # with whether more may have become due since its last round began
+        self._start: Callable[[K], object] = lambda _: None
+        self._work = DueWork(replica, self._start_due, is_new=is_new, waiting=waiting)
+
+    async def serve(self) -> None:
+        """Until cancelled."""
+        self._busy.clear()
+        async with asyncio.TaskGroup() as group:
+            self._start = lambda subject: group.create_task(self._follow(subject))
+            await self._work.serve()
+
+    async def _start_due(self) -> bool:
+        for subject in await self._due():
+            if subject not in self._busy:
+                self._start(subject)
+            self._busy[subject] = True
+        return False
+
+    async def _follow(self, subject: K) -> None:
+        while self._busy[subject]:
+            self._busy[subject] = False
+            try:
+                is_more = await self._do(subject)
+            except PistageError as refusal:
+                await wait_after(refusal, self._waiting)
+                is_more = True
+            self._busy[subject] |= is_more
+        del self._busy[subject]
+
+
+async def wait_after(refusal: PistageError, waiting: str) -> None:
+    """Log that something waits, and return when it is worth another try.
+
+    A command is refused because this master no longer leads, or has no majority or no disk space.
+    """
+    log.warning("%s: %s", waiting, refusal)
+    await asyncio.sleep(_NO_SPACE_S if refusal.code is Code.STORAGE else _RETRY_S)

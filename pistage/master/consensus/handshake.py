@@ -1,0 +1,102 @@
+"""Hellos: how masters introduce themselves, and how they find two processes with the same id."""
+
+from __future__ import annotations
+
+import ssl
+from typing import Final
+
+import aiohttp
+
+from pistage import __version__
+from pistage.client.network import untrusted
+from pistage.core.commands import versions
+from pistage.errors import Code, PistageError
+from pistage.master.consensus.raft_log import Identity
+from pistage.wire import clock
+from pistage.wire.peers import PeerHello, unpack_hello
+
+HELLO_PATH: Final = "/raft/v1/hello"
+_ANSWER_S = 2.0
+_SAME_KEY: Final = "give every master the same cluster_key_file"
+#: The errors of a URL at which no master answers. ValueError: its host is no valid name (IDNA), or the answer is no
+#: text. A wrong URL in one master's configuration must not stop the others.
+UNREACHABLE: Final = (aiohttp.ClientError, OSError, ValueError)
+
+
+def hello_of(
+    identity: Identity,
+    url: str,
+    peers: tuple[str, ...] = (),
+    *,
+    incarnation: str = "",
+    cluster_keys: tuple[str, ...] = (),
+) -> PeerHello:
+    """The hello of a master; `incarnation` identifies its process."""
+    return PeerHello(
+        node_id=identity.node_id,
+        group_id=identity.group_id,
+        url=url,
+        version=__version__,
+        command_version=versions.NEWEST,
+        founders=identity.founders,
+        peers=peers,
+        clock_ms=clock.machine_ms(),
+        incarnation=incarnation,
+        cluster_keys=cluster_keys,
+    )
+
+
+async def fetch_hello(session: aiohttp.ClientSession, url: str) -> PeerHello | PistageError:
+    """The hello of the master at `url`, or why there is none."""
+    try:
+        async with session.get(url + HELLO_PATH, timeout=aiohttp.ClientTimeout(total=_ANSWER_S)) as response:
+            if response.status in {401, 403}:
+                return PistageError(
+                    Code.UNAUTHENTICATED, f"{url} has another token", hint="set the same token at every master"
+                )
+            if response.status != 200:
+                return PistageError(Code.UNAVAILABLE, f"{url} answered {response.status}")
+            return unpack_hello(await response.read())
+    except UNREACHABLE as error:
+        return PistageError(Code.UNAVAILABLE, f"{url}: {why_unreachable(error)}")
+    except PistageError as error:
+        return PistageError(error.code, f"{url}: {error.message}", hint=error.hint)
+
+
+def why_unreachable(error: Exception) -> str:
+    """Why another master did not take a connection, and what to do if that is known."""
+    match error:
+        case aiohttp.ClientConnectorCertificateError(certificate_error=ssl.SSLCertVerificationError() as cause):
+            refusal = untrusted(error.host, cause.verify_message, f"with `tls`, {_SAME_KEY}")
+            return f"{refusal} ({refusal.hint})"
+        case _:
+            return str(error) or type(error).__name__
+
+
+def other_key_error(ours: PeerHello, theirs: PeerHello) -> PistageError | None:
+    """The error if both masters have cluster keys, and none in common. Masters get their first one in turn."""
+    if not ours.cluster_keys or not theirs.cluster_keys or set(ours.cluster_keys) & set(theirs.cluster_keys):
+        return None
+    return PistageError(
+        Code.USAGE,
+        f"{theirs.url} has the cluster key {theirs.cluster_keys[0]}, and cluster_key_file has"
+        f" {' and '.join(ours.cluster_keys)}",
+        hint=_SAME_KEY,
+    )
+
+
+async def has_duplicate(session: aiohttp.ClientSession, hello: PeerHello, url: str) -> bool:
+    """Whether a different process with the id of `hello` answers at `url`: one directory is a copy of the other."""
+    found = await fetch_hello(session, url) if hello.incarnation else None
+    return isinstance(found, PeerHello) and (
+        found.node_id == hello.node_id and found.incarnation not in {"", hello.incarnation}
+    )
+
+
+def duplicate_id_error(url: str) -> PistageError:
+    """Why a master stops if another process has its id."""
+    return PistageError(
+        Code.CONFLICT,
+        f"the master at {url} has the same id: one of the two data directories is a copy of the other",
+        hint="stop the master that you do not want; `pistage cluster join --replace` gives this one an id of its own",
+    )

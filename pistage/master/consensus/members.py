@@ -1,0 +1,322 @@
+"""Membership: how a master joins and leaves; on the leader, the members' URLs, versions and promotions.
+
+A master joins as a learner: it receives the log and does not vote until it has caught up. A new master at the URL of a
+member replaces it: the former one is gone, with its data.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import aiohttp
+
+from pistage import raft
+from pistage.core.commands import FoundCluster, RaiseVersion, RegisterMaster, versions
+from pistage.errors import Code, PistageError
+from pistage.master.consensus.handshake import (
+    UNREACHABLE,
+    duplicate_id_error,
+    fetch_hello,
+    has_duplicate,
+    other_key_error,
+    why_unreachable,
+)
+from pistage.master.consensus.peers import Peers
+from pistage.master.consensus.replica import Replica
+from pistage.master.state.layout import MasterPath
+from pistage.master.state.queries import cluster_queries
+from pistage.value import Frozen
+from pistage.wire.peers import PeerHello, pack_hello
+
+log = logging.getLogger(__name__)
+
+JOIN_PATH: Final = "/raft/v1/join"
+_REFRESH_EVERY_S = 0.5
+_INTRODUCTION_S: Final = 3.0
+_JOIN_EVERY_S = 1.0
+_ASK_EVERY_S = 5.0
+_DUPLICATE_EVERY_S = 2.0
+
+
+class Registration(Frozen, kw_only=False):
+    """A master as the state has it."""
+
+    url: str
+    version: str
+    command_version: int
+
+
+class Members:
+    """The members of the group. Run `serve` on every master and `lead` on the leader."""
+
+    def __init__(self, replica: Replica, peers: Peers, data_dir: Path, *, seeds: Sequence[str]) -> None:
+        self._replica, self._peers, self._seeds = replica, peers, {seed.rstrip("/") for seed in seeds}
+        self._joining = asyncio.Lock()
+        self._is_introduced = asyncio.Event()  # set for good once this master has led for a moment
+        self.registered: Mapping[str, Registration] = {}
+        self.is_removed = False  # whether the group has removed this master, as far as it knows
+        self._moved_from = ""  # where it was registered before this start
+        self._duplicate_path = MasterPath.DUPLICATE_URL.within(
+            data_dir
+        )  # holds the URL of another process with this master's id
+        peers.learn_urls(replica.identity.founders)
+
+    # --- on every master -----------------------------------------------------------------------------------------
+
+    async def serve(self) -> None:
+        """Keep the other masters' URLs up to date; join the group if this master is not a member yet."""
+        while True:
+            index = self._replica.applied_index
+            await self._refresh()
+            if not self._replica.membership.members and self._replica.leader is None:
+                if (refusal := await self._key_refusal()) is not None:
+                    self._replica.stop(refusal)
+                    return
+                await self._request_to_join()
+                await asyncio.sleep(_JOIN_EVERY_S)
+            elif self._has_lost_contact():
+                await self._query_known_masters()
+                await asyncio.sleep(_ASK_EVERY_S)
+            else:
+                self.is_removed = False
+                await self._pause(index)
+
+    async def _pause(self, index: int) -> None:
+        """Wait after a look at the state at `index`. A group of one has no news until that changes."""
+        replica = self._replica
+        if replica.is_leading and len(replica.membership.members) == 1 and replica.applied_index == index:
+            await replica.until_role_changes()
+        else:
+            await asyncio.sleep(_REFRESH_EVERY_S)
+
+    def _has_lost_contact(self) -> bool:
+        contact_s = self._replica.leader_contact_s
+        return self._replica.leader is None and (contact_s is None or contact_s > _ASK_EVERY_S)
+
+    async def _query_known_masters(self) -> None:
+        """Ask every URL that this master knows where the others are, and whether it is still a member.
+
+        The others may all have moved. And a removed master may never receive the entry that removes it (§4.2.2).
+        """
+        urls = ({one.url for one in self.registered.values()} | self._seeds) - {self._peers.hello().url}
+        hellos = await asyncio.gather(*(fetch_hello(self._peers.http, url) for url in sorted(urls)))
+        ours = self._replica.identity
+        answers = [one for one in hellos if isinstance(one, PeerHello) and one.group_id == ours.group_id]
+        self._peers.learn_urls({one.node_id: one.url for one in answers})
+        is_removed = any(one.members and ours.node_id not in one.members for one in answers)
+        if is_removed and not self.is_removed:
+            log.error("this master was removed from the cluster: stop it, or add it again with `pistage cluster join`")
+        self.is_removed = is_removed
+
+    async def _refresh(self) -> None:
+        async with self._replica.reader.snapshot() as snapshot:
+            rows = await cluster_queries.masters(snapshot)
+        before = self.registered
+        self.registered = {row["id"]: Registration(row["url"], row["version"], row["command_version"]) for row in rows}
+        # Only new registrations: a master may have announced a newer URL itself since it was registered.
+        self._peers.learn_urls(
+            {node_id: one.url for node_id, one in self.registered.items() if before.get(node_id) != one}
+        )
+        self._peers.connect(self._replica.membership.members)
+
+    async def _key_refusal(self) -> PistageError | None:
+        """Why this master must not join: others have cluster keys, and none of them has one of its own."""
+        ours = self._peers.hello()
+        if not ours.cluster_keys:
+            return None
+        hellos = await asyncio.gather(*(fetch_hello(self._peers.http, url) for url in sorted(self._seeds - {ours.url})))
+        errors = [other_key_error(ours, one) for one in hellos if isinstance(one, PeerHello) and one.cluster_keys]
+        return errors[0] if errors and all(errors) else None
+
+    async def _request_to_join(self) -> None:
+        ours = pack_hello(self._peers.hello())
+        for url in sorted(self._seeds - {self._peers.hello().url}):
+            try:
+                timeout = aiohttp.ClientTimeout(total=30)
+                async with self._peers.http.post(url + JOIN_PATH, data=ours, timeout=timeout) as response:
+                    if response.status == 200:
+                        return
+                    log.warning("%s refuses to add this master: %s", url, (await response.text())[:500])
+            except UNREACHABLE as error:
+                log.warning("%s cannot be reached to add this master: %s", url, why_unreachable(error))
+
+    async def refuse_duplicate(self) -> None:
+        """PistageError `conflict` if another process has this master's id, at the URL where it was before it moved."""
+        await self._refresh()
+        ours, registered = self._peers.hello(), self.registered.get(self._replica.node_id)
+        known = self._replica.identity.founders.get(ours.node_id, "") if registered is None else registered.url
+        if self._duplicate_path.exists():  # found earlier, when this master was already registered at its new URL
+            known = self._duplicate_path.read_text(encoding="utf-8")
+        self._moved_from = "" if known == ours.url else known
+        if self._moved_from and await has_duplicate(self._peers.http, ours, self._moved_from):
+            raise duplicate_id_error(self._moved_from)
+        self._duplicate_path.unlink(missing_ok=True)
+
+    async def watch_for_duplicate(self) -> None:
+        """Stop this master if the one that its directory was copied from starts later."""
+        while self._moved_from:
+            await asyncio.sleep(_DUPLICATE_EVERY_S)
+            if await has_duplicate(self._peers.http, self._peers.hello(), self._moved_from):
+                self._duplicate_path.write_text(self._moved_from, encoding="utf-8")
+                self._replica.stop(duplicate_id_error(self._moved_from))
+                return
+
+    # --- on the leader -------------------------------------------------------------------------------------------
+
+    async def lead(self) -> None:
+        """Keep URLs and versions up to date and promote learners that have caught up, until cancelled."""
+        began = asyncio.get_running_loop().time()
+        while True:
+            index = self._replica.applied_index
+            try:
+                await self._refresh()
+                await self._register_all()
+                await self._raise_version()
+                if self._common_version() or asyncio.get_running_loop().time() > began + _INTRODUCTION_S:
+                    self._is_introduced.set()
+                await self._promote()
+            except PistageError as refusal:  # a change of leader, or of the membership by somebody else
+                log.debug("members: %s", refusal)
+                await asyncio.sleep(_REFRESH_EVERY_S)
+            else:
+                await self._pause(index)
+
+    async def found_cluster(self) -> None:
+        """Give the cluster its id if it has none, and let a single master use the newest commands at once."""
+        async with self._replica.reader.snapshot() as snapshot:
+            is_founded = bool(await cluster_queries.cluster_id(snapshot))
+        if not is_founded:
+            await self._replica.propose(FoundCluster(cluster_id=self._replica.identity.group_id))
+        if self._replica.is_alone and self._replica.command_version < versions.NEWEST:
+            await self._replica.propose(RaiseVersion(command_version=versions.NEWEST))
+
+    async def _register_all(self) -> None:
+        members = self._replica.membership.members
+        known = {node_id: hello for node_id, hello in self._peers.hellos.items() if node_id in members}
+        for node_id, hello in (known | {self._replica.node_id: self._peers.hello()}).items():
+            await self._register(node_id, hello)
+
+    async def _register(self, node_id: str, hello: PeerHello) -> None:
+        current = Registration(hello.url, hello.version, hello.command_version)
+        if self.registered.get(node_id) != current:
+            await self._replica.propose(
+                RegisterMaster(
+                    node_id=node_id,
+                    url=hello.url,
+                    version=hello.version,
+                    command_version=hello.command_version,
+                )
+            )
+            self._peers.learn_urls({node_id: hello.url})
+            self.registered = {**self.registered, node_id: current}
+
+    async def until_known(self) -> None:
+        """On a new leader: wait until it knows what the other masters can do, but not for long."""
+        if self._is_introduced.is_set():
+            return
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_INTRODUCTION_S):
+                await self._is_introduced.wait()
+
+    async def until_news(self) -> None:
+        """Wait until a master that died just now counts as gone."""
+        node = self._replica.node
+        await asyncio.sleep(self._replica.elapsed_ms(node.now - node.settings.election_ticks) / 1000)
+
+    def _common_version(self) -> int | None:
+        """The newest version of commands that every member knows; None before all of them have said theirs."""
+        members = self._replica.membership.members
+        if not all(node_id in self.registered for node_id in members):
+            return None
+        return min(self.registered[node_id].command_version for node_id in members)
+
+    async def _raise_version(self) -> None:
+        common = self._common_version()
+        if common is not None and common > self._replica.command_version:
+            await self._replica.propose(RaiseVersion(command_version=common))
+            log.info("all masters know the commands of version %d", common)
+
+    async def _promote(self) -> None:
+        for learner in self._replica.membership.learners:
+            if self._replica.live_followers.get(learner):
+                await self._replica.change_membership(raft.Change(kind=raft.ChangeKind.PROMOTE, node_id=learner))
+                log.info("master=%s has caught up and votes", learner)
+
+    async def join(self, hello: PeerHello) -> None:
+        """Add a master as a learner. It replaces the member at its URL, if there is one. Idempotent.
+
+        PistageError `conflict` for another group, for an older version, or if the member at that URL is alive.
+        """
+        if hello.group_id != self._replica.identity.group_id:
+            raise PistageError(Code.CONFLICT, "that master belongs to another cluster", hint="see pistage cluster join")
+        if hello.command_version < self._replica.command_version:
+            raise PistageError(
+                Code.CONFLICT,
+                f"that master knows commands up to version {hello.command_version}, the cluster is at"
+                f" {self._replica.command_version}",
+                hint="upgrade it first",
+            )
+        async with self._joining:
+            await self._refresh()
+            members = self._replica.membership.members
+            if hello.node_id in members:
+                return
+            replaced = [one for one in members if self._url_of(one) == hello.url]
+            self._refuse_to_replace_live_member(hello, replaced)
+            for node_id in replaced:
+                await self.remove(node_id)
+            await self._register(hello.node_id, hello)
+            await self._replica.change_membership(raft.Change(kind=raft.ChangeKind.ADD_LEARNER, node_id=hello.node_id))
+            log.info("master=%s at %s joins", hello.node_id, hello.url)
+
+    def _refuse_to_replace_live_member(self, hello: PeerHello, replaced: Sequence[str]) -> None:
+        """A wrong URL in a configuration must not remove a master that is alive."""
+        if any(node_id in self._replica.live_followers or node_id == self._replica.node_id for node_id in replaced):
+            raise PistageError(
+                Code.CONFLICT,
+                f"the master at {hello.url} is alive",
+                hint="set listen and advertise of the new master to its own URL",
+            )
+
+    async def remove(self, node_id: str) -> None:
+        """Remove a master. PistageError `conflict` if the others would have no majority."""
+        if node_id == self._replica.node_id:
+            voters = [voter for voter in self._replica.membership.voters if voter != node_id]
+            if not voters:
+                raise PistageError(Code.CONFLICT, "this is the only master", hint="stop it instead")
+        await self._replica.change_membership(raft.Change(kind=raft.ChangeKind.REMOVE, node_id=node_id))
+        self._peers.close_links_except(frozenset(self._replica.membership.members))
+        log.info("master=%s was removed", node_id)
+
+    def _url_of(self, node_id: str) -> str | None:
+        """The URL of a member: the registered one, else the one from its hello."""
+        if node_id == self._replica.node_id:
+            return self._peers.hello().url
+        return self.registered[node_id].url if node_id in self.registered else self._peers.url_of(node_id)
+
+    def resolve(self, reference: str) -> str:
+        """The node id for an id, a unique prefix of one, a URL or its address.
+
+        PistageError `not_found` or `conflict` otherwise.
+        """
+        members, place = self._replica.membership.members, reference.rstrip("/")
+        urls = {node_id: self._url_of(node_id) or node_id for node_id in members}
+        found = [
+            node_id
+            for node_id, url in urls.items()
+            if node_id.startswith(reference.lower()) or place in {url, url.split("://")[-1]}
+        ]
+        if reference in found:
+            return reference
+        if not reference or not found:
+            raise PistageError(Code.NOT_FOUND, f"no master {reference!r}", hint="see pistage cluster status")
+        if len(found) > 1:
+            raise PistageError(
+                Code.CONFLICT, f"{reference!r} is a prefix of the ids of several masters", hint="give more of it"
+            )
+        return found[0]

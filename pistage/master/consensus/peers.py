@@ -1,0 +1,403 @@
+"""Links between masters: each master opens one WebSocket to every other one, and sends its messages on that.
+
+Raft tolerates messages that are lost, late, repeated or out of order. So a link that is down or too slow drops them,
+and `send` never waits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import random
+import socket
+import ssl
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import aiohttp
+from aiohttp import WSMsgType, web
+
+from pistage import raft
+from pistage.background import run_in_thread
+from pistage.core import limits, machine
+from pistage.core.clocks import Reading, measure, preferred_reading
+from pistage.errors import Code, PistageError
+from pistage.master.consensus.handshake import (
+    UNREACHABLE,
+    duplicate_id_error,
+    has_duplicate,
+    other_key_error,
+    why_unreachable,
+)
+from pistage.master.state import snapshots
+from pistage.master.state.directories import sync_directory
+from pistage.master.web.credentials import headers_of_master
+from pistage.value import replace
+from pistage.wire import clock
+from pistage.wire.peers import (
+    PEER_PROTOCOL,
+    PeerHello,
+    pack_clock_answer,
+    pack_clock_question,
+    pack_hello,
+    pack_peer_message,
+    unpack_clock_answer,
+    unpack_hello,
+    unpack_peer_message,
+)
+
+log = logging.getLogger(__name__)
+
+STREAM_PATH: Final = "/raft/v1/stream"
+SNAPSHOT_PATH: Final = "/raft/v1/snapshot"
+_CONNECT_S = 1.0
+_HELLO_S = 5.0
+_BACKOFF_FIRST_S, _BACKOFF_MAX_S = 0.05, 1.0
+_CLOCK_EVERY_S = 2.0
+_IDLE_S = 60.0  # after that, a link to a master that is no member is closed
+_UNANSWERED_MS = 3_000  # undelivered data closes the connection after this, so that a cut link is dialled again
+_SNAPSHOT_S = 600.0  # copying a large state takes the other master a while
+_PART_S = 30.0
+_PART_TRIES = 5
+_LINK_ERRORS: Final = (*UNREACHABLE, PistageError, TypeError)
+
+
+class Peers:
+    """The links to the other masters, open while `serve` runs. Sends Raft messages and fetches snapshots.
+
+    `tls` is the context for those that speak TLS, and `key_proofs` show them that this one has the cluster key.
+    """
+
+    def __init__(
+        self,
+        hello: Callable[[], PeerHello],
+        token: str | None,
+        tls: ssl.SSLContext | None = None,
+        key_proofs: Sequence[str] = (),
+    ) -> None:
+        self.hello = hello  # how this master introduces itself
+        self._node_id = hello().node_id
+        self._headers = headers_of_master(token, key_proofs)
+        self._tls = tls
+        self._urls: dict[str, str] = {}
+        self._links: dict[str, _Link] = {}
+        self._group: asyncio.TaskGroup | None = None
+        self._receive: Callable[[raft.Message], None] = lambda message: None
+        self._accepted: set[web.WebSocketResponse] = set()
+        self._is_closing = False
+        self.hellos: dict[str, PeerHello] = {}  # the newest from each master that has dialled this one
+        self.clocks: dict[str, Reading] = {}  # the best reading of each master's clock
+        self._clock_read: Callable[[], None] = lambda: None
+        self._on_duplicate: Callable[[str], None] = lambda url: None
+
+    def on_message(self, receive: Callable[[raft.Message], None]) -> None:
+        """Call `receive` with each Raft message from now on."""
+        self._receive = receive
+
+    def url_of(self, node_id: str) -> str | None:
+        """The URL of that master, if known."""
+        return self._urls.get(node_id)
+
+    def learn_urls(self, urls: Mapping[str, str]) -> None:
+        """Note the URLs of masters, by node id."""
+        for node_id, url in urls.items():
+            if node_id != self._node_id and url and self._urls.get(node_id) != url:
+                self._urls[node_id] = url
+                if link := self._links.get(node_id):
+                    link.url = url
+
+    async def serve(self) -> None:
+        """Keep the links open until cancelled."""
+        timeout = aiohttp.ClientTimeout(total=None, sock_connect=_CONNECT_S)
+        connector = aiohttp.TCPConnector(limit=0, ssl=self._tls or True)
+        async with (
+            aiohttp.ClientSession(
+                headers=self._headers, timeout=timeout, connector=connector, cookie_jar=aiohttp.DummyCookieJar()
+            ) as self.http,
+            asyncio.TaskGroup() as self._group,
+        ):
+            await asyncio.Event().wait()
+
+    def send(self, message: raft.Message) -> None:
+        """Send a message if there is a link with room for it, else drop it."""
+        if link := self._link_to(message.dst):
+            link.send(pack_peer_message(message))
+
+    def connect(self, members: Iterable[str]) -> None:
+        """Open a link to each member before it is needed: a candidate's first request must not wait for one.
+
+        Links to other masters stay while they are used: to a leader that this master's log does not know yet, or to a
+        removed master that still sends requests.
+        """
+        wanted = frozenset(members)
+        for node_id in wanted:
+            self._link_to(node_id)
+        idle_since = time.monotonic() - _IDLE_S
+        self.close_links_except(
+            wanted | {node_id for node_id, link in self._links.items() if link.used_at > idle_since}
+        )
+
+    def _link_to(self, node_id: str) -> _Link | None:
+        link = self._links.get(node_id)
+        if link is None and node_id in self._urls and self._group is not None:
+            link = self._links[node_id] = _Link(
+                node_id, self._urls[node_id], self._note_clock, self._note_duplicate, knows_tls=self._tls is not None
+            )
+            self._group.create_task(link.run(self.http, self.hello))
+        return link
+
+    def on_duplicate(self, listener: Callable[[str], None]) -> None:
+        """Call `listener` with the URL of another process that has this master's id, if a master reports one."""
+        self._on_duplicate = listener
+
+    def on_clock(self, listener: Callable[[], None]) -> None:
+        """Call `listener` when `clocks` has a new reading."""
+        self._clock_read = listener
+
+    def _note_duplicate(self, url: str) -> None:
+        self._on_duplicate(url)
+
+    def _note_clock(self, node_id: str, new: Reading) -> None:
+        self.clocks[node_id] = preferred_reading(self.clocks.get(node_id), new)
+        self._clock_read()
+
+    def close_links_except(self, members: frozenset[str]) -> None:
+        """Close the links to all masters but these."""
+        for node_id in [node_id for node_id in self._links if node_id not in members]:
+            self._links.pop(node_id).is_unwanted.set()
+
+    async def accept(self, request: web.Request) -> web.WebSocketResponse:
+        """Serve the link of another master: its hello, ours, then its messages."""
+        if self._is_closing:
+            raise PistageError(Code.UNAVAILABLE, "this master is stopping")
+        stream = web.WebSocketResponse(compress=False, max_msg_size=limits.PEER_MESSAGE_BYTES_MAX, timeout=1.0)
+        await stream.prepare(request)
+        ours = self.hello()
+        self._accepted.add(stream)
+        _enable_keepalive(stream.get_extra_info("socket"))
+        try:
+            theirs = unpack_hello(await stream.receive_bytes(timeout=_HELLO_S))
+            taken_by = await self._duplicate_of(theirs)
+            await stream.send_bytes(pack_hello(replace(ours, clock_ms=clock.machine_ms(), taken_by=taken_by)))
+            _refuse_foreign_master(ours, theirs)
+            if taken_by:
+                raise duplicate_id_error(taken_by)
+            self.hellos[theirs.node_id] = theirs
+            self.learn_urls({theirs.node_id: theirs.url})
+            async for frame in stream:
+                if frame.type is not WSMsgType.BINARY:
+                    break
+                now_ms = clock.machine_ms()
+                if (answer := pack_clock_answer(frame.data, now_ms, now_ms)) is not None:
+                    await stream.send_bytes(answer)
+                    continue
+                message = unpack_peer_message(frame.data)
+                if message.src != theirs.node_id or message.dst != ours.node_id:
+                    raise PistageError(Code.INVALID, f"a message from {message.src} to {message.dst}")
+                self._receive(message)
+        except _LINK_ERRORS as error:
+            if not stream.closed:
+                log.warning("a link from %s was refused: %s", request.remote, error)
+        finally:
+            self._accepted.discard(stream)
+            await stream.close()
+        return stream
+
+    async def _duplicate_of(self, theirs: PeerHello) -> str:
+        """The URL of another living process with the same id; "" if that master only restarted or moved."""
+        known = self.hellos.get(theirs.node_id)
+        is_other = known is not None and known.incarnation != theirs.incarnation
+        return known.url if known is not None and is_other and await has_duplicate(self.http, theirs, known.url) else ""
+
+    async def close_incoming(self) -> None:
+        """Close the links from the other masters: a server that stops would wait for them."""
+        self._is_closing = True
+        await asyncio.gather(*(stream.close() for stream in self._accepted))
+
+    async def fetch_snapshot(self, source: str, index: int, path: Path) -> None:
+        """Write the state of master `source`, at `index` or later, to `path`. Checks every part.
+
+        PistageError `unavailable` if that master cannot be reached; `storage` for a damaged part.
+        """
+        url = self._urls.get(source)
+        if url is None:
+            raise PistageError(Code.UNAVAILABLE, f"where master {source} is reached is not known")
+        try:
+            text = await self._fetch(
+                f"{url}{SNAPSHOT_PATH}", {"index": str(index), "schema": str(machine.SCHEMA)}, _SNAPSHOT_S
+            )
+            manifest = snapshots.manifest_from_json(text)
+            with path.open("xb") as file:
+                for number in range(len(manifest.sha256)):
+                    part = await self._fetch_part(url, manifest, number)
+                    await run_in_thread(file.write, part)
+                file.flush()
+                await run_in_thread(os.fsync, file.fileno())
+        except (aiohttp.ClientError, TimeoutError, ValueError) as error:
+            raise PistageError(Code.UNAVAILABLE, f"{url}: {error or type(error).__name__}") from None
+        await asyncio.to_thread(sync_directory, path.parent)
+        await asyncio.to_thread(sync_directory, path.parent.parent)
+
+    async def _fetch_part(self, url: str, manifest: snapshots.Manifest, number: int) -> bytes:
+        for left in reversed(range(_PART_TRIES)):
+            try:
+                part = await self._fetch(f"{url}{SNAPSHOT_PATH}/{manifest.index}", {"part": str(number)}, _PART_S)
+                snapshots.check_part(manifest, number, part)
+            except (aiohttp.ClientError, TimeoutError, PistageError) as error:
+                if not left or (isinstance(error, PistageError) and error.code is Code.NOT_FOUND):
+                    raise
+                await asyncio.sleep(_BACKOFF_MAX_S)
+            else:
+                return part
+        raise AssertionError("the last try returns or raises")
+
+    async def _fetch(self, url: str, parameters: Mapping[str, str], timeout_s: float) -> bytes:
+        timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=_CONNECT_S)
+        async with self.http.get(url, params=parameters, timeout=timeout) as response:
+            body = await response.read()
+            if response.status != 200:
+                code = Code.NOT_FOUND if response.status == 404 else Code.UNAVAILABLE
+                raise PistageError(code, f"{url} answered {response.status}")
+            return body
+
+
+class _Link:
+    """The outgoing link to one master; reconnects until `is_unwanted` is set."""
+
+    def __init__(
+        self,
+        node_id: str,
+        url: str,
+        on_clock: Callable[[str, Reading], None],
+        on_duplicate: Callable[[str], None],
+        *,
+        knows_tls: bool,
+    ) -> None:
+        self.node_id, self.url, self._on_clock, self._on_duplicate = node_id, url, on_clock, on_duplicate
+        self._knows_tls = knows_tls
+        self.is_unwanted = asyncio.Event()
+        self._queue: deque[bytes] = deque()
+        self._queued_bytes = 0
+        self._has_queued = asyncio.Event()
+        self._is_up = False
+        self._last_warning = ""
+        self.used_at = time.monotonic()
+
+    def send(self, raw: bytes) -> None:
+        """Queue a message. Drops it while the link is down or the queue is full."""
+        self.used_at = time.monotonic()
+        if self._is_up and self._queued_bytes + len(raw) <= limits.PEER_QUEUE_BYTES_MAX:
+            self._queue.append(raw)
+            self._queued_bytes += len(raw)
+            self._has_queued.set()
+
+    async def run(self, http: aiohttp.ClientSession, hello: Callable[[], PeerHello]) -> None:
+        """Keep the link open until it is unwanted."""
+        wait_s = _BACKOFF_FIRST_S
+        while not self.is_unwanted.is_set():
+            try:
+                async with asyncio.timeout(_HELLO_S):
+                    stream = await http.ws_connect(self.url + STREAM_PATH, max_msg_size=1 << 16)
+                async with stream:
+                    has_clock = await self._handshake(stream, hello())
+                    wait_s = _BACKOFF_FIRST_S
+                    await self._run_link(stream, has_clock=has_clock)
+            except _LINK_ERRORS as error:
+                self._warn_once(f"no link to master={self.node_id} at {self.url}: {why_unreachable(error)}")
+                if self._knows_tls and isinstance(error, aiohttp.WSServerHandshakeError) and error.status == 400:
+                    # Both may have changed to TLS while they did not see each other. Never the other way round.
+                    self.url = self.url.replace("http://", "https://", 1)
+            finally:
+                self._is_up = False
+                self._queue.clear()
+                self._queued_bytes = 0
+            await asyncio.sleep(wait_s * random.uniform(0.5, 1.0))
+            wait_s = min(wait_s * 2, _BACKOFF_MAX_S)
+
+    async def _handshake(self, stream: aiohttp.ClientWebSocketResponse, ours: PeerHello) -> bool:
+        """Exchange hellos. Returns whether the other master answers questions about its clock."""
+        sent_ms = clock.boottime_ms()
+        await stream.send_bytes(pack_hello(ours))
+        theirs = unpack_hello(await stream.receive_bytes(timeout=_HELLO_S))
+        _refuse_foreign_master(ours, theirs)
+        if theirs.taken_by:
+            self._on_duplicate(theirs.taken_by)
+            raise duplicate_id_error(theirs.taken_by)
+        if theirs.node_id != self.node_id:
+            raise PistageError(Code.CONFLICT, f"master {theirs.node_id} answers there")
+        if (connection := stream.get_extra_info("socket")) is not None:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNANSWERED_MS)
+        log.info("linked to master=%s at %s", self.node_id, self.url)
+        if (other_key := other_key_error(ours, theirs)) is not None:  # no refusal: a lost key is replaced in turn
+            log.warning("master=%s cannot decrypt what this one encrypts: %s", self.node_id, other_key)
+        self._last_warning = ""
+        if theirs.clock_ms is None:
+            return False
+        self._on_clock(self.node_id, measure(sent_ms, theirs.clock_ms, theirs.clock_ms, clock.boottime_ms()))
+        return True
+
+    async def _run_link(self, stream: aiohttp.ClientWebSocketResponse, *, has_clock: bool) -> None:
+        self._is_up = True
+        async with asyncio.TaskGroup() as group:
+            tasks: list[asyncio.Task[Any]] = [
+                group.create_task(self._send_queued(stream)),
+                group.create_task(self._receive_clock_answers(stream)),
+                group.create_task(self.is_unwanted.wait()),
+            ]
+            if has_clock:
+                tasks.append(group.create_task(self._poll_clock()))
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for task in tasks:
+                task.cancel()
+
+    async def _send_queued(self, stream: aiohttp.ClientWebSocketResponse) -> None:
+        try:
+            while True:
+                await self._has_queued.wait()
+                self._has_queued.clear()
+                while self._queue:
+                    raw = self._queue.popleft()
+                    self._queued_bytes -= len(raw)
+                    await stream.send_bytes(raw)
+        except (aiohttp.ClientError, OSError):
+            return
+
+    async def _receive_clock_answers(self, stream: aiohttp.ClientWebSocketResponse) -> None:
+        while (frame := await stream.receive()).type is WSMsgType.BINARY:
+            with suppress(PistageError):
+                if (answer := unpack_clock_answer(frame.data)) is not None:
+                    self._on_clock(self.node_id, measure(*answer, clock.boottime_ms()))
+
+    async def _poll_clock(self) -> None:
+        while True:
+            await asyncio.sleep(_CLOCK_EVERY_S)
+            self._queue.append(question := pack_clock_question(clock.boottime_ms()))
+            self._queued_bytes += len(question)
+            self._has_queued.set()
+
+    def _warn_once(self, text: str) -> None:
+        """Log a warning unless it repeats the last one: a master that is down all night must not fill the disk."""
+        if text != self._last_warning:
+            log.warning(text)
+        self._last_warning = text
+
+
+def _enable_keepalive(connection: Any) -> None:
+    """Detect a cut connection within a minute: on a link that only receives, nothing but probes shows one."""
+    if connection is not None:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 30)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3)
+
+
+def _refuse_foreign_master(ours: PeerHello, theirs: PeerHello) -> None:
+    if theirs.protocol != PEER_PROTOCOL:
+        raise PistageError(Code.CONFLICT, f"it speaks protocol {theirs.protocol}, this master {PEER_PROTOCOL}")
+    if theirs.group_id != ours.group_id:
+        raise PistageError(Code.CONFLICT, f"master {theirs.node_id} belongs to another cluster")

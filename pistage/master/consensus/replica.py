@@ -1,0 +1,492 @@
+"""This master's replica of the state: `propose` is the only way to change it, `read_barrier` makes reads linearizable.
+
+A proposal becomes an entry of the Raft log, is durable on a majority, is applied to the state in the same order on
+every master, and only then answered.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
+from typing import Final, Protocol
+
+from pistage import raft, wire
+from pistage.background import running
+from pistage.core import limits
+from pistage.core.commands import AuditEntry, Command, RecordAudit, TurnBack, versions
+from pistage.core.machine import Outcome
+from pistage.errors import Code, PistageError
+from pistage.master.consensus.driver import Driver, PeerTransport, RaftTiming
+from pistage.master.consensus.pending import PendingRequests, Proposal, outcome_unknown, refusal_of
+from pistage.master.consensus.raft_log import RaftLog
+from pistage.master.state.database import Reader
+from pistage.master.state.directories import disk_full
+from pistage.value import replace
+from pistage.wire.entries import pack_command
+
+log = logging.getLogger(__name__)
+
+#: After this long without a majority the proposer is told that the outcome is unknown.
+OUTCOME_WAIT_S: Final = 15.0
+#: A read that no majority confirms in this time is refused.
+READ_WAIT_S: Final = 5.0
+_HANDOVER_WAIT_S = 3.0
+_APPLY_WAIT_S = 10.0  # a batch of the largest submissions takes half of this
+_HEARD_TICKS = 8  # four heartbeats
+_DOUBT_AFTER_S = 1.0
+#: How far the newest time in the log may be ahead of the clock, since the clocks of masters differ. More is an error.
+AHEAD_MAX_MS: Final = 10_000
+_HALF_PACE: Final = 500  # milliseconds a second
+Listener = Callable[[Outcome], None]
+
+
+class LogClock:
+    """Timestamps for commands: monotonic, and close to the clock.
+
+    If the newest timestamp in the log is ahead of the clock, time runs at half speed until the clock has caught up.
+    """
+
+    def __init__(self, wall_ms: Callable[[], int], monotonic_s: Callable[[], float]) -> None:
+        self._wall_ms, self._monotonic_s = wall_ms, monotonic_s
+        self._newest_ms, self._since_s = 0, monotonic_s()
+        self._least_ms = 0
+        self._void_ms = math.inf  # timestamps from here on were wrong, and have been turned back
+
+    def now_ms(self, least_ms: int) -> int:
+        """The time, never below `least_ms` (the newest in the log) or an earlier answer, except after `turn_back`."""
+        wall_ms, now_s = self._wall_ms(), self._monotonic_s()
+        if wall_ms >= self._void_ms:
+            self._void_ms = math.inf
+        if least_ms >= self._void_ms:  # the TurnBack command is not applied here yet
+            least_ms = 0
+        else:
+            if least_ms < self._least_ms - AHEAD_MAX_MS:  # another leader has turned the log back
+                self._newest_ms = 0
+            self._least_ms = least_ms
+        ticking_ms = self._newest_ms + int((now_s - self._since_s) * _HALF_PACE)
+        newest_ms = max(wall_ms, least_ms, ticking_ms)
+        if newest_ms > self._newest_ms:  # else keep `_since_s`: frequent calls must not lose fractions of a millisecond
+            self._newest_ms, self._since_s = newest_ms, now_s
+        return newest_ms
+
+    def turn_back(self, to_ms: int, was_ms: int) -> None:
+        """Continue from `to_ms`, although the newest time in the log is `was_ms`."""
+        self._newest_ms, self._since_s, self._least_ms = to_ms, self._monotonic_s(), to_ms
+        self._void_ms = (to_ms + was_ms) // 2
+
+
+class Witness(Protocol):
+    """Has the row of the audit trail for the commands of one task."""
+
+    def entry_for(self, command: Command) -> AuditEntry | None:
+        """The row that goes into the log with this command."""
+
+    def applied(self, index: int) -> None:
+        """That command was carried out at this index of the log."""
+
+
+class NoPeers:
+    """The transport of a group of one."""
+
+    def send(self, message: raft.Message) -> None:
+        """Drop the message."""
+
+    async def fetch_snapshot(self, source: str, index: int, path: Path) -> None:
+        """Raise PistageError: there is no other master."""
+        raise PistageError(Code.UNAVAILABLE, f"no master {source}")
+
+
+class Replica:
+    """Use as `async with Replica(log, data_dir).running() as replica`. Answered proposals survive its end."""
+
+    def __init__(
+        self,
+        durable_log: RaftLog,
+        data_dir: Path,
+        *,
+        transport: PeerTransport | None = None,
+        timing: RaftTiming | None = None,
+        entries_kept: int = 10_000,
+    ) -> None:
+        self._driver = Driver(
+            durable_log,
+            data_dir,
+            transport=transport or NoPeers(),
+            observer=self,
+            timing=timing or RaftTiming(),
+            entries_kept=entries_kept,
+        )
+        self.identity = durable_log.identity
+        self._pending = PendingRequests()
+        self._queued: list[Proposal] = []
+        self._waiting_bytes = 0
+        self._clock = LogClock(wire.now_ms, time.monotonic)
+        self._led_term = 0  # the newest term in which this master led, until it has given up what it proposed
+        self._listeners: list[Listener] = []
+        self._snapshot_listeners: list[Callable[[], None]] = []
+        self._witnesses: dict[object, Witness] = {}  # by task
+        self._role_changed = asyncio.Event()
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[Replica]:
+        """Open the files, apply the rest of the log, and take part in the group until the block ends."""
+        try:
+            async with self._driver.running(), running(self._hand_over_if_apply_stalls()):
+                yield self
+        finally:
+            self._pending.fail_all(PistageError(Code.UNAVAILABLE, "this master is stopping", hint="try again"))
+
+    # --- status --------------------------------------------------------------------------------------------
+
+    @property
+    def node(self) -> raft.Node:
+        """The Raft core, to read only: the driver alone may step it."""
+        return self._driver.node
+
+    @property
+    def reader(self) -> Reader:
+        return self._driver.reader
+
+    @property
+    def applied_index(self) -> int:
+        return self._driver.state.position.index
+
+    @property
+    def digest(self) -> bytes:
+        """The digest of the state at `applied_index`."""
+        return self._driver.state.position.digest
+
+    @property
+    def term(self) -> int:
+        return self.node.term
+
+    @property
+    def leader(self) -> str | None:
+        """The node id of the leader, if known."""
+        return self.node.leader
+
+    @property
+    def role_name(self) -> str:
+        """The role of this master, for people."""
+        return self.role_of(self.node_id)
+
+    def role_of(self, node_id: str) -> str:
+        """The role of a master, as far as this one knows."""
+        if node_id == self.leader:
+            return "leader"
+        if node_id in self.membership.learners:
+            return "learner"
+        if node_id not in self.membership.voters:
+            return "outsider"
+        return str(self.node.role) if node_id == self.node_id else "follower"
+
+    @property
+    def live_followers(self) -> dict[str, int]:
+        """On the leader: the members that answered recently, each with the last log index it has. {} on a follower."""
+        leadership = self.node.leadership
+        followers = leadership.followers if leadership else {}
+        return {peer: one.match for peer, one in followers.items() if one.heard_tick > self.node.now - _HEARD_TICKS}
+
+    def elapsed_ms(self, tick: int) -> int:
+        """Milliseconds since the node was at `tick`."""
+        return round((self.node.now - tick) * self._driver.tick_s * 1000)
+
+    @property
+    def membership(self) -> raft.Membership:
+        """The membership in force here, committed or not."""
+        return self.node.log.config
+
+    @property
+    def is_leading(self) -> bool:
+        """Whether this master leads and its state holds everything committed in earlier terms."""
+        leadership = self.node.leadership
+        return leadership is not None and self.applied_index >= leadership.first_index and not self._driver.is_closed
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether this master, or the leader that it knows, can accept changes."""
+        return not self._driver.is_closed and self.node.leader is not None and not self.is_disk_full
+
+    @property
+    def is_disk_full(self) -> bool:
+        """Whether the Raft log waits for free space on this master's disk."""
+        return self.node.writes.is_disk_full
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether this is the only voter."""
+        return self.membership.voters == (self.node_id,)
+
+    @property
+    def command_version(self) -> int:
+        """The newest version of commands that may be proposed."""
+        return self._driver.state.command_version
+
+    @property
+    def node_id(self) -> str:
+        return self.identity.node_id
+
+    @property
+    def leader_contact_s(self) -> float | None:
+        """Seconds since the last message of a leader: 0 on the leader, None if there was none since the start."""
+        return self._driver.leader_contact_s
+
+    def is_cut_off(self, for_s: float) -> bool:
+        """Whether other masters may have made changes for that long, or since the start, that this one lacks."""
+        return not self.is_alone and self._driver.leaderless_s > for_s
+
+    @property
+    def lag_s(self) -> float:
+        """The longest delay of the event loop in the last ten seconds."""
+        return self._driver.lag_s
+
+    def on_applied(self, listener: Listener) -> None:
+        """Call `listener` with each outcome, in order, on the event loop. It must not block.
+
+        After a snapshot it gets an empty outcome with the index of that.
+        """
+        self._listeners.append(listener)
+
+    def on_installed(self, listener: Callable[[], None]) -> None:
+        """Call `listener` when another master's snapshot has replaced the state, before those of `on_applied`."""
+        self._snapshot_listeners.append(listener)
+
+    async def until_role_changes(self) -> None:
+        """Wait until role, term, leader, `is_leading` or the applied membership may have changed."""
+        await self._role_changed.wait()
+
+    async def until_leading(self) -> None:
+        """Wait until `is_leading`."""
+        while not self.is_leading:
+            await self.until_role_changes()
+
+    async def until_deposed(self) -> None:
+        """Wait until not `is_leading`."""
+        while self.is_leading:
+            await self.until_role_changes()
+
+    async def until_applied(self, index: int) -> None:
+        """Wait until the state of this master has reached `index`."""
+        if self.applied_index < index:
+            await self._pending.wait_for_index(index)
+
+    # --- requests ----------------------------------------------------------------------------------------
+
+    async def propose(self, command: Command) -> Outcome:
+        """Change the state. Returns once the command is committed and applied here.
+
+        Sets the command's `at`. PistageError: the command's own refusal; `unavailable` if this master does not lead, if
+        64 MiB of proposals already wait, or if the outcome is unknown; `storage` if the disk is full.
+        """
+        self._refuse_unless_possible(command)
+        if isinstance(command, TurnBack):
+            self._clock.turn_back(command.at, command.was)
+        else:
+            command = replace(command, at=max(command.at, self.now_ms()))
+        witness = self._witnesses.get(asyncio.current_task())
+        audited = (
+            witness.entry_for(command) if witness and self.command_version >= versions.SINCE[RecordAudit] else None
+        )
+        payload = pack_command(command, audited)
+        if len(payload) > limits.PEER_MESSAGE_BYTES_MAX - limits.MIB:  # it would not fit into a message to a follower
+            raise PistageError(Code.TOO_LARGE, f"a change of {len(payload) / limits.MIB:.0f} MiB is too large")
+        if self._waiting_bytes + len(payload) > limits.UNCOMMITTED_BYTES_MAX:
+            raise PistageError(Code.UNAVAILABLE, "too many changes wait for the disk", hint="try again in a second")
+        proposal = Proposal(payload, asyncio.get_running_loop().create_future())
+        self._waiting_bytes += len(payload)
+        # Released when it is answered, not when the proposer is cancelled: until then it stays in the queue.
+        proposal.answer.add_done_callback(lambda _: self._release_bytes(len(payload)))
+        if not self._queued:
+            self._driver.call_when_log_idle(self._propose_queued)
+        self._queued.append(proposal)
+        try:
+            async with asyncio.timeout(OUTCOME_WAIT_S):
+                outcome = await asyncio.shield(proposal.answer)
+        except TimeoutError:
+            raise outcome_unknown() from None
+        if outcome.error is not None:
+            raise outcome.error
+        if witness and audited:
+            witness.applied(outcome.index)
+        return outcome
+
+    @contextmanager
+    def witnessed_by(self, witness: Witness) -> Iterator[None]:
+        """What this task proposes in the block takes its row of the audit trail along, in the same entry of the log.
+
+        Not a context variable, which the tasks that a request wakes or begins would inherit.
+        """
+        task = asyncio.current_task()
+        outer, self._witnesses[task] = self._witnesses.get(task), witness
+        try:
+            yield
+        finally:
+            del self._witnesses[task]
+            if outer is not None:
+                self._witnesses[task] = outer
+
+    def now_ms(self) -> int:
+        """The time for commands, milliseconds UTC. It never goes back, except by a `TurnBack`.
+
+        If an earlier leader's clock was ahead, time continues from there until this clock has caught up.
+        """
+        return self._clock.now_ms(self.newest_ms)
+
+    @property
+    def newest_ms(self) -> int:
+        """The newest time among the applied commands; 0 before the first one."""
+        return self._driver.state.position.at
+
+    def _refuse_unless_possible(self, command: Command) -> None:
+        if self._driver.is_closed:
+            raise _stopping()
+        if self.is_disk_full and self.is_alone:
+            raise disk_full()
+        if self.command_version < versions.NEWEST and versions.version_of(command) > self.command_version:
+            raise PistageError(
+                Code.UNAVAILABLE, "not every master knows this kind of change yet", hint="upgrade the others first"
+            )
+
+    def _release_bytes(self, size: int) -> None:
+        self._waiting_bytes -= size
+
+    def _propose_queued(self) -> None:
+        proposals, self._queued = self._queued, []
+        token = self._pending.register(lambda reply: self._pending.record_log_position(proposals, reply))
+        self._driver.step(raft.Propose(token=token, payloads=tuple(proposal.payload for proposal in proposals)))
+
+    async def read_barrier(self) -> None:
+        """Wait until this master's state holds every change that any master answered before this call.
+
+        PistageError `unavailable` without a majority.
+        """
+        ready = self._begin_read()
+        try:
+            async with asyncio.timeout(READ_WAIT_S):
+                await self.until_applied(await ready)
+        except TimeoutError:
+            raise PistageError(
+                Code.UNAVAILABLE, "the masters have no majority now", hint="try again, or read with ?stale=1"
+            ) from None
+
+    async def confirm_leadership(self) -> None:
+        """Wait until a majority confirms the leader. Unlike `read_barrier` it does not wait for the state to catch up.
+
+        PistageError `unavailable` without a majority.
+        """
+        ready = self._begin_read()
+        try:
+            async with asyncio.timeout(READ_WAIT_S):
+                await ready
+        except TimeoutError:
+            raise PistageError(Code.UNAVAILABLE, "the masters have no majority now", hint="try again") from None
+
+    def _begin_read(self) -> asyncio.Future[int]:
+        token, ready = self._pending.register_read()
+        self._driver.step(raft.Read(token=token))
+        return ready
+
+    async def change_membership(self, change: raft.Change) -> None:
+        """Add, promote or remove one member. Returns once that is committed; PistageError if it is refused."""
+        reply = self._request(lambda token: raft.Conf(token=token, change=change))
+        try:
+            async with asyncio.timeout(OUTCOME_WAIT_S):
+                await self.until_applied(reply.index)
+        except TimeoutError:
+            raise outcome_unknown() from None
+
+    async def transfer(self, target: str) -> None:
+        """Transfer leadership to that node. Returns once it leads; PistageError if it does not in time."""
+        self._request(lambda token: raft.Transfer(token=token, target=target))
+        try:
+            async with asyncio.timeout(_HANDOVER_WAIT_S):
+                while self.leader != target:
+                    await self.until_role_changes()
+        except TimeoutError:
+            raise PistageError(
+                Code.UNAVAILABLE, f"master {target} did not take over in time", hint="is it running and caught up?"
+            ) from None
+
+    async def hand_over(self) -> None:
+        """Transfer leadership to the most advanced follower: quicker than letting an election time out."""
+        heard = self.live_followers
+        voters = [voter for voter in self.membership.voters if voter in heard]
+        if voters and not self._driver.is_closed:
+            try:
+                await self.transfer(max(voters, key=lambda voter: heard[voter]))
+            except PistageError as error:
+                log.warning("leadership was not handed over: %s", error)
+
+    async def _hand_over_if_apply_stalls(self) -> None:
+        """Hand over leadership if the state cannot be written. The core itself watches only the Raft log."""
+        while True:
+            await asyncio.sleep(_APPLY_WAIT_S / 2)
+            if self.node.leadership is not None and self._driver.apply_s > _APPLY_WAIT_S:
+                log.error("state.db makes no progress: handing leadership to another master")
+                await self.hand_over()
+
+    def _request(self, event_with: Callable[[int], raft.Conf | raft.Transfer]) -> raft.Reply:
+        """Step the core with a request that it answers at once, and return the reply."""
+        replies: list[raft.Reply] = []
+        self._driver.step(event_with(self._pending.register(replies.append)))
+        if not replies:  # the driver has failed and answers nothing any more
+            raise _stopping()
+        (reply,) = replies
+        if reply.refusal is not None:
+            raise refusal_of(reply)
+        return reply
+
+    def stop(self, error: PistageError) -> None:
+        """Stop this master with an error that it found in itself."""
+        self._driver.fail(error)
+
+    def receive(self, message: raft.Message) -> None:
+        """Handle a message of another master."""
+        self._driver.step(raft.Recv(message=message))
+
+    # --- callbacks of the driver ------------------------------------------------------------------------------------
+
+    def replied(self, reply: raft.Reply) -> None:
+        """The core accepted or refused a request."""
+        self._pending.on_reply(reply)
+
+    def read_ready(self, ready: raft.ReadReady) -> None:
+        """A read may be served."""
+        self._pending.on_read_ready(ready)
+
+    def applied(self, entries: Sequence[raft.Entry], outcomes: Sequence[Outcome]) -> None:
+        """Entries were applied: answer their proposers and call the listeners."""
+        self._pending.settle(entries, outcomes)
+        for outcome in outcomes:
+            for listener in self._listeners:
+                listener(outcome)
+
+    def installed(self, index: int) -> None:
+        """Another master's snapshot brought the state to `index`."""
+        self._pending.installed(index)
+        for snapshot_listener in self._snapshot_listeners:
+            snapshot_listener()
+        for listener in self._listeners:
+            listener(Outcome(index=index))
+
+    def role_changed(self) -> None:
+        """Wake everybody who waits for a change of role, term or leader."""
+        if self.node.leadership is not None:
+            self._led_term = self.node.term
+        elif self._led_term and not self._driver.is_closed:
+            # Most outcomes are known within a moment. After that, proposers had better ask the next leader.
+            asyncio.get_running_loop().call_later(_DOUBT_AFTER_S, self._pending.fail_unapplied, self._led_term)
+            self._led_term = 0
+        self._role_changed.set()
+        self._role_changed = asyncio.Event()
+
+
+def _stopping() -> PistageError:
+    return PistageError(
+        Code.UNAVAILABLE, "this master is stopping: its disk or its state failed", hint="ask another master"
+    )

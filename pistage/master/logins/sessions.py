@@ -1,0 +1,171 @@
+"""The logins that this master accepts, and what it reports of their use.
+
+Secrets are looked up by a digest that the token is part of: with another token every login has ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import hmac
+import logging
+import re
+import secrets
+from collections.abc import Callable, Iterable
+from typing import Final
+
+import aiohttp
+from aiohttp import web
+
+from pistage.core import limits
+from pistage.core.commands import LapseGroups, LogIn, RefreshLogins, RefreshTokens, UseLoginLink
+from pistage.errors import Code, PistageError
+from pistage.master.access.directory import Directory
+from pistage.master.consensus.freshness import until_fresh
+from pistage.master.consensus.peers import Peers
+from pistage.master.consensus.replica import Replica
+from pistage.master.state.queries import invitation_queries
+from pistage.master.state.queries.access import sso_queries
+from pistage.master.web.csrf import COOKIE, Login, set_cookie
+
+log = logging.getLogger(__name__)
+
+#: Where other masters report to the leader which logins they have seen.
+USES_PATH: Final = "/raft/v1/logins"
+_COOKIE_CHARS: Final = 8  # of the group's id, in the name of the cookie
+_REPORT_EVERY_S: Final = 60.0
+_LOOK_EVERY_S: Final = 60.0
+_ANSWER_S: Final = 10.0
+_SECRET_BYTES: Final = 32
+_SECRET: Final = re.compile(r"[A-Za-z0-9_-]{20,100}")
+
+
+class Logins:
+    """Finds the login of a cookie. Run `serve` on every master; `now_ms` is the time that the masters agree on."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        peers: Peers,
+        token: str | None,
+        now_ms: Callable[[], int],
+        directory: Directory | None = None,
+    ) -> None:
+        self._directory = directory  # without it, logins are read from the state
+        self._replica, self._peers, self._now_ms = replica, peers, now_ms
+        self._token = (token or "").encode("utf-8", "surrogateescape")
+        self._used: dict[str, None] = {}  # digests, to be reported
+        self.cookie = COOKIE + replica.identity.group_id[-_COOKIE_CHARS:]
+
+    def is_token(self, text: str) -> bool:
+        """Whether this is the cluster's token."""
+        return bool(self._token) and hmac.compare_digest(text.encode(), self._token)
+
+    def digest_of(self, secret: str) -> str:
+        """The digest by which the state knows a secret."""
+        return hmac.new(self._token, b"pistage login " + secret.encode(), hashlib.sha256).hexdigest()
+
+    async def log_in(self, request: web.Request, response: web.Response, owner: str, *, link: str = "") -> int:
+        """On the leader: make a session for who has proved to be `owner`, and set its cookie. Returns when it ends.
+
+        `link` is the digest of the link that is used up for it.
+        """
+        secret = secrets.token_urlsafe(_SECRET_BYTES)
+        digest, idle_ms, age_ms = self.digest_of(secret), limits.LOGIN_IDLE_MS, limits.LOGIN_AGE_MS
+        outcome = await self._replica.propose(
+            UseLoginLink(link=link, digest=digest, idle_ms=idle_ms, age_ms=age_ms)
+            if link
+            else LogIn(digest=digest, owner=owner, idle_ms=idle_ms, age_ms=age_ms)
+        )
+        set_cookie(request, response, self.cookie, secret)
+        return int(str(outcome.value["ends_at"]))
+
+    async def find(self, secret: str) -> Login | None:
+        """The login with this secret, which is in use then; None if there is none, or if it has ended.
+
+        PistageError `unavailable` if this master does not know it and has no leader to ask.
+        """
+        if not _SECRET.fullmatch(secret):
+            return None
+        digest = self.digest_of(secret)
+        login = await self._read(digest)
+        if login is None:  # maybe it was made a moment ago, and this master is behind
+            await until_fresh(self._replica)
+            login = await self._read(digest)
+        now = self._now_ms()
+        if login is None or login.ends_at <= now:
+            return None
+        if login.used_at < now - limits.LOGIN_USE_KNOWN_MS:
+            self.note_used([digest])
+        return login
+
+    async def until_ended(self, secret: str) -> None:
+        """Return within a minute after the end of that login. To wait is no use of it."""
+        digest = self.digest_of(secret)
+        while True:
+            login = await self._read(digest)
+            if login is None or login.ends_at <= self._now_ms():
+                return
+            await asyncio.sleep(_LOOK_EVERY_S)
+
+    async def _read(self, digest: str) -> Login | None:
+        if self._directory is not None:
+            await self._directory.until_current()
+            session = self._directory.sessions.get(digest)
+            if session is None:
+                return None
+            return Login(owner=session.owner, used_at=session.used_at, ends_at=session.ends_at)
+        async with self._replica.reader.single() as snapshot:
+            return await invitation_queries.login(snapshot, digest)
+
+    # --- use -----------------------------------------------------------------------------------------------------
+
+    def note_used(self, digests: Iterable[str]) -> None:
+        """Report these logins, or tokens of users, with the next ones."""
+        self._used |= dict.fromkeys(digests)
+        while len(self._used) > limits.LOGINS_MAX:
+            self._used.pop(next(iter(self._used)))
+
+    async def serve(self) -> None:
+        """Report once a minute, until cancelled: however many requests there are, they cost one change."""
+        while True:
+            await asyncio.sleep(_REPORT_EVERY_S)
+            try:
+                await self.report()
+            except (PistageError, aiohttp.ClientError, TimeoutError) as error:
+                log.info("the use of logins is reported later: %s", error or type(error).__name__)
+
+    async def report(self) -> None:
+        """Tell the leader what was used. On the leader: record that, and end the logins and groups that are due."""
+        used = list(self._used)[: limits.LOGIN_USES_AT_ONCE]
+        if self._replica.is_leading:
+            known_tokens = self._directory.tokens if self._directory else {}
+            if tokens := tuple(digest for digest in used if digest in known_tokens):
+                await self._replica.propose(RefreshTokens(used=tokens))
+            logins = tuple(digest for digest in used if digest not in known_tokens)
+            if logins or await self._has_ended():
+                await self._replica.propose(
+                    RefreshLogins(used=logins, idle_ms=limits.LOGIN_IDLE_MS, age_ms=limits.LOGIN_AGE_MS)
+                )
+            if await self._has_lapsed_groups():
+                await self._replica.propose(LapseGroups())
+        elif used:
+            await self._send_to_leader(used)
+        for digest in used:
+            self._used.pop(digest, None)
+
+    async def _has_ended(self) -> bool:
+        async with self._replica.reader.single() as snapshot:
+            return await invitation_queries.has_ended_logins(snapshot, self._replica.now_ms())
+
+    async def _has_lapsed_groups(self) -> bool:
+        async with self._replica.reader.single() as snapshot:
+            return await sso_queries.has_lapsed_groups(snapshot, self._replica.now_ms())
+
+    async def _send_to_leader(self, used: list[str]) -> None:
+        url = self._peers.url_of(self._replica.leader or "")
+        if url is None:
+            raise PistageError(Code.UNAVAILABLE, "the masters have no leader now")
+        timeout = aiohttp.ClientTimeout(total=_ANSWER_S)
+        async with self._peers.http.post(url + USES_PATH, json=used, timeout=timeout, raise_for_status=True):
+            pass

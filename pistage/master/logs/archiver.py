@@ -1,0 +1,327 @@
+"""Moves the output of ended runs to an object store.
+
+The leader uploads the sealed files and the index of a run, and then records in the state that they are archived. Each
+master keeps the index, and replaces its sealed files, once they are old enough, by stubs that say where the blocks are.
+If no master has the index any more, the leader brings it back from the archive.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import shutil
+import threading
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+from sqlite3 import Row
+
+from pistage import wire
+from pistage.background import run_in_thread
+from pistage.core.commands import ArchiveOutput, ForgetArchive
+from pistage.core.retention import DROPS_MAX
+from pistage.errors import Code, PistageError
+from pistage.master.consensus.replica import Replica
+from pistage.master.logs import run_index
+from pistage.master.logs.archive import STOP_UPLOAD, Archive, archive_at
+from pistage.master.logs.compacted_file import SealedFile, stub_of
+from pistage.master.logs.replication import OutputReplication
+from pistage.master.logs.run_state import put_stub
+from pistage.master.logs.store import OutputStore
+from pistage.master.state.queries import cluster_queries, log_queries
+from pistage.master.state.queries.restore_queries import unconfirmed_restore
+from pistage.value import Frozen
+
+log = logging.getLogger(__name__)
+
+_CHECK_EVERY_S = 300.0
+
+
+class ArchivableRun(Frozen, kw_only=False):
+    """An ended run with output here. `url` and `place` say where it is archived, and are "" until then."""
+
+    run_id: str
+    finished_at: int  # milliseconds UTC
+    url: str
+    place: str
+
+
+class Archiver:
+    """Run `serve` on every master, and `lead` on the leader as well. Both act every few minutes, and after `wake`.
+
+    PistageError `usage` if `url` is not that of an archive. `replication` knows what the other masters have.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        store: OutputStore,
+        directory: Path,
+        *,
+        url: str,
+        after_s: float,
+        replication: OutputReplication | None = None,
+    ) -> None:
+        self._replica, self._store, self._directory = replica, store, directory
+        self._replication = replication
+        self._lost: set[str] = set()  # runs that the archive has lost, too
+        self._url, self._after_ms = url, int(after_s * 1000)
+        self._wake_up = asyncio.Event()
+        self.last_error = ""  # of the last try, "" if it went well
+        if url:
+            Archive(url)
+
+    def wake(self) -> None:
+        """Act now instead of waiting for the next time."""
+        self._wake_up.set()
+        self._wake_up = asyncio.Event()
+
+    async def serve(self) -> None:
+        """Replace old archived files by stubs, until cancelled."""
+        while True:
+            wake_up = self._wake_up
+            try:
+                if await self._has_archived_runs():
+                    await self._replace_old_files()
+            except PistageError as refusal:
+                log.warning("archived output stays on this master for now: %s", refusal)
+            await _wait_for(wake_up)
+
+    async def lead(self) -> None:
+        """Upload sealed output, and delete dropped output from the archive, until cancelled."""
+        while True:
+            wake_up = self._wake_up
+            errors: list[str] = []
+            for work in (self._bring_back, self._delete_dropped, self._upload_sealed):  # each is tried
+                try:
+                    await work()
+                except PistageError as refusal:
+                    errors.append(str(refusal))
+            last_error = "; ".join(dict.fromkeys(errors))
+            if last_error not in {"", self.last_error}:
+                log.warning("archive: %s", last_error)
+            self.last_error = last_error
+            await _wait_for(wake_up)
+
+    async def _ended_runs(self) -> AsyncIterator[list[ArchivableRun]]:
+        async with contextlib.aclosing(self._store.run_ids()) as pages:
+            async for run_ids in pages:
+                async with self._replica.reader.single() as snapshot:
+                    ended = [ArchivableRun(*row) for row in await log_queries.archivable(snapshot, run_ids)]
+                yield ended
+
+    # --- on the leader ------------------------------------------------------------------------------------------
+
+    async def _upload_sealed(self) -> None:
+        if not self._url:
+            return
+        async with self._replica.reader.single() as snapshot:
+            cluster_id = await cluster_queries.cluster_id(snapshot)
+        # Each try has a directory of its own: the thread of a deposed leader, or of a cancelled try, may still write
+        # and delete objects after another upload of the same run has succeeded, and must not touch those.
+        place = wire.new_id()
+        stored: list[str] = []
+        async for runs in self._ended_runs():
+            for run in runs:
+                if not run.url and await self._upload(f"{cluster_id}/{run.run_id}/{place}", run.run_id):
+                    stored.append(run.run_id)
+                if len(stored) == DROPS_MAX:
+                    await self._propose_archived(stored, place)
+        await self._propose_archived(stored, place)
+
+    async def _propose_archived(self, stored: list[str], place: str) -> None:
+        if stored:
+            command = ArchiveOutput(run_ids=tuple(stored), url=self._url, place=place)
+            await self._replica.propose(command)
+            log.info("output of %d runs is in the archive", len(stored))
+            stored.clear()
+
+    async def _upload(self, name: str, run_id: str) -> bool:
+        """Upload a run if all its attempts are here and sealed; whether it was done."""
+        paths = await asyncio.to_thread(_files_to_upload, self._directory / run_id)
+        if not paths:
+            return False
+        async with self._replica.reader.single() as snapshot:
+            printed = await log_queries.attempts_that_printed(snapshot, run_id)
+        if not printed <= {path.stem for path in paths}:  # a new leader may not have all of it yet
+            return False
+        stop = threading.Event()
+        STOP_UPLOAD.set(stop)
+        try:
+            return await asyncio.to_thread(_upload_files, self._url, name, paths)
+        finally:
+            stop.set()  # a master that stops, or leads no longer, must not wait for a slow upload
+
+    async def _bring_back(self) -> None:
+        """Fetch the index of each archived run of which no master has anything."""
+        last = ""
+        while self._replication is not None:
+            async with self._replica.reader.single() as snapshot:
+                cluster_id = await cluster_queries.cluster_id(snapshot)
+                rows = await log_queries.archived(snapshot, last, DROPS_MAX, is_dropped=False)
+            if not rows:
+                return
+            for row in await asyncio.to_thread(_without_index, self._directory, rows):
+                if row["run_id"] not in self._lost and not await self._replication.readable(row["run_id"]):
+                    name = f"{cluster_id}/{row['run_id']}/{row['place']}"
+                    await self._bring_back_run(row["run_id"], row["url"], name)
+                    self._replication.drop([row["run_id"]])  # it finds out anew how much there is
+            last = rows[-1]["run_id"]
+
+    async def _bring_back_run(self, run_id: str, url: str, name: str) -> None:
+        fresh = self._directory / f"{run_id}.fetching"
+        try:
+            await run_in_thread(fetch_stubs, url, name, fresh)
+            if await self._store.adopt(run_id, fresh):
+                log.info("run=%s output is brought back from the archive", run_id)
+        except PistageError as error:
+            if error.code is not Code.STORAGE:
+                raise
+            self._lost.add(run_id)
+            log.error("run=%s output is lost: no master has it, and %s", run_id, error.message)
+        finally:
+            shutil.rmtree(fresh, ignore_errors=True)
+
+    async def _delete_dropped(self) -> None:
+        if await unconfirmed_restore(self._replica.reader):
+            return
+        last = ""
+        unreachable: dict[str, PistageError] = {}  # by URL; there may be several archives
+        while True:
+            async with self._replica.reader.single() as snapshot:
+                cluster_id = await cluster_queries.cluster_id(snapshot)
+                dropped = await log_queries.archived(snapshot, last, DROPS_MAX, is_dropped=True)
+            if not dropped:
+                break
+            gone: list[str] = []
+            for row in dropped:
+                if row["url"] not in unreachable:
+                    try:
+                        await asyncio.to_thread(_delete, row["url"], f"{cluster_id}/{row['run_id']}")
+                    except PistageError as refusal:
+                        unreachable[row["url"]] = refusal
+                    else:
+                        gone.append(row["run_id"])
+            if gone:
+                await self._replica.propose(ForgetArchive(run_ids=tuple(gone)))
+            last = dropped[-1]["run_id"]
+        if unreachable:
+            raise next(iter(unreachable.values()))
+
+    # --- on every master ----------------------------------------------------------------------------------------
+
+    async def _has_archived_runs(self) -> bool:
+        async with self._replica.reader.single() as snapshot:
+            return await log_queries.has_archived(snapshot)
+
+    async def _replace_old_files(self) -> None:
+        unreachable: set[str] = set()
+        async for runs in self._ended_runs():
+            for run in runs:
+                if (
+                    run.url
+                    and run.url not in unreachable
+                    and run.finished_at + self._after_ms <= self._replica.now_ms()
+                ):
+                    try:
+                        await self._replace_files(run)
+                    except PistageError as refusal:
+                        log.warning("run=%s archived output stays on this master for now: %s", run.run_id, refusal)
+                        if refusal.code is not Code.STORAGE:  # damage concerns only one file
+                            unreachable.add(run.url)
+
+    async def _replace_files(self, run: ArchivableRun) -> None:
+        async with self._replica.reader.single() as snapshot:
+            cluster_id = await cluster_queries.cluster_id(snapshot)
+        directory = self._directory / run.run_id
+        for path in await asyncio.to_thread(_sealed_files_in, directory):
+            name = f"{cluster_id}/{run.run_id}/{run.place}/{path.name}"
+            try:
+                stub = await asyncio.to_thread(_stub_if_same, path, run.url, name)
+            except FileNotFoundError:  # the run was removed meanwhile
+                return
+            if stub and await self._store.archive(run.run_id, path.stem, stub):
+                log.info("attempt=%s output is read from the archive from now on", path.stem)
+
+
+def fetch_stubs(url: str, name: str, into: Path) -> None:
+    """Make `into` the directory of the run that is archived as `name`: its index, and a stub for each attempt.
+
+    PistageError `storage` if the archive has lost any of it, `unavailable` if it or the disk fails now.
+    """
+    index = archive_at(url).get(f"{name}/index")
+    if index is None:
+        raise PistageError(Code.STORAGE, f"the archive {url} has lost {name}/index")
+    attempt_ids = {record.attempt_id for record in run_index.unpacked(index) if record.kept and record.is_sound}
+    stubs = {attempt_id: stub_of(url, f"{name}/{attempt_id}.sealed")[0] for attempt_id in attempt_ids}
+    try:
+        shutil.rmtree(into, ignore_errors=True)
+        into.mkdir(parents=True)
+        with (into / "index").open("wb") as file:
+            file.write(index)
+            file.flush()
+            os.fsync(file.fileno())
+        for attempt_id, stub in stubs.items():
+            put_stub(into, attempt_id, stub)
+    except OSError as error:
+        raise PistageError(Code.UNAVAILABLE, f"{into} cannot be written: {error.strerror}") from None
+
+
+def _without_index(directory: Path, rows: Sequence[Row]) -> list[Row]:
+    return [row for row in rows if not run_index.extent(directory / row["run_id"] / "index")[0]]
+
+
+def _files_in(directory: Path) -> list[Path]:
+    try:
+        return sorted(directory.iterdir())
+    except FileNotFoundError:  # the run was removed meanwhile
+        return []
+
+
+def _sealed_files_in(directory: Path) -> list[Path]:
+    return [path for path in _files_in(directory) if path.suffix == ".sealed"]
+
+
+def _files_to_upload(directory: Path) -> list[Path]:
+    """The sealed files and the index of a run; none until all of it is sealed."""
+    if any(path.is_dir() for path in _files_in(directory)):
+        return []
+    attempts = _sealed_files_in(directory)
+    return [*attempts, directory / "index"] if attempts else []
+
+
+def _upload_files(url: str, name: str, paths: Sequence[Path]) -> bool:
+    """Upload these files of a run; False if one is gone because it was unsealed, or dropped with the run."""
+    archive = archive_at(url)
+    try:
+        for path in paths:
+            archive.put(f"{name}/{path.name}", path)
+    except (FileNotFoundError, PistageError) as error:
+        with contextlib.suppress(PistageError):
+            archive.delete_below(name)  # the directory of this try, where nobody reads
+        # A missing file may be there again by now: then the next try uploads it.
+        if isinstance(error, PistageError) and all(path.exists() for path in paths):
+            raise
+        return False
+    return True
+
+
+def _delete(url: str, name: str) -> None:
+    archive_at(url).delete_below(name)
+
+
+def _stub_if_same(path: Path, url: str, name: str) -> bytes:
+    """The stub for a sealed file if the archive has the same output, else b""."""
+    stub, stored = stub_of(url, name)
+    # The files need not be equal, only the streams in them: another master may have used another codec.
+    if SealedFile.open(path).streams == stored:
+        return stub
+    log.error("%s differs from %s in the archive, and is kept", path, name)
+    return b""
+
+
+async def _wait_for(wake_up: asyncio.Event) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(_CHECK_EVERY_S):
+            await wake_up.wait()

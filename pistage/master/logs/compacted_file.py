@@ -1,0 +1,405 @@
+"""Sealed files: all output of an ended attempt, compressed in blocks, written once and readable from any position.
+
+    magic | blocks, stream after stream | directory | check sum and length of the directory, magic
+
+The directory lists each stream with its length and SHA-256, and each block of a stream with its position, codec and
+check sum. So every byte of the file is covered by a check sum, and a read touches only the blocks that it needs.
+
+When a file has been moved to an archive, a stub takes its place: the same without the blocks, but with their address.
+
+    magic | lengths of two names, URL of the archive, name in it, directory | check sum and length of these, magic
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+import struct
+import threading
+import zlib
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import count
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from pistage.core import limits
+from pistage.errors import Code, PistageError
+from pistage.master.logs.archive import archive_at
+from pistage.master.state.directories import sync_directory
+from pistage.value import Frozen
+from pistage.wire.codecs import Codec, compress, decompress
+
+BLOCK_BYTES: Final = 256 * limits.KIB  # to read a line takes one block, half a millisecond; double size saves 2 %
+_MAGIC = b"sealed1\n"
+_STUB_MAGIC = b"stub..1\n"
+_NAMES = struct.Struct("<HH")
+_STREAM = struct.Struct("<HBxIQ32s")  # step, stream, number of blocks, length, SHA-256; then its blocks
+_BLOCK = struct.Struct("<QIIB")  # offset in the file, length there, its CRC32, codec
+_TAIL = struct.Struct("<IQ8s")  # CRC32 and length of the directory, magic
+_DIRECTORY_BYTES_MAX = 64 * limits.MIB  # enough for a stream of a terabyte, or for every step that a plan can have
+_SYNC_BYTES = 8 * limits.MIB  # synced in parts, so that other output does not wait long for the disk
+_CACHED_BLOCKS = 64  # 16 MiB, of all files together
+_OPEN_FILES = 64
+#: While a reader holds it, no sealed file gives way to plain files: what is not plain is found sealed.
+UNSEALING: Final = threading.Lock()
+
+StepStream = tuple[str, int]  # step, stream (1 stdout, 2 stderr)
+
+
+class StreamFile(Frozen, kw_only=False):
+    """A stream to be sealed: the first `length` bytes of the plain file at `path`."""
+
+    step: str
+    stream: int
+    path: Path
+    length: int
+
+    @property
+    def part(self) -> StepStream:
+        return (self.step, self.stream)
+
+
+class SealedStream(Frozen, kw_only=False):
+    """A stream in a sealed file: its length in bytes, and its SHA-256 in hex."""
+
+    length: int
+    sha256: str
+
+
+class _StreamEntry(Frozen, kw_only=False):
+    length: int
+    sha256: bytes
+    blocks: bytes  # as they stand in the directory
+
+
+def write(
+    path: Path, sources: Sequence[StreamFile], *, codec: Codec, between: Callable[[], None] = lambda: None
+) -> dict[StepStream, SealedStream]:
+    """Write a sealed file at `path` and sync it. The caller moves it into place, and syncs the directory.
+
+    `between` is called after each block, and may raise to stop the work; then the unfinished file is removed.
+    PistageError `storage` if a plain file is shorter than it should be.
+    """
+    try:
+        with _private_file(path) as file:
+            writer = _Writer(file.fileno())
+            streams = [(source, writer.write_stream(source, codec, between)) for source in sources]
+            writer.write_directory(streams)
+            os.fsync(file.fileno())
+    except BaseException:
+        path.unlink(missing_ok=True)
+        raise
+    return {source.part: SealedStream(stream.length, stream.sha256.hex()) for source, stream in streams}
+
+
+def _private_file(path: Path) -> BinaryIO:
+    return os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o640), "wb")
+
+
+class _Writer:
+    def __init__(self, fd: int) -> None:
+        self._fd = fd
+        self._at = self._synced = 0
+        self._write(_MAGIC)
+
+    def _write(self, data: bytes | memoryview) -> None:
+        view = memoryview(data)
+        self._at += len(view)
+        while view:
+            view = view[os.write(self._fd, view) :]
+        if self._at - self._synced >= _SYNC_BYTES:
+            os.fdatasync(self._fd)
+            self._synced = self._at
+
+    def write_stream(self, source: StreamFile, codec: Codec, between: Callable[[], None]) -> _StreamEntry:
+        digest, blocks = hashlib.sha256(), bytearray()
+        with source.path.open("rb", buffering=0) as file:
+            for at in range(0, source.length, BLOCK_BYTES):
+                data = os.pread(file.fileno(), min(BLOCK_BYTES, source.length - at), at)
+                if len(data) < min(BLOCK_BYTES, source.length - at):
+                    raise PistageError(
+                        Code.STORAGE, f"{source.path} holds {at + len(data):,} bytes of {source.length:,}"
+                    )
+                digest.update(data)
+                used, packed = _compress(codec, data)
+                blocks += _BLOCK.pack(self._at, len(packed), zlib.crc32(packed), used)
+                self._write(packed)
+                between()
+        return _StreamEntry(source.length, digest.digest(), bytes(blocks))
+
+    def write_directory(self, streams: Sequence[tuple[StreamFile, _StreamEntry]]) -> None:
+        directory = b"".join(
+            _STREAM.pack(
+                int(source.step), source.stream, len(stream.blocks) // _BLOCK.size, stream.length, stream.sha256
+            )
+            + stream.blocks
+            for source, stream in streams
+        )
+        self._write(directory + _TAIL.pack(zlib.crc32(directory), len(directory), _MAGIC))
+
+
+def _compress(codec: Codec, data: bytes) -> tuple[Codec, bytes]:
+    packed = compress(codec, data)
+    # Verified at once, because the plain bytes are removed after this.
+    if len(packed) >= len(data) or decompress(codec, packed, len(data)) != data:
+        return Codec.RAW, data
+    return codec, packed
+
+
+class SealedFile:
+    """An open sealed file, or a stub. Any thread may read it; it is closed once the last reader has let go of it."""
+
+    def __init__(self, path: Path, fd: int) -> None:
+        """See `open`."""
+        self.path = path
+        self._fd = fd
+        self._number = next(_numbers)
+        status = os.fstat(fd)
+        self.identity = _identity(status)
+        self._archived, directory = _read_directory(path, fd, status.st_size)
+        self._streams = _parse_directory(path, directory)
+
+    @classmethod
+    def open(cls, path: Path) -> SealedFile:
+        """Open a file and read its directory. FileNotFoundError if there is none, PistageError `storage` for damage."""
+        return cls(path, os.open(path, os.O_RDONLY | os.O_CLOEXEC))
+
+    def __del__(self) -> None:
+        os.close(self._fd)
+
+    def length(self, step: str, stream: int) -> int:
+        """How many bytes of this stream the file has."""
+        found = self._streams.get((step, stream))
+        return found.length if found else 0
+
+    @property
+    def streams(self) -> Mapping[StepStream, SealedStream]:
+        """The streams in the file."""
+        return {part: SealedStream(stream.length, stream.sha256.hex()) for part, stream in self._streams.items()}
+
+    def read(self, step: str, stream: int, offset: int, length: int) -> bytes:
+        """Read `length` bytes of a stream from `offset` on: fewer at its end, none of a stream that is not in the file.
+
+        PistageError `storage` for damage.
+        """
+        part = (step, stream)
+        found = self._streams.get(part)
+        if found is None:
+            return b""
+        end = min(found.length, offset + length)
+        pieces = []
+        while offset < end:
+            number, start = divmod(offset, BLOCK_BYTES)
+            stop = min(BLOCK_BYTES, start + end - offset)
+            # A block that is read whole is not needed again soon: it is not cached.
+            is_whole = start == 0 and stop == BLOCK_BYTES
+            block = self._block(part, found, number) if is_whole else self._cached_block(part, found, number)
+            pieces.append(block if is_whole else block[start:stop])
+            offset += stop - start
+        return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+
+    def blocks(self, step: str, stream: int) -> Iterator[bytes]:
+        """Read a stream block by block. PistageError `storage` for damage."""
+        if found := self._streams.get((step, stream)):
+            for number in range(len(found.blocks) // _BLOCK.size):
+                yield self._block((step, stream), found, number)
+
+    def _cached_block(self, part: StepStream, stream: _StreamEntry, number: int) -> bytes:
+        key = (self._number, part, number)
+        block = _block_cache.get(key)
+        if block is None:
+            block = self._block(part, stream, number)
+            _block_cache.put(key, block)
+        return block
+
+    def _block(self, part: StepStream, stream: _StreamEntry, number: int) -> bytes:
+        offset, length, check, codec = _BLOCK.unpack_from(stream.blocks, number * _BLOCK.size)
+        expected = min(BLOCK_BYTES, stream.length - number * BLOCK_BYTES)
+        try:
+            packed = self._stored(offset, length)
+        except OSError as error:
+            raise self._damaged(part, number, error.strerror or str(error)) from None
+        if zlib.crc32(packed) != check:
+            raise self._damaged(part, number, "its check sum is wrong")
+        try:
+            data = decompress(codec, packed, expected)
+        except PistageError as error:
+            raise self._damaged(part, number, str(error)) from None
+        if len(data) != expected:
+            raise self._damaged(part, number, "it is too short")
+        return data
+
+    def _stored(self, offset: int, length: int) -> bytes:
+        if self._archived is None:
+            return os.pread(self._fd, length, offset)
+        url, name = self._archived
+        return archive_at(url).read(name, offset, length)
+
+    def _damaged(self, part: StepStream, number: int, why: str) -> PistageError:
+        where = self.path if self._archived is None else "/".join(self._archived)
+        return _damaged(where, f"step {part[0]}, stream {part[1]}, block {number}: {why}")
+
+
+class _BlockCache:
+    """The blocks that small reads used last, of all files; any thread may use it."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._blocks: OrderedDict[tuple[int, StepStream, int], bytes] = OrderedDict()
+
+    def get(self, key: tuple[int, StepStream, int]) -> bytes | None:
+        with self._lock:
+            if key in self._blocks:
+                self._blocks.move_to_end(key)
+            return self._blocks.get(key)
+
+    def put(self, key: tuple[int, StepStream, int], block: bytes) -> None:
+        with self._lock:
+            self._blocks[key] = block
+            while len(self._blocks) > _CACHED_BLOCKS:
+                self._blocks.popitem(last=False)
+
+
+_numbers = count()
+_block_cache = _BlockCache()
+
+
+def _identity(status: os.stat_result) -> tuple[int, int, int, int]:
+    return status.st_dev, status.st_ino, status.st_mtime_ns, status.st_size
+
+
+def _read_directory(path: Path, fd: int, size: int) -> tuple[tuple[str, str] | None, bytes]:
+    """Read and verify the directory; for a stub, also the URL of the archive and the name of the object there."""
+    try:
+        magic, tail_at = os.pread(fd, len(_MAGIC), 0), size - _TAIL.size
+        if tail_at < len(_MAGIC) or magic not in {_MAGIC, _STUB_MAGIC}:
+            raise _damaged(path, "it does not begin like a sealed file")
+        check, length, end = _TAIL.unpack(os.pread(fd, _TAIL.size, tail_at))
+        begin = tail_at - length
+        if end != _MAGIC or begin < len(_MAGIC) or length > _DIRECTORY_BYTES_MAX:
+            raise _damaged(path, "it does not end like a sealed file")
+        body = os.pread(fd, length, begin)
+    except OSError as error:
+        raise _damaged(path, error.strerror or str(error)) from None
+    if zlib.crc32(body) != check:
+        raise _damaged(path, "the check sum of its directory is wrong")
+    if magic == _MAGIC:
+        return None, body
+    try:
+        of_url, of_name = _NAMES.unpack_from(body)
+        names, directory = body[_NAMES.size :][: of_url + of_name], body[_NAMES.size + of_url + of_name :]
+        return (names[:of_url].decode(), names[of_url:].decode()), directory
+    except (struct.error, ValueError):
+        raise _damaged(path, "it does not name an object in an archive") from None
+
+
+def _parse_directory(path: Path, directory: bytes) -> dict[StepStream, _StreamEntry]:
+    """Parse a directory, which may come from another master: each stream must have all of its blocks."""
+    streams: dict[StepStream, _StreamEntry] = {}
+    at = 0
+    while len(directory) - at >= _STREAM.size:
+        step, stream, number, length, sha256 = _STREAM.unpack_from(directory, at)
+        at += _STREAM.size
+        streams[str(step), stream] = _StreamEntry(length, sha256, directory[at : at + number * _BLOCK.size])
+        at += number * _BLOCK.size
+        if number != -(-length // BLOCK_BYTES):
+            at = -1
+            break
+    if at != len(directory):
+        raise _damaged(path, "its directory is inconsistent")
+    return streams
+
+
+def _damaged(path: Path | str, what: str) -> PistageError:
+    return PistageError(
+        Code.STORAGE, f"{path} is damaged: {what}", hint="another master may have this log: ask it, with ?stale=1"
+    )
+
+
+def unseal(path: Path, directory: Path) -> None:
+    """Replace a sealed file by its plain files in `directory`, durably. A crash leaves the one or the others, whole.
+
+    PistageError `storage` for damage, OSError if the disk is full: then nothing has changed.
+    """
+    fresh = directory.with_name(f"{directory.name}.unsealing")
+    shutil.rmtree(fresh, ignore_errors=True)
+    file = SealedFile.open(path)
+    try:
+        fresh.mkdir()
+        for (step, stream), sealed in file.streams.items():
+            digest = hashlib.sha256()
+            with _private_file(fresh / f"{step}.{stream}") as plain:
+                for block in file.blocks(step, stream):
+                    digest.update(block)
+                    plain.write(block)
+                plain.flush()
+                os.fsync(plain.fileno())
+            if digest.hexdigest() != sealed.sha256:
+                raise _damaged(path, f"step {step}, stream {stream}: its SHA-256 is wrong")
+        sync_directory(fresh)
+    except BaseException:
+        shutil.rmtree(fresh, ignore_errors=True)
+        raise
+    if directory.exists():  # left by a crash before they were removed; the sealed file is whole
+        shutil.rmtree(directory)
+    fresh.rename(directory)
+    sync_directory(directory.parent)
+    with UNSEALING:
+        path.unlink()
+    sync_directory(directory.parent)
+
+
+def stub_of(url: str, name: str) -> tuple[bytes, Mapping[StepStream, SealedStream]]:
+    """Make the stub of a sealed file in the archive at `url`, from the directory there; returns also its streams.
+
+    PistageError `storage` if the file is missing or damaged there, `unavailable` if the archive does not answer.
+    """
+    archive = archive_at(url)
+    at = (archive.size(name) or 0) - _TAIL.size
+    check, length, end = _TAIL.unpack(archive.read(name, at, _TAIL.size) if at >= 0 else bytes(_TAIL.size))
+    directory = archive.read(name, at - length, length) if end == _MAGIC and length <= at else b""
+    if end != _MAGIC or zlib.crc32(directory) != check:
+        raise _damaged(Path(name), f"it is not whole in the archive {url}")
+    names = url.encode(), name.encode()
+    body = _NAMES.pack(*map(len, names)) + b"".join(names) + directory
+    streams = {
+        part: SealedStream(one.length, one.sha256.hex())
+        for part, one in _parse_directory(Path(name), directory).items()
+    }
+    return _STUB_MAGIC + body + _TAIL.pack(zlib.crc32(body), len(body), _MAGIC), streams
+
+
+class OpenFiles:
+    """Keeps sealed files open between reads; any thread may use it."""
+
+    def __init__(self, files_max: int = _OPEN_FILES) -> None:
+        self._files_max = files_max
+        self._lock = threading.Lock()
+        self._files: OrderedDict[Path, SealedFile] = OrderedDict()
+
+    def at(self, path: Path) -> SealedFile | None:
+        """The file that is at `path` now; None if there is none. PistageError `storage` for damage."""
+        try:
+            with self._lock:
+                file = self._files.get(path)
+                if file is not None and file.identity == _identity(path.stat()):
+                    self._files.move_to_end(path)
+                    return file
+            file = SealedFile.open(path)
+        except FileNotFoundError:
+            self.forget(path)
+            return None
+        with self._lock:
+            self._files[path] = file
+            self._files.move_to_end(path)
+            while len(self._files) > self._files_max:
+                self._files.popitem(last=False)
+        return file
+
+    def forget(self, path: Path) -> None:
+        """Close the file at `path`, or all files below that directory, each once nobody reads it any more."""
+        with self._lock:
+            for one in [one for one in self._files if one == path or path in one.parents]:
+                del self._files[one]

@@ -1,0 +1,390 @@
+"""Compresses the output of ended attempts, each into one sealed file; a background task of every master.
+
+The output is first compared with the lengths and SHA-256 sums that the agent reported: if some of it is missing,
+sealing waits, and damage is repaired from another master or logged. The plain files are removed only after the sealed
+file has been read back and synced.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import heapq
+import logging
+import os
+import shutil
+import threading
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from enum import StrEnum
+from itertools import groupby
+from pathlib import Path
+from sqlite3 import Row
+from typing import TypeVar
+
+from pistage import wire
+from pistage.core import ids
+from pistage.core.changes import AttemptEnded
+from pistage.core.machine import Outcome
+from pistage.errors import Code, PistageError
+from pistage.master.logs import compacted_file, run_index
+from pistage.master.logs.compacted_file import StepStream, StreamFile
+from pistage.master.logs.repair import OutputRepair
+from pistage.master.logs.run_index import StreamKey
+from pistage.master.logs.run_state import FilesSeen, Stream, files_seen
+from pistage.master.logs.store import OutputStore
+from pistage.master.state.database import Reader
+from pistage.master.state.queries import log_queries
+from pistage.value import Frozen, Mutable, field
+from pistage.wire import codecs
+
+log = logging.getLogger(__name__)
+
+_DELAY_S = 10.0  # after the end of an attempt: replication is a moment behind, and its followers still read
+_UNREPORTED_WAIT_MS = 3_600_000  # a lost agent that comes back still delivers output that it had not reported
+_PAUSE_S, _PAUSE_MAX_S = 10.0, 3_600.0  # before another try; doubled each time
+_SCAN_EVERY_S = 3_600.0  # finds attempts that were unsealed, or did not fit in the queue
+_WAITING_MAX = 10_000  # attempts in the queue; the next scan finds those beyond
+_ATTEMPTS_AT_ONCE = 64  # their steps are read from the state with one query
+_ROWS_AT_ONCE = 500
+_CHECK_EVERY_S = 60.0
+_TURN_S = 0.02  # of work between two pauses of the same length
+T = TypeVar("T")
+
+
+class SealOutcome(StrEnum):
+    """The result of trying to seal an attempt."""
+
+    SEALED = "sealed"
+    LATER = "later"  # some output is missing so far, or changed meanwhile
+    DAMAGED = "damaged"  # the output is not what its agent reported
+    NOTHING = "nothing"  # there is nothing to seal
+
+
+class _EndedAttempt(Frozen, kw_only=False):
+    """An attempt that is over, with the length and the SHA-256 of each stream that its agent reported."""
+
+    id: str
+    run_id: str
+    finished_at: int
+    reported: Mapping[StepStream, tuple[int, str]]
+
+    @property
+    def has_printed(self) -> bool:
+        """Whether its agent reported any output."""
+        return any(length for length, _ in self.reported.values())
+
+    def is_complete(self, streams: Mapping[StepStream, Stream], now: int) -> bool:
+        """Whether no more output is expected: all that was reported is here, and the time for other output is over."""
+        if any(streams.get(part, Stream()).end != length for part, (length, _) in self.reported.items()):
+            return False
+        return streams.keys() <= self.reported.keys() or now >= self.finished_at + _UNREPORTED_WAIT_MS
+
+    def differs(self, part: StepStream, stream: Stream, sha256: str) -> bool:
+        """Whether the stored bytes are known not to be the printed ones; with a gap in the stream nobody can tell."""
+        return part in self.reported and stream.last_gap is None and self.reported[part][1] != sha256
+
+
+class _Throttle(Mutable, kw_only=False):
+    """Lets background work use half a core at most, and ends it when the master stops. Call it between parts."""
+
+    stopping: threading.Event
+    since: float = field(default_factory=time.monotonic)
+
+    def __call__(self) -> None:
+        worked_s = time.monotonic() - self.since
+        if worked_s >= _TURN_S or self.stopping.is_set():
+            if self.stopping.wait(worked_s):
+                raise _StoppingError
+            self.since = time.monotonic()
+
+
+class _StoppingError(Exception):
+    pass
+
+
+class Sealer:
+    """Seals ended attempts. Pass it each applied outcome, run `serve` on every master, and call `close` after it."""
+
+    def __init__(
+        self,
+        reader: Callable[[], Reader],
+        store: OutputStore,
+        directory: Path,
+        *,
+        repair: OutputRepair,
+        delay_s: float = _DELAY_S,
+    ) -> None:
+        self._reader, self._store, self._directory, self._delay_s = reader, store, directory, delay_s
+        self._repair = repair
+        self._thread = ThreadPoolExecutor(1, "sealing")
+        self._stopping = threading.Event()
+        self._due: list[tuple[float, str]] = []  # a heap of (monotonic seconds, attempt id)
+        self._pauses: dict[str, float] = {}  # attempt -> seconds to wait after the next failure, for all in the heap
+        self._has_queued, self._has_room = asyncio.Event(), asyncio.Event()
+        self._codec = codecs.available()[-1]
+        self.damaged: dict[str, bool] = {}  # damaged attempts -> whether no other master can repair them
+        self.sealed_count = 0
+
+    def on_applied(self, outcome: Outcome) -> None:
+        """Queue the attempts that this outcome has ended."""
+        for change in outcome.changes:
+            if isinstance(change, AttemptEnded):
+                self._enqueue(change.attempt_id, self._delay_s)
+
+    async def serve(self) -> None:
+        """Seal attempts, until cancelled."""
+        await self._in_thread(self._remove_leftovers)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._scan_periodically())
+            tasks.create_task(self._seal_due())
+
+    def close(self) -> None:
+        """Stop the thread and wait for it, which takes a moment."""
+        self._stopping.set()
+        self._thread.shutdown()
+
+    # --- the queue of attempts ----------------------------------------------------------------------------------
+
+    def _enqueue(self, attempt_id: str, after_s: float = 0.0) -> None:
+        if attempt_id not in self._pauses and len(self._pauses) < _WAITING_MAX:
+            self._pauses[attempt_id] = _PAUSE_S
+            heapq.heappush(self._due, (time.monotonic() + after_s, attempt_id))
+            self._has_queued.set()
+
+    async def _seal_due(self) -> None:
+        while True:
+            self._has_queued.clear()
+            batch = self._pop_due()
+            if not batch:
+                wait_s = min(
+                    _CHECK_EVERY_S, max(0.0, self._due[0][0] - time.monotonic()) if self._due else _CHECK_EVERY_S
+                )
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(wait_s):
+                        await self._has_queued.wait()
+                continue
+            since = time.monotonic()
+            try:
+                outcomes = await self.seal_ended(batch)
+            except PistageError as refusal:
+                log.info("sealing: %s", refusal)
+                outcomes = {}
+            for attempt_id in batch:
+                self._reschedule(attempt_id, outcomes.get(attempt_id, SealOutcome.LATER))
+            self._has_room.set()
+            await asyncio.sleep(min(time.monotonic() - since, 1.0))
+
+    def _pop_due(self) -> list[str]:
+        batch: list[str] = []
+        while self._due and self._due[0][0] <= time.monotonic() and len(batch) < _ATTEMPTS_AT_ONCE:
+            batch.append(heapq.heappop(self._due)[1])
+        return batch
+
+    def _reschedule(self, attempt_id: str, outcome: SealOutcome) -> None:
+        pause_s = self._pauses.pop(attempt_id)
+        # Output that never arrives must not block the queue for ever: such an attempt is left to the next scan.
+        if outcome is SealOutcome.LATER and pause_s < _PAUSE_MAX_S:
+            self._pauses[attempt_id] = min(2 * pause_s, _PAUSE_MAX_S)
+            heapq.heappush(self._due, (time.monotonic() + pause_s, attempt_id))
+
+    async def _scan_periodically(self) -> None:
+        while True:
+            try:
+                await self._scan()
+            except PistageError as refusal:
+                log.info("sealing: %s", refusal)
+            await asyncio.sleep(_SCAN_EVERY_S)
+
+    async def _scan(self) -> None:
+        """Queue every attempt that has ended and is not sealed."""
+        gone = set(self.damaged)
+        async with contextlib.aclosing(self._store.run_ids()) as pages:
+            async for run_ids in pages:
+                plain = await self._in_thread(lambda run_ids=run_ids: self._plain_attempts(run_ids))  # type: ignore[misc]
+                for start in range(0, len(plain), _ROWS_AT_ONCE):
+                    asked = plain[start : start + _ROWS_AT_ONCE]
+                    async with self._reader().single() as snapshot:
+                        over = await log_queries.ended_among(snapshot, asked)
+                    while len(self._pauses) + len(over) > _WAITING_MAX // 2:
+                        self._has_room.clear()
+                        await self._has_room.wait()
+                    for attempt_id in over:
+                        if not self.damaged.get(attempt_id):
+                            self._enqueue(attempt_id)
+                    gone.difference_update(over)
+        for attempt_id in gone:  # their runs were removed
+            self.damaged.pop(attempt_id, None)
+
+    def _plain_attempts(self, run_ids: Iterable[str]) -> list[str]:
+        found: list[str] = []
+        for run_id in run_ids:
+            with contextlib.suppress(FileNotFoundError), os.scandir(self._directory / run_id) as entries:
+                found += [entry.name for entry in entries if ids.is_id(entry.name) and entry.is_dir()]
+        return found
+
+    def _remove_leftovers(self) -> None:
+        for path in self._directory.glob("*.sealing"):
+            path.unlink(missing_ok=True)
+        for path in self._directory.glob("*.mending"):
+            shutil.rmtree(path, ignore_errors=True)
+
+    # --- sealing ------------------------------------------------------------------------------------------------
+
+    async def seal_ended(self, attempt_ids: Sequence[str]) -> dict[str, SealOutcome]:
+        """Seal those of these attempts that have ended and are complete. PistageError if the master is stopping."""
+        outcomes = dict.fromkeys(attempt_ids, SealOutcome.NOTHING)
+        async with self._reader().single() as snapshot:
+            rows = await log_queries.reported_streams(snapshot, attempt_ids)
+        ended = [_ended_attempt(list(group)) for _, group in groupby(rows, lambda row: str(row["id"]))]
+        for run_id, group in groupby(sorted(ended, key=lambda attempt: attempt.run_id), lambda attempt: attempt.run_id):
+            outcomes |= await self._seal_run(run_id, list(group))
+        for attempt_id, outcome in outcomes.items():
+            self.sealed_count += outcome is SealOutcome.SEALED
+            if outcome is not SealOutcome.DAMAGED:
+                self.damaged.pop(attempt_id, None)
+        return outcomes
+
+    async def _seal_run(self, run_id: str, attempts: Sequence[_EndedAttempt]) -> dict[str, SealOutcome]:
+        directory = self._directory / run_id
+        if not directory.exists():
+            return {}
+        # Looked at before the lengths, so that later writes are noticed when the plain files are replaced.
+        seen = {attempt.id: await asyncio.to_thread(files_seen, directory / attempt.id) for attempt in attempts}
+        outcomes: dict[str, SealOutcome] = {}
+        rest: list[_EndedAttempt] = []
+        for attempt in attempts:
+            files = seen[attempt.id]
+            # Plain files beside a sealed file were left by a crash; beside a stub they are output that came late.
+            if files and run_index.sealed_path(directory, attempt.id).exists():
+                is_done = await self._store.seal(run_id, attempt.id, None, files)
+                outcomes[attempt.id] = SealOutcome.SEALED if is_done else SealOutcome.LATER
+            elif files or (attempt.has_printed and not run_index.is_sealed(directory, attempt.id)):
+                rest.append(attempt)
+        streams = await self._streams(directory, {attempt.id for attempt in rest}) if rest else {}
+        for attempt in rest:
+            parts = {key[1:]: stream for key, stream in streams.items() if key[0] == attempt.id}
+            if attempt.is_complete(parts, wire.now_ms()):
+                outcomes[attempt.id] = await self._seal_attempt(attempt, seen[attempt.id], parts)
+            else:
+                outcomes[attempt.id] = SealOutcome.LATER
+        return outcomes
+
+    async def _streams(self, directory: Path, attempt_ids: Collection[str]) -> Mapping[StreamKey, Stream]:
+        known = await self._store.streams(directory.name, attempt_ids)
+        if known is not None:
+            return known
+        throttle = _Throttle(self._stopping)
+
+        def read() -> Mapping[StreamKey, Stream]:
+            streams: dict[StreamKey, Stream] = {}
+            for number, record in enumerate(run_index.all_records(directory / "index")):
+                if record.is_barrier and record.is_sound:
+                    continue
+                stream = streams.setdefault(record.key, Stream())
+                if not record.is_sound or not stream.is_followed_by(record):
+                    break  # left by a crash; cut off when the run is opened
+                stream.add(record)
+                if number % 1024 == 0:
+                    throttle()
+            return {key: stream for key, stream in streams.items() if key[0] in attempt_ids}
+
+        return await self._in_thread(read)
+
+    async def _seal_attempt(
+        self, attempt: _EndedAttempt, seen: FilesSeen, streams: Mapping[StepStream, Stream]
+    ) -> SealOutcome:
+        fresh = self._directory / f"{attempt.id}.sealing"
+        if not any(stream.kept for stream in streams.values()):
+            return SealOutcome.NOTHING
+        try:
+            outcome, damaged = await self._write_sealed(attempt, streams, fresh, {})
+            if outcome is SealOutcome.DAMAGED:
+                outcome = await self._seal_repaired(attempt, streams, fresh, damaged)
+            if outcome is SealOutcome.SEALED and not await self._store.seal(attempt.run_id, attempt.id, fresh, seen):
+                return SealOutcome.LATER
+        finally:
+            fresh.unlink(missing_ok=True)
+        return outcome
+
+    async def _write_sealed(
+        self,
+        attempt: _EndedAttempt,
+        streams: Mapping[StepStream, Stream],
+        fresh: Path,
+        instead: Mapping[StepStream, Path],
+    ) -> tuple[SealOutcome, Collection[StepStream]]:
+        """Write a sealed file from the plain files, or those in `instead`; returns also which streams are damaged."""
+        plain = self._directory / attempt.run_id / attempt.id
+        sources = [
+            StreamFile(*part, instead.get(part, plain / f"{part[0]}.{part[1]}"), stream.kept)
+            for part, stream in sorted(streams.items())  # sorted, to be the same file on every master
+            if stream.kept
+        ]
+        where = f"run={attempt.run_id} attempt={attempt.id}"
+        try:
+            if shutil.disk_usage(self._directory).free < sum(source.length for source in sources):
+                return SealOutcome.LATER, ()  # until the plain files are gone, running steps would have no room
+            throttle = _Throttle(self._stopping)
+            sealed = await self._in_thread(
+                lambda: compacted_file.write(fresh, sources, codec=self._codec, between=throttle)
+            )
+        except OSError as error:  # the run was removed, or the disk is full
+            log.info("%s not sealed for now: %s", where, error)
+            return SealOutcome.LATER, ()
+        except PistageError as damage:
+            if damage.code is not Code.STORAGE:
+                raise
+            self._report_damaged(attempt, f"{where} is not sealed: {damage}")
+            return SealOutcome.DAMAGED, streams.keys()
+        damaged = [part for part, stream in sealed.items() if attempt.differs(part, streams[part], stream.sha256)]
+        if damaged:
+            of = "; ".join(f"step={part[0]} stream={part[1]} SHA-256 {sealed[part].sha256}" for part in damaged)
+            self._report_damaged(attempt, f"{where} the output here is not what was printed, and stays as it is: {of}")
+        return (SealOutcome.DAMAGED if damaged else SealOutcome.SEALED), damaged
+
+    async def _seal_repaired(
+        self, attempt: _EndedAttempt, streams: Mapping[StepStream, Stream], fresh: Path, damaged: Collection[StepStream]
+    ) -> SealOutcome:
+        """Replace the damaged streams by those of another master, if these are what was printed, and seal."""
+        into, where = self._directory / f"{attempt.id}.mending", f"run={attempt.run_id} attempt={attempt.id}"
+        is_hopeless = True
+        try:
+            for node_id in self._repair.sources:
+                try:
+                    await self._repair.fetch(node_id, attempt.run_id, attempt.id, into)
+                except PistageError as refusal:
+                    log.info("%s master=%s cannot repair it now: %s", where, node_id, refusal)
+                    is_hopeless = False
+                    continue
+                instead = {part: into / f"{part[0]}.{part[1]}" for part in damaged}
+                outcome, _ = await self._write_sealed(attempt, streams, fresh, instead)
+                if outcome is SealOutcome.SEALED:
+                    log.warning("%s repaired from master=%s", where, node_id)
+                    return outcome
+                is_hopeless = is_hopeless and outcome is SealOutcome.DAMAGED
+        finally:
+            await asyncio.to_thread(shutil.rmtree, into, ignore_errors=True)
+        self.damaged[attempt.id] = is_hopeless
+        return SealOutcome.DAMAGED
+
+    def _report_damaged(self, attempt: _EndedAttempt, what: str) -> None:
+        if attempt.id not in self.damaged:
+            self.damaged[attempt.id] = False
+            log.error("%s", what)
+
+    async def _in_thread(self, work: Callable[[], T]) -> T:
+        try:
+            return await asyncio.get_running_loop().run_in_executor(self._thread, work)
+        except _StoppingError:
+            raise PistageError(Code.UNAVAILABLE, "this master is stopping") from None
+
+
+def _ended_attempt(rows: Sequence[Row]) -> _EndedAttempt:
+    reported: dict[StepStream, tuple[int, str]] = {}
+    for row in rows:
+        for number, name in ((1, "stdout"), (2, "stderr")):
+            if row[f"{name}_sha256"]:  # an interrupted step has none
+                reported[row["step"], number] = (row[f"{name}_bytes"], row[f"{name}_sha256"])
+    return _EndedAttempt(rows[0]["id"], rows[0]["run_id"], rows[0]["finished_at"] or 0, reported)

@@ -1,0 +1,65 @@
+"""Decides which followers get new output at once: as many as an acknowledgement needs. The others get it later."""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+from pistage.master.logs.follower_feed import FollowerFeed, ReplicatedRun
+from pistage.value import Mutable, field
+
+#: Copies beyond the required number only help after a loss, so they wait until the run is quiet, but no longer than
+#: this. To feed one follower less lets two cores carry a fifth more output.
+_BEHIND_MAX_S: Final = 15.0
+_QUIET_S: Final = 0.5
+
+
+class FeedPolicy(Mutable, kw_only=False):
+    """The feeds of one term, by the id of their follower. Call `offer_postponed` a few times a second."""
+
+    slow_follower_s: float  # without progress; then the other followers are fed as well
+    feeds: dict[str, FollowerFeed] = field(default_factory=dict)
+    _postponed: dict[str, tuple[ReplicatedRun, float]] = field(default_factory=dict)
+
+    def offer(self, run: ReplicatedRun, others_needed: int, voters: frozenset[str]) -> None:
+        """Send new output of the run to `others_needed` of these voters, and postpone the other followers."""
+        first = self._first_followers(run, others_needed, voters)
+        for node_id, feed in self.feeds.items():
+            if run.position_of(node_id).next >= run.count:
+                continue
+            if node_id in first:
+                feed.offer(run)
+            else:
+                self._postponed.setdefault(run.run_id, (run, time.monotonic()))
+
+    def offer_all(self, run: ReplicatedRun) -> None:
+        """Bring every follower up to date with the run."""
+        self._postponed.pop(run.run_id, None)
+        for feed in self.feeds.values():
+            feed.offer(run)
+
+    def offer_postponed(self) -> None:
+        """Send postponed output of runs that are quiet, slow to be acknowledged, or overdue."""
+        now = time.monotonic()
+        for run, since in list(self._postponed.values()):
+            is_slow = (
+                bool(run.unreplicated)
+                and now - max(run.unreplicated[0].since, run.replicated_at) > self.slow_follower_s
+            )
+            is_quiet = not run.unreplicated and now - run.stored_at > _QUIET_S
+            if is_slow or is_quiet or now - since > _BEHIND_MAX_S:
+                self.offer_all(run)
+
+    def forget(self, run_id: str) -> None:
+        """Send nothing more of this run."""
+        self._postponed.pop(run_id, None)
+        for feed in self.feeds.values():
+            feed.forget(run_id)
+
+    def _first_followers(self, run: ReplicatedRun, others_needed: int, voters: frozenset[str]) -> set[str]:
+        """The followers to feed at once: spread over the runs, and failing ones only if there are too few others."""
+        healthy = sorted(node_id for node_id, feed in self.feeds.items() if node_id in voters and not feed.last_error)
+        if len(healthy) < others_needed:
+            return set(self.feeds)
+        turn = sum(run.run_id.encode()) % max(1, len(healthy))
+        return set([*healthy[turn:], *healthy[:turn]][:others_needed])

@@ -1,0 +1,239 @@
+"""Sends output to one other master, and tracks how far each master has the output of each run.
+
+A feed sends the records that its follower lacks, in batches read from the files, never from memory. While one batch
+is on its way the next one grows, so under load a single fsync on the follower covers many frames.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Final, Protocol
+
+from pistage.core import limits
+from pistage.errors import Code, PistageError
+from pistage.master.logs.store import OutputStore
+from pistage.master.logs.writer import Appended
+from pistage.value import Frozen, Mutable, field
+from pistage.wire import OutputFrame, OutputGap
+from pistage.wire.log_replication import Copied, Copy, CopyAnswer, CopyQuestion, Fit, RecordBatch
+
+log = logging.getLogger(__name__)
+
+COPY_BYTES: Final = 4 * limits.MIB
+RUNS_AT_ONCE: Final = 64
+_ANSWER_S = 15.0  # 4 MiB over a slow line, and its fsync
+
+
+class ReplicationTiming(Frozen):
+    """How long replication waits, in seconds."""
+
+    append_timeout_s: float = 5.0  # then a frame is refused; its sender keeps it, and tries again
+    check_interval_s: float = 0.25  # between checks of members, overdue frames and postponed feeds
+    retry_s: float = 0.3
+    stragglers_s: float = 0.3  # for the other masters, once enough have answered
+    slow_follower_s: float = 1.0  # without progress, after which the other followers are fed as well
+    backoff_first_s: float = 0.1  # before a refused batch is sent again; doubled up to `backoff_max_s`
+    backoff_max_s: float = 2.0
+    sweep_interval_s: float = 60.0  # between two comparisons of all output with the same follower
+    sweep_check_s: float = 5.0  # between looks for a follower that is due
+
+
+class ReplicationTransport(Protocol):
+    """Carries requests to other masters."""
+
+    async def ask(self, node_id: str, question: CopyQuestion, timeout_s: float) -> CopyAnswer:
+        """The answer. PistageError: the refusal of that master, or `unavailable` if it does not answer."""
+
+
+class UnstoredFrame(Frozen, kw_only=False):
+    """A frame that waits in memory until its run is open; refused after `deadline` (monotonic seconds)."""
+
+    frame: OutputFrame | OutputGap
+    answer: asyncio.Future[Appended]
+    deadline: float
+
+
+class UnreplicatedFrame(Frozen, kw_only=False):
+    """A frame that is durable here, and waits `since` then (monotonic seconds) for enough other masters."""
+
+    appended: Appended
+    answer: asyncio.Future[Appended]
+    since: float
+
+
+class FollowerPosition(Mutable, kw_only=False):
+    """How far a follower is in a run: it holds `match` records durably, and is sent record `next` next (§5.3)."""
+
+    next: int
+    match: int = 0
+
+
+class ReplicatedRun(Mutable, kw_only=False):
+    """A run as the leader of one term sees it.
+
+    It is `caught_up` once everything that earlier leaders acknowledged is here. The first write of the term then makes
+    it `is_open`: its barrier is in the index, and it is sent to the followers.
+    """
+
+    run_id: str
+    caught_up: asyncio.Event = field(default_factory=asyncio.Event)
+    is_written: bool = False
+    is_open: bool = False
+    is_catching_up: bool = False
+    count: int = 0  # records, durable here
+    found_count: int = 0  # records that were here once it had caught up
+    replicated_count: int = 0  # records that enough masters have
+    writing_count: int = 0  # frames on their way to the disk
+    stored_at: float = 0.0  # when the last frame became durable here, monotonic seconds
+    replicated_at: float = 0.0  # when `replicated_count` last rose
+    unstored: deque[UnstoredFrame] = field(default_factory=deque)
+    unreplicated: deque[UnreplicatedFrame] = field(default_factory=deque)
+    positions: dict[str, FollowerPosition] = field(default_factory=dict)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no frame and no task is waiting for this run."""
+        return not (self.unstored or self.unreplicated or self.writing_count or self.is_catching_up)
+
+    def position_of(self, node_id: str) -> FollowerPosition:
+        """How far that master is: assumed to be at the end until its first answer."""
+        return self.positions.setdefault(node_id, FollowerPosition(self.count))
+
+    def acknowledge(self, needed: int, voters: frozenset[str]) -> bool:
+        """Acknowledge the frames that `needed` masters have, including this one; whether there was any progress."""
+        counts = sorted(
+            (position.match for node_id, position in self.positions.items() if node_id in voters), reverse=True
+        )
+        others = needed - 1
+        reached = self.count if others <= 0 else min(self.count, counts[others - 1]) if len(counts) >= others else 0
+        has_progress = reached > self.replicated_count
+        self.replicated_at = time.monotonic() if has_progress else self.replicated_at
+        self.replicated_count = max(reached, self.replicated_count)
+        while self.unreplicated and self.unreplicated[0].appended.count <= self.replicated_count:
+            unreplicated = self.unreplicated.popleft()
+            if not unreplicated.answer.done():
+                unreplicated.answer.set_result(unreplicated.appended)
+        return has_progress
+
+
+class FollowerFeed:
+    """Feeds one follower. Run `serve` while the follower is a member and the term lasts."""
+
+    def __init__(
+        self,
+        node_id: str,
+        term: int,
+        store: OutputStore,
+        transport: ReplicationTransport,
+        *,
+        timing: ReplicationTiming,
+        on_match: Callable[[ReplicatedRun], None],
+    ) -> None:
+        self.node_id = node_id
+        self.due: dict[str, ReplicatedRun] = {}
+        self.last_error = ""  # why the follower accepts nothing, "" if it does
+        self.compared_at = float("-inf")  # when all output was last compared, monotonic seconds
+        self._term, self._store, self._transport, self._on_match = term, store, transport, on_match
+        self._timing = timing
+        self._has_due = asyncio.Event()
+        self._sends_singly = False
+        self._sent_alone = ""
+
+    def offer(self, run: ReplicatedRun) -> None:
+        """Send the follower what it lacks of this run."""
+        self.due[run.run_id] = run
+        self._has_due.set()
+
+    def forget(self, run_id: str) -> None:
+        """Send nothing more of this run."""
+        self.due.pop(run_id, None)
+
+    async def serve(self) -> None:
+        """Send the runs in `due`, until cancelled."""
+        wait_s = self._timing.backoff_first_s
+        while True:
+            await self._has_due.wait()
+            self._has_due.clear()
+            while self.due:
+                try:
+                    await self._send()
+                except PistageError as refusal:
+                    self._on_refusal(refusal)
+                    await asyncio.sleep(wait_s)
+                    wait_s = min(wait_s * 2, self._timing.backoff_max_s)
+                else:
+                    wait_s = self._timing.backoff_first_s
+                    if self.last_error:
+                        log.info("master=%s accepts output again", self.node_id)
+                    self.last_error = ""
+
+    def _on_refusal(self, refusal: PistageError) -> None:
+        if not self.last_error:
+            log.warning("master=%s does not accept output: %s", self.node_id, refusal)
+        self.last_error = str(refusal)
+        self.compared_at = float("-inf")  # it may miss output meanwhile: compare again soon
+        if refusal.code is Code.INVALID:
+            # One bad run must not stop the others: send the runs one by one to find it, then skip it.
+            if self._sends_singly:
+                self.forget(self._sent_alone)
+            self._sends_singly = not self._sends_singly
+
+    def _next_runs(self) -> list[ReplicatedRun]:
+        if self._sends_singly:
+            self._sent_alone = next(iter(self.due))  # `due` may change before the answer comes
+            return [self.due[self._sent_alone]]
+        # First the runs with frames that wait for an acknowledgement, then as many of the others as fit.
+        live = [run for run in self.due.values() if run.unreplicated][:RUNS_AT_ONCE]
+        rest = (run for run in self.due.values() if not run.unreplicated)
+        return [*live, *(run for run, _ in zip(rest, range(RUNS_AT_ONCE - len(live)), strict=False))]
+
+    async def _send(self) -> None:
+        sent: list[tuple[ReplicatedRun, RecordBatch]] = []
+        left = COPY_BYTES
+        for run in self._next_runs():
+            position = run.position_of(self.node_id)
+            start, count = position.next, run.count  # the run may grow while it is read
+            try:
+                batch = await self._store.read_batch(run.run_id, start, count, left)
+            except PistageError as damage:
+                log.error("run=%s cannot be replicated: %s", run.run_id, damage)
+                self.forget(run.run_id)
+                continue
+            if start < count and not batch.records:  # its output was dropped meanwhile
+                self.forget(run.run_id)
+                continue
+            sent.append((run, batch))
+            left -= len(batch.data) + len(batch.records) + sum(len(stub) for _, stub in batch.stubs)
+            if left <= 0:
+                break
+        if not sent:
+            return
+        question = Copy(self._term, tuple(batch for _, batch in sent))
+        answer = await self._transport.ask(self.node_id, question, _ANSWER_S)
+        assert isinstance(answer, Copied)
+        if len(answer.fits) != len(sent):
+            raise PistageError(Code.INVALID, "it did not answer every batch")
+        for (run, batch), fit in zip(sent, answer.fits, strict=True):
+            self._on_answer(run, batch, fit)
+
+    def _on_answer(self, run: ReplicatedRun, batch: RecordBatch, fit: Fit) -> None:
+        position = run.position_of(self.node_id)
+        self.due.pop(run.run_id, None)
+        if fit.is_taken:
+            position.match = max(position.match, fit.count)
+            position.next = fit.count
+        else:
+            position.next = max(0, min(fit.count, batch.start - 1))
+        if not fit.is_taken or position.next < run.count:
+            self.due[run.run_id] = run  # at the end, so that every run gets its turn
+        if fit.is_taken:
+            self._on_match(run)
+
+
+def deadline_in(seconds: float) -> float:
+    """The monotonic time in so many seconds."""
+    return time.monotonic() + seconds

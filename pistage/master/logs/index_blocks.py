@@ -1,0 +1,100 @@
+"""Summaries of a run's index, one for each 1,024 records, to find a position in the output without reading them all.
+
+The file `blocks` is only a cache: whatever is missing or damaged in it is computed from the index.
+"""
+
+from __future__ import annotations
+
+import struct
+import zlib
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+from pathlib import Path
+from typing import Final
+
+from pistage.core import ids
+from pistage.master.logs.run_index import FrameRecord, StreamKey
+from pistage.value import Mutable, field
+
+BLOCK_RECORDS: Final = 1024
+# CRC32 of the rest of the block, CRC32 of all records up to its last, gaps, streams, at_min, at_max.
+_HEAD = struct.Struct("<IIIIQQ")
+_STREAM = struct.Struct("<16sHBxIQ")  # attempt, step, stream, lines, bytes
+
+
+class Amount(Mutable, kw_only=False):
+    """Stored bytes, and the newlines in them."""
+
+    size: int = 0
+    lines: int = 0
+
+
+class IndexBlock(Mutable, kw_only=False):
+    """How much consecutive records hold of each stream, and when the first and the last was printed (ms UTC)."""
+
+    at_min: int = 1 << 63
+    at_max: int = 0
+    streams: dict[StreamKey, Amount] = field(default_factory=dict)
+    gaps: int = 0
+
+    def add(self, record: FrameRecord) -> None:
+        """Count a record."""
+        if record.is_barrier:
+            return
+        self.at_min, self.at_max = min(self.at_min, record.at), max(self.at_max, record.at)
+        amount = self.streams.get(record.key)
+        if amount is None:
+            amount = self.streams[record.key] = Amount()
+        amount.size += record.kept
+        amount.lines += record.lines
+        self.gaps += record.gap is not None
+
+
+def block_of(records: Iterable[FrameRecord]) -> IndexBlock:
+    """The summary of these records."""
+    block = IndexBlock()
+    for record in records:
+        block.add(record)
+    return block
+
+
+def pack(block: IndexBlock, check: int) -> bytes:
+    """Encode a block for the file; `check` is the CRC32 of all records of the index up to the last in the block."""
+    streams = b"".join(
+        _STREAM.pack(_bytes_of(attempt_id), int(step), stream, amount.lines, amount.size)
+        for (attempt_id, step, stream), amount in block.streams.items()
+    )
+    body = _HEAD.pack(0, check, block.gaps, len(block.streams), block.at_min, block.at_max)[4:] + streams
+    return zlib.crc32(body).to_bytes(4, "little") + body
+
+
+def read(path: Path) -> list[IndexBlock]:
+    """The blocks in the file, up to the first that is damaged or cut off; none if there is no file."""
+    return list(each(path))
+
+
+def each(path: Path) -> Iterator[IndexBlock]:
+    """Like `read`, one block at a time: with thousands of streams a block is as large as its records."""
+    return (block for block, _, _ in each_checked(path))
+
+
+def each_checked(path: Path) -> Iterator[tuple[IndexBlock, int, bytes]]:
+    """Each block in the file, with the CRC32 of all records up to its last, and its encoded form."""
+    try:
+        with path.open("rb") as file:
+            while len(head := file.read(_HEAD.size)) == _HEAD.size:
+                own, check, gaps, count, at_min, at_max = _HEAD.unpack(head)
+                body = file.read(count * _STREAM.size) if count <= BLOCK_RECORDS else b""
+                if len(body) != count * _STREAM.size or zlib.crc32(body, zlib.crc32(head[4:])) != own:
+                    return
+                streams = {
+                    (_id_of(attempt), str(step), stream): Amount(size, lines)
+                    for attempt, step, stream, lines, size in _STREAM.iter_unpack(body)
+                }
+                yield IndexBlock(at_min, at_max, streams, gaps), check, head + body
+    except FileNotFoundError:
+        return
+
+
+_id_of = lru_cache(maxsize=4096)(ids.from_bytes)
+_bytes_of = lru_cache(maxsize=4096)(ids.to_bytes)

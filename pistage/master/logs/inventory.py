@@ -1,0 +1,21 @@
+"""Compares what two masters have: finds runs whose output differs from their inventories, a page at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from pistage.wire.log_replication import Extent
+
+
+def differing_runs(ours: Sequence[Extent], theirs: Sequence[Extent], page_runs: int) -> tuple[dict[str, int], str]:
+    """The runs that differ, newest first, with the number of their records at the other master.
+
+    Both pages list up to `page_runs` runs, the newest first. The second value is the `before` of the next page, or ""
+    if this was the last.
+    """
+    pages = [{extent.run_id: extent.rank for extent in extents} for extents in (ours, theirs)]
+    # A full page says nothing about runs older than its last one.
+    bound = max((min(page) for page in pages if len(page) == page_runs), default="")
+    known = sorted(pages[0].keys() | pages[1].keys(), reverse=True)
+    found = [run_id for run_id in known if run_id >= bound and len({page.get(run_id, (0, 0)) for page in pages}) > 1]
+    return {run_id: pages[1].get(run_id, (0, 0))[1] for run_id in found}, bound

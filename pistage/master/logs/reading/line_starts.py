@@ -1,0 +1,93 @@
+"""Finds where the current line of a stream begins, by searching its records backwards."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+from pistage.master.logs import index_blocks, run_index
+from pistage.master.logs.index_blocks import BLOCK_RECORDS, block_of
+from pistage.master.logs.reading.files import read_whole
+from pistage.master.logs.run_index import FrameRecord, StreamKey
+from pistage.value import Frozen
+
+
+class LineStart(Frozen, kw_only=False):
+    """A line that begins at the stored byte `place`, and so far extends to the end of the record `last`."""
+
+    place: int
+    last: FrameRecord
+
+    @property
+    def length(self) -> int:
+        """The length of the line so far: 0 right after a newline or a gap."""
+        return self.last.place + self.last.kept - self.place
+
+
+def line_starts_of(directory: Path, keys: Collection[StreamKey], before: int) -> dict[StreamKey, LineStart]:
+    """The current line of each stream, as of record number `before` of the run in `directory`.
+
+    A stream that has no record before that one is left out.
+    """
+    candidates: dict[StreamKey, list[int]] = {key: [] for key in keys}
+    for number, streams in _streams_by_block(directory, before):
+        for key in streams.keys() & candidates.keys():
+            if streams[key]:
+                candidates[key].clear()  # blocks before the last newline are not needed
+            candidates[key].append(number)
+    by_block: dict[int, set[StreamKey]] = {}
+    for key, numbers in candidates.items():
+        for number in numbers:
+            by_block.setdefault(number, set()).add(key)
+    searcher = _BackwardSearch(directory, before)
+    for number in sorted(by_block, reverse=True):
+        if missing := by_block[number] - searcher.line_starts.keys():
+            searcher.search_block(number, missing)
+    for key, record in searcher.last.items():
+        searcher.line_starts.setdefault(key, LineStart(0, record))
+    return searcher.line_starts
+
+
+class _BackwardSearch:
+    """Searches the blocks of an index, the last one first."""
+
+    def __init__(self, directory: Path, before: int) -> None:
+        self._directory, self._before = directory, before
+        self.last: dict[StreamKey, FrameRecord] = {}
+        self.line_starts: dict[StreamKey, LineStart] = {}
+
+    def search_block(self, number: int, missing: set[StreamKey]) -> None:
+        for record in reversed(_records(self._directory, number, self._before)):
+            key = record.key
+            if key not in missing:
+                continue
+            last = self.last.setdefault(key, record)
+            if record.gap is not None:
+                self.line_starts[key] = LineStart(record.place, last)
+            elif record.lines:
+                data = read_whole(self._directory, key, record.place, record.kept)
+                self.line_starts[key] = LineStart(record.place + data.rfind(b"\n") + 1, last)
+            else:
+                continue
+            missing.discard(key)
+            if not missing:
+                return
+
+
+def _streams_by_block(directory: Path, before: int) -> Iterator[tuple[int, dict[StreamKey, int]]]:
+    """The number of each block, with how many newlines it has of each stream."""
+    number = 0
+    for block in index_blocks.each(directory / "blocks"):
+        if (number + 1) * BLOCK_RECORDS > before:
+            break
+        yield number, {key: amount.lines for key, amount in block.streams.items()}
+        number += 1
+    while number * BLOCK_RECORDS < before:
+        block = block_of(_records(directory, number, before))
+        yield number, {key: amount.lines for key, amount in block.streams.items()}
+        number += 1
+
+
+def _records(directory: Path, number: int, before: int) -> list[FrameRecord]:
+    start = number * BLOCK_RECORDS
+    return run_index.read_records(directory / "index", start, min(BLOCK_RECORDS, before - start))

@@ -1,0 +1,172 @@
+"""Splits output into lines. A line belongs to one stream, and is returned once its newline has come."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Collection, Iterator, Mapping
+from typing import Final
+
+from pistage.master.logs.reading.files import OutputFiles
+from pistage.master.logs.reading.line_starts import LineStart
+from pistage.master.logs.reading.walk import OutputPiece
+from pistage.master.logs.run_index import FrameRecord, StreamKey
+from pistage.value import Frozen, Mutable, replace
+
+PART_BYTES: Final = 64 * 1024  # longer lines are sent in parts of this size
+_HELD_BYTES_MAX: Final = 8 * 1024 * 1024  # of unfinished lines; those beyond are read again when they end
+
+Key = tuple[int, StreamKey]  # source and stream
+
+
+class LineSpan(Frozen, kw_only=False):
+    """A line without its newline: `length` bytes of a stream from the stored byte `place` on.
+
+    `record` is that of its last piece. `data` is None if the line must be read from the file. `is_open` means that no
+    newline has ended the line.
+    """
+
+    number: int
+    source: int
+    record: FrameRecord
+    place: int
+    length: int
+    data: bytes | None
+    is_open: bool = False
+
+
+class _OpenLine(Mutable, kw_only=False):
+    """A line whose newline has not come yet. `data` is None if it is too long to keep."""
+
+    place: int
+    length: int
+    data: bytes | None
+    source: int
+    record: FrameRecord  # of its last piece
+
+
+class LineSplitter:
+    """Turns pieces, in order for each stream, into lines. Long lines are not kept in memory, but read again."""
+
+    def __init__(self, number: int) -> None:
+        self._open_lines: dict[Key, _OpenLine] = {}
+        self._held_bytes = 0
+        self.number = number  # of the line whose newline comes next
+
+    def unknown_streams(self, pieces: Collection[OutputPiece]) -> dict[int, set[StreamKey]]:
+        """Streams that these pieces enter in the middle, by source. Call `set_line_starts` for them first."""
+        first: dict[Key, OutputPiece] = {}
+        for piece in pieces:
+            first.setdefault((piece.source, piece.record.key), piece)
+        found: dict[int, set[StreamKey]] = {}
+        for (source, key), piece in first.items():
+            # If the beginning of a piece is skipped, reading starts at that position on purpose.
+            if piece.place > 0 and not piece.skip and (source, key) not in self._open_lines:
+                found.setdefault(source, set()).add(key)
+        return found
+
+    def set_line_starts(self, source: int, line_starts: Mapping[StreamKey, LineStart]) -> None:
+        """Say where the current lines of these streams begin."""
+        for key, line_start in line_starts.items():
+            self._open_lines[source, key] = _OpenLine(
+                line_start.place, line_start.length, None, source, line_start.last
+            )
+
+    def feed(self, piece: OutputPiece, data: bytes) -> Iterator[LineSpan | OutputPiece]:
+        """The lines that end in this piece. For a gap: the line that it interrupts, if any, and the gap itself."""
+        key = (piece.source, piece.record.key)
+        open_line = self._open_lines.get(key)
+        if open_line is None:
+            open_line = self._open_lines[key] = _OpenLine(piece.place, 0, b"", piece.source, piece.record)
+        if piece.missing is not None:
+            if open_line.length:
+                yield self._line(open_line, piece.lines, is_open=True)
+            self._restart(open_line, piece.record.place)
+            yield piece
+            return
+        number, start, record = piece.lines, 0, piece.record
+        open_line.record = record
+        end = data.find(b"\n")
+        if end >= 0 and open_line.length:
+            self._add(open_line, data[:end])
+            yield self._line(open_line, number)
+            number, start = number + 1, end + 1
+            end = data.find(b"\n", start)
+        while end >= 0:
+            yield LineSpan(number, piece.source, record, piece.place + start, end - start, data[start:end])
+            number, start = number + 1, end + 1
+            end = data.find(b"\n", start)
+        if start:
+            self._restart(open_line, piece.place + start)
+        self.number = max(self.number, number)
+        if start < len(data):
+            self._add(open_line, data[start:] if start else data)
+
+    @property
+    def streams(self) -> Collection[Key]:
+        """The streams that have been seen so far."""
+        return self._open_lines.keys()
+
+    def unfinished(self) -> dict[Key, LineSpan]:
+        """The unfinished line of each stream; their numbers are not set."""
+        return {
+            key: self._line(open_line, 0, is_open=True)
+            for key, open_line in self._open_lines.items()
+            if open_line.length
+        }
+
+    def _line(self, open_line: _OpenLine, number: int, *, is_open: bool = False) -> LineSpan:
+        return LineSpan(
+            number, open_line.source, open_line.record, open_line.place, open_line.length, open_line.data, is_open
+        )
+
+    def _restart(self, open_line: _OpenLine, place: int) -> None:
+        self._held_bytes -= len(open_line.data or b"")
+        open_line.place, open_line.length, open_line.data = place, 0, b""
+
+    def _add(self, open_line: _OpenLine, data: bytes) -> None:
+        open_line.length += len(data)
+        if open_line.data is None:
+            return
+        if open_line.length > PART_BYTES or self._held_bytes + len(data) > _HELD_BYTES_MAX:
+            self._held_bytes -= len(open_line.data)
+            open_line.data = None
+        else:
+            self._held_bytes += len(data)
+            open_line.data += data
+
+
+async def parts_of(line: LineSpan, files: OutputFiles, run_id: str) -> AsyncGenerator[tuple[bytes, bool], None]:
+    """The line in parts of at most 64 KiB, each with whether more follows. No UTF-8 character is split."""
+    at = 0
+    while True:
+        size = min(PART_BYTES, line.length - at)
+        if line.data is not None:
+            data = line.data[at : at + size] if size < line.length else line.data
+        else:
+            data = await files.read(run_id, line.record.key, line.place + at, size)
+        is_cut = at + size < line.length
+        if is_cut:
+            data = data[: whole_characters(data)]
+        at += len(data)
+        yield data, is_cut
+        if not is_cut:
+            return
+
+
+def open_lines(found: Mapping[Key, LineSpan], number: int) -> list[LineSpan]:
+    """Order unfinished lines as they are sent, and number them from `number` on, as if their newlines came now."""
+    return [replace(found[key], number=here) for here, key in enumerate(sorted(found, key=_order), number)]
+
+
+def whole_characters(data: bytes) -> int:
+    """The length of the data without an incomplete UTF-8 character at its end."""
+    for back in range(1, min(4, len(data) + 1)):
+        byte = data[-back]
+        if byte & 0xC0 != 0x80:  # the first of a character
+            length = 2 if byte >> 5 == 0b110 else 3 if byte >> 4 == 0b1110 else 4 if byte >> 3 == 0b11110 else 1
+            return len(data) - back if length > back and back < len(data) else len(data)
+    return len(data)
+
+
+def _order(key: Key) -> tuple[int, str, int, int]:
+    source, (attempt_id, step, stream) = key
+    return source, attempt_id, int(step), stream

@@ -1,0 +1,271 @@
+"""Finds the position of a byte, a line, a piece or a time in a selection, without reading the output before it.
+
+First the sums of the index blocks are added up, then the records of one block, and then one frame is read.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from enum import StrEnum
+from pathlib import Path
+
+from pistage.master.logs import index_blocks, run_index
+from pistage.master.logs.index_blocks import BLOCK_RECORDS, IndexBlock, block_of
+from pistage.master.logs.reading.files import read_whole
+from pistage.master.logs.reading.line_starts import LineStart, line_starts_of
+from pistage.master.logs.reading.selection import SOURCE_RECORDS_MAX, StreamSelection
+from pistage.master.logs.run_index import FrameRecord, StreamKey
+from pistage.master.state.timestamps import FOREVER
+from pistage.value import Frozen
+
+
+class OutputUnit(StrEnum):
+    """What offsets and limits count."""
+
+    BYTE = "byte"
+    PIECE = "piece"
+    LINE = "line"
+
+
+class OutputPosition(Frozen, kw_only=False, order=True, not_compared="lines inner"):
+    """A position in the output: before byte `skip` of a record of a source.
+
+    The selection has `lines` newlines before that record, and `inner` newlines in the skipped part of it.
+    """
+
+    source: int = 0
+    record: int = 0
+    skip: int = 0
+    lines: int = 0
+    inner: int = 0
+
+    @property
+    def line(self) -> int:
+        """The number of the line at this position."""
+        return self.lines + self.inner
+
+
+class _BlockSum(Frozen, kw_only=False):
+    """How much of the selection a block holds, and when the first and last of all its records was printed."""
+
+    size: int
+    lines: int
+    at_min: int
+    at_max: int
+
+
+class SelectionLayout:
+    """How the output of a selection is laid out at one moment. It reads files, so use it in a thread.
+
+    `directories` are those of the sources, and `readable` says how many records of each may be shown.
+    """
+
+    def __init__(self, selection: StreamSelection, directories: Sequence[Path], readable: Sequence[int]) -> None:
+        self._selection = selection
+        self._directories = directories
+        #: Bytes of each selected stream, by source.
+        self.sizes: list[Counter[StreamKey]] = [Counter() for _ in directories]
+        self.counts: list[int] = []  # readable records, by source
+        self._sums: list[list[_BlockSum]] = []
+        for source, count in enumerate(readable):
+            self._sums.append([self._sum_up(source, block) for block in self._blocks(source, count)])
+        self._open_lines: dict[tuple[int, StreamKey], LineStart] | None = None
+
+    @property
+    def lines(self) -> int:
+        """How many newlines the selection has."""
+        return sum(part.lines for sums in self._sums for part in sums)
+
+    @property
+    def end(self) -> OutputPosition:
+        """The position after all readable output."""
+        return OutputPosition(len(self.counts) - 1, self.counts[-1], 0, self.lines)
+
+    # --- positions ----------------------------------------------------------------------------------------------
+
+    def find(self, unit: OutputUnit, number: int) -> tuple[OutputPosition, int]:
+        """Where byte, piece or line `number` begins. The second value is 0, or how many bytes or lines must still be
+        printed before it."""
+        if unit is OutputUnit.PIECE:
+            return self._find_record(*divmod(number, SOURCE_RECORDS_MAX)), 0
+        if number == 0:
+            return OutputPosition(), 0
+        there = sum(part.size if unit is OutputUnit.BYTE else part.lines for sums in self._sums for part in sums)
+        return self._find_unit(unit, number, is_timed=False), max(0, number - there)
+
+    def find_from_end(self, unit: OutputUnit, count: int) -> tuple[OutputPosition, int]:
+        """Where the last `count` bytes, pieces or lines of the selected times begin, and the number of the first line
+        among them."""
+        if unit is OutputUnit.PIECE:
+            position = self._find_piece_from_end(count)
+            return position, position.line
+        total = 0
+        for source, sums in enumerate(self._sums):
+            total += sum(self._amount(unit, source, number) for number in range(len(sums)))
+        if unit is OutputUnit.BYTE:
+            position = self._find_unit(unit, total - count, is_timed=True) if count < total else OutputPosition()
+            return position, position.line
+        unfinished = [
+            line_start
+            for line_start in self.open_lines().values()
+            if self._selection.query.includes_time(line_start.last.at)
+        ]
+        if count <= len(unfinished):
+            return self.end, self.lines + len(unfinished) - count
+        position = (
+            self._find_unit(unit, total + len(unfinished) - count, is_timed=True)
+            if count < total + len(unfinished)
+            else OutputPosition()
+        )
+        return position, position.line
+
+    def find_first_in_time(self) -> OutputPosition:
+        """The position of the first record that was printed at one of the selected times."""
+        since = self._selection.query.since
+        lines = 0
+        for source, sums in enumerate(self._sums):
+            for number, part in enumerate(sums):
+                if part.at_max >= since:
+                    for record_number, record in self._records(source, number):
+                        if record.at >= since and not record.is_barrier:
+                            return OutputPosition(source, record_number, 0, lines)
+                        lines += record.lines if self._includes(source, record) else 0
+                else:
+                    lines += part.lines
+        return self.end
+
+    def end_in_time(self, source: int) -> int:
+        """The number of records of a source after which no selected time can come."""
+        until = self._selection.query.until
+        if until == FOREVER:
+            return self.counts[source]
+        number = len(self._sums[source])
+        while number and self._sums[source][number - 1].at_min >= until:
+            number -= 1
+        return min(number * BLOCK_RECORDS, self.counts[source])
+
+    def open_lines(self) -> dict[tuple[int, StreamKey], LineStart]:
+        """The unfinished lines, by source and stream."""
+        if self._open_lines is None:
+            self._open_lines = {}
+            for source, count in enumerate(self.counts):
+                line_starts = line_starts_of(self._directories[source], self.sizes[source], count)
+                self._open_lines |= {
+                    (source, key): line_start for key, line_start in line_starts.items() if line_start.length
+                }
+        return self._open_lines
+
+    # --- below --------------------------------------------------------------------------------------------------
+
+    def _blocks(self, source: int, count: int) -> Iterator[IndexBlock]:
+        """Summaries of all readable records: from the file of blocks, then computed for the records after those."""
+        number = 0
+        for block in index_blocks.each(self._directories[source] / "blocks"):
+            if (number + 1) * BLOCK_RECORDS > count:
+                break
+            yield block
+            number += 1
+        start = number * BLOCK_RECORDS
+        while records := self._read(source, start, min(BLOCK_RECORDS, count - start)):
+            yield block_of(records)
+            start += len(records)
+        self.counts.append(start)
+
+    def _sum_up(self, source: int, block: IndexBlock) -> _BlockSum:
+        size = lines = 0
+        for key, amount in block.streams.items():
+            if self._selection.includes(source, key):
+                size += amount.size
+                lines += amount.lines
+                self.sizes[source][key] += amount.size
+        return _BlockSum(size, lines, block.at_min, block.at_max)
+
+    def _amount(self, unit: OutputUnit, source: int, number: int) -> int:
+        """How many bytes or lines of the selected times a block has."""
+        part, query = self._sums[source][number], self._selection.query
+        if part.at_max < query.since or part.at_min >= query.until:
+            return 0
+        if part.at_min >= query.since and part.at_max < query.until:
+            return part.size if unit is OutputUnit.BYTE else part.lines
+        return sum(
+            _amount_in(unit, record)
+            for _, record in self._records(source, number)
+            if self._includes(source, record) and self._selection.query.includes_time(record.at)
+        )
+
+    def _find_unit(self, unit: OutputUnit, number: int, *, is_timed: bool) -> OutputPosition:
+        """The position of byte or line `number`; with `is_timed` only output of the selected times counts."""
+        left = number if unit is OutputUnit.BYTE else number - 1  # bytes or newlines still to pass
+        lines = 0
+        for source, sums in enumerate(self._sums):
+            for block, part in enumerate(sums):
+                whole = part.size if unit is OutputUnit.BYTE else part.lines
+                amount = self._amount(unit, source, block) if is_timed else whole
+                if left < amount:
+                    return self._find_in_block(unit, source, block, left, lines, is_timed=is_timed)
+                left -= amount
+                lines += part.lines
+        return self.end
+
+    def _find_in_block(
+        self, unit: OutputUnit, source: int, block: int, left: int, lines: int, *, is_timed: bool
+    ) -> OutputPosition:
+        for number, record in self._records(source, block):
+            if not self._includes(source, record):
+                continue
+            amount = _amount_in(unit, record) if not is_timed or self._selection.query.includes_time(record.at) else 0
+            if left < amount:
+                data = read_whole(self._directories[source], record.key, record.place, record.kept)
+                skip = left if unit is OutputUnit.BYTE else _after_newline(data, left)
+                if skip == record.kept:
+                    return OutputPosition(source, number + 1, 0, lines + record.lines)
+                return OutputPosition(source, number, skip, lines, data.count(b"\n", 0, skip))
+            left -= amount
+            lines += record.lines
+        return self.end
+
+    def _find_record(self, source: int, record: int) -> OutputPosition:
+        """The position of a record, also of one that does not exist yet."""
+        if source >= len(self.counts):
+            return self.end
+        lines = sum(part.lines for sums in self._sums[:source] for part in sums)
+        if record >= self.counts[source]:
+            return OutputPosition(source, record, 0, lines + sum(part.lines for part in self._sums[source]))
+        lines += sum(part.lines for part in self._sums[source][: record // BLOCK_RECORDS])
+        for number, one in self._records(source, record // BLOCK_RECORDS):
+            if number < record and self._includes(source, one):
+                lines += one.lines
+        return OutputPosition(source, record, 0, lines)
+
+    def _find_piece_from_end(self, count: int) -> OutputPosition:
+        for source in reversed(range(len(self.counts))):
+            for block in reversed(range(len(self._sums[source]))):
+                for number, record in reversed(self._records(source, block)):
+                    if self._includes(source, record) and self._selection.query.includes_time(record.at):
+                        count -= 1
+                        if not count:
+                            return self._find_record(source, number)
+        return OutputPosition()
+
+    def _includes(self, source: int, record: FrameRecord) -> bool:
+        return not record.is_barrier and self._selection.includes(source, record.key)
+
+    def _records(self, source: int, block: int) -> list[tuple[int, FrameRecord]]:
+        start = block * BLOCK_RECORDS
+        return list(enumerate(self._read(source, start, min(BLOCK_RECORDS, self.counts[source] - start)), start))
+
+    def _read(self, source: int, start: int, count: int) -> list[FrameRecord]:
+        return run_index.read_records(self._directories[source] / "index", start, count) if count > 0 else []
+
+
+def _amount_in(unit: OutputUnit, record: FrameRecord) -> int:
+    return record.kept if unit is OutputUnit.BYTE else record.lines
+
+
+def _after_newline(data: bytes, number: int) -> int:
+    """The position after newline `number` of the data, counted from 0."""
+    at = 0
+    for _ in range(number + 1):
+        at = data.index(b"\n", at) + 1
+    return at

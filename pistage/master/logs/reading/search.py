@@ -1,0 +1,435 @@
+"""Finds the lines that match a pattern, searching chunks of the streams in parallel.
+
+A chunk holds consecutive pieces of one stream. A thread reads and searches it without holding the interpreter lock;
+only lines that cross the border between two chunks are put together here. A line of more than 1 MiB is searched in
+parts of that size that overlap by 64 KiB, so a match that is longer than the overlap, and crosses the end of a part,
+is missed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from array import array
+from bisect import bisect_right
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import aclosing, asynccontextmanager
+from functools import partial
+from pathlib import Path
+from typing import Final, TypeVar
+
+from pistage.core import limits
+from pistage.errors import Code, PistageError
+from pistage.master.logs.reading.files import OutputFiles, read_whole
+from pistage.master.logs.reading.line_starts import line_starts_of
+from pistage.master.logs.reading.lines import PART_BYTES, Key, LineSpan
+from pistage.master.logs.reading.locate import OutputPosition
+from pistage.master.logs.reading.pattern import LinePattern
+from pistage.master.logs.reading.selection import StreamSelection
+from pistage.master.logs.reading.walk import OutputPiece, PieceBatch
+from pistage.master.logs.run_index import FrameRecord, StreamKey
+from pistage.value import Frozen, Mutable, field
+
+_CHUNK_BYTES: Final = 2 * 1024 * 1024
+_AT_ONCE_BYTES: Final = 4 * _CHUNK_BYTES
+_TASKS_AHEAD: Final = 2  # one is searched while the results of the one before it are sent
+_FOUND_AT_ONCE: Final = 1 << 16  # matching lines of one task; if there are more, it is split
+_WHOLE_BYTES_MAX: Final = 1024 * 1024  # of a line that is searched at once
+_SHARED_BYTES: Final = 64 * 1024  # the overlap of the parts of a longer line
+_HELD_BYTES_MAX: Final = 16 * 1024 * 1024  # of unfinished lines, of all streams together
+T = TypeVar("T")
+
+
+class SearchPool:
+    """The threads that search, about one for each core, and a limit on concurrent searches."""
+
+    def __init__(self) -> None:
+        self._threads = ThreadPoolExecutor(max(2, min(4, os.cpu_count() or 2)), "searchers")
+        self._slots = asyncio.Semaphore(limits.SEARCHES_MAX)
+
+    @asynccontextmanager
+    async def slot(self) -> AsyncIterator[None]:
+        """Hold a slot in the block, to search a few megabytes and no more, so that all searches make progress.
+
+        Send nothing to a reader meanwhile: the others would wait for it. PistageError `unavailable` if no slot gets
+        free in time.
+        """
+        try:
+            async with asyncio.timeout(limits.SEARCH_WAIT_S):
+                await self._slots.acquire()
+        except TimeoutError:
+            raise PistageError(
+                Code.UNAVAILABLE, "too many log searches are running on this master", hint="try again"
+            ) from None
+        try:
+            yield
+        finally:
+            self._slots.release()
+
+    def start(self, work: Callable[[], T]) -> asyncio.Future[T]:
+        """Run `work` as soon as a thread is free."""
+        return asyncio.get_running_loop().run_in_executor(self._threads, work)
+
+
+class _Chunk(Frozen, kw_only=False):
+    """Consecutive pieces of one stream."""
+
+    directory: Path
+    pieces: Sequence[OutputPiece]
+
+    @property
+    def place(self) -> int:
+        return self.pieces[0].place
+
+    @property
+    def size(self) -> int:
+        return self.pieces[-1].place + self.pieces[-1].kept - self.place
+
+    def search(self, pattern: LinePattern, count_max: int, start: int = 0) -> _ChunkMatches:
+        """Search the chunk, from byte `start` on, which must follow a newline."""
+        data = read_whole(self.directory, self.pieces[0].record.key, self.place, self.size)
+        first, last = data.find(b"\n"), data.rfind(b"\n")
+        if first < 0:
+            return _ChunkMatches(None, data if len(data) <= _WHOLE_BYTES_MAX else None)
+        spans, searched = pattern.lines_in(data, max(start, first + 1), last + 1, count_max)
+        newlines = self._newlines(data, [first, *(end for _, end in spans)])
+        found = _ChunkMatches(
+            next(newlines),
+            data[:first] if first <= _WHOLE_BYTES_MAX else None,
+            data[last + 1 :] if len(data) - last <= _WHOLE_BYTES_MAX else None,
+            self.place + last + 1,
+            more=searched if searched <= last else None,
+        )
+        for (begin, end), newline in zip(spans, newlines, strict=True):
+            text = data[begin:end] if end - begin <= PART_BYTES else None
+            found.lines.append((newline, newline.line(self.place + begin, end - begin, text)))
+        return found
+
+    def _newlines(self, data: bytes, places: Sequence[int]) -> Iterator[_Newline]:
+        """The newlines at these positions, which must be in ascending order."""
+        starts = array("Q", (piece.place - self.place for piece in self.pieces))
+        here, at, count = -1, 0, 0
+        for place in places:
+            number = bisect_right(starts, place) - 1
+            if number != here:
+                here, at, count = number, starts[number], 0
+            count += data.count(b"\n", at, place)
+            at = place
+            yield _Newline(self.pieces[here], count, self.place + place)
+
+
+class _Newline(Frozen, kw_only=False):
+    """Newline number `count` of a piece, counted from 0, at the stored byte `place` of its stream."""
+
+    piece: OutputPiece
+    count: int
+    place: int
+
+    @property
+    def order(self) -> tuple[int, int]:
+        """Sorts the newlines of a source as they came."""
+        return self.piece.number, self.count
+
+    def line(self, place: int, length: int, data: bytes | None) -> LineSpan:
+        """The line that this newline ends."""
+        return LineSpan(self.piece.lines + self.count, self.piece.source, self.piece.record, place, length, data)
+
+
+class _ChunkMatches(Mutable, kw_only=False):
+    """The result of searching a chunk: its first newline, and the matching lines behind that one.
+
+    The bytes `before` the first and `after` the last newline belong to lines that cross the border of the chunk; they
+    are None if there are too many. From byte `more` on the chunk has not been searched yet; None if it has been.
+    """
+
+    first: _Newline | None
+    before: bytes | None
+    after: bytes | None = None
+    after_place: int = 0
+    lines: list[tuple[_Newline, LineSpan]] = field(default_factory=list)
+    more: int | None = None
+
+
+class _OpenLine(Mutable, kw_only=False):
+    """A line whose newline has not come yet. `held` is None if it is too long to keep; then it is read again."""
+
+    place: int
+    record: FrameRecord
+    length: int = 0
+    held: list[bytes] | None = field(default_factory=list)
+    held_bytes: int = 0
+    searched: int = 0  # bytes of a long line that were searched already
+    is_match: bool = False
+
+
+_OrderedLine = tuple[tuple[int, int], LineSpan]
+
+
+class LineSearch:
+    """Searches the output of a selection from `start` on.
+
+    Pass the batches of a RecordWalk to `found`. Then check the lines that are still unfinished with `matches`.
+    """
+
+    def __init__(
+        self,
+        pattern: LinePattern,
+        searchers: SearchPool,
+        files: OutputFiles,
+        selection: StreamSelection,
+        start: OutputPosition,
+    ) -> None:
+        self._pattern, self._searchers, self._files, self._selection = pattern, searchers, files, selection
+        self._start = start
+        self._open_lines: dict[Key, _OpenLine] = {}
+        self._held_bytes = 0
+        self._part_bytes = _AT_ONCE_BYTES
+        self.number = start.line  # of the line whose newline comes next
+
+    @property
+    def streams(self) -> Collection[Key]:
+        """The streams that have been seen so far."""
+        return self._open_lines.keys()
+
+    def unfinished(self) -> dict[Key, LineSpan]:
+        """The unfinished line of each stream, whether it matches or not; their numbers are not set."""
+        return {
+            (source, key): LineSpan(0, source, open_line.record, open_line.place, open_line.length, None, is_open=True)
+            for (source, key), open_line in self._open_lines.items()
+            if open_line.length
+        }
+
+    async def matches(self, line: LineSpan) -> bool:
+        """Whether a line matches."""
+        if line.data is not None and line.length <= PART_BYTES:
+            return self._pattern.matches(line.data)
+        return await self._is_match(line.source, _OpenLine(line.place, line.record, line.length, None))
+
+    async def found(self, batches: AsyncIterator[PieceBatch]) -> AsyncGenerator[list[LineSpan | OutputPiece], None]:
+        """The matching lines, in the order of their newlines, some at a time."""
+        async for batch in batches:
+            async with aclosing(self._found_in(batch)) as found:
+                async for lines in found:
+                    yield [line for _, line in sorted(lines, key=lambda ordered: ordered[0])]
+            last = batch[-1]
+            self.number = last.lines + last.record.lines - (self._start.inner if last.skip else 0)
+
+    # --- batches ------------------------------------------------------------------------------------------------
+
+    async def _found_in(self, batch: PieceBatch) -> AsyncGenerator[list[_OrderedLine], None]:
+        await self._find_line_starts(batch)
+        ahead: deque[_SearchTask] = deque()
+        start = 0
+        try:
+            while start < len(batch) or ahead:
+                async with self._searchers.slot():
+                    while start < len(batch) and len(ahead) < _TASKS_AHEAD:
+                        end = _end_of(batch, start, self._part_bytes)
+                        ahead.append(self._start_task(batch[start:end]))
+                        start = end
+                    is_whole = await ahead[0].is_whole()
+                if is_whole:
+                    yield await self._collect(ahead[0])
+                    self._part_bytes = min(_AT_ONCE_BYTES, 2 * self._part_bytes)
+                else:
+                    self._part_bytes = max(_AT_ONCE_BYTES // 64, self._part_bytes // 4)
+                    async with aclosing(self._search_halves(ahead[0].pieces)) as found:
+                        async for lines in found:
+                            yield lines
+                ahead.popleft()
+        finally:
+            for task in ahead:
+                task.cancel()
+
+    async def _search_halves(self, pieces: PieceBatch) -> AsyncGenerator[list[_OrderedLine], None]:
+        """Search pieces with too many matches for one task: half of them at a time, or one piece bit by bit."""
+        if len(pieces) == 1:
+            task = self._start_task(pieces)
+            more = None if await task.is_whole() else await task.more()
+            yield await self._collect(task)
+            while more is not None:
+                chunk, at = more
+                rest = await self._searchers.start(partial(chunk.search, self._pattern, _FOUND_AT_ONCE, at))
+                yield [(newline.order, line) for newline, line in rest.lines]
+                more = None if rest.more is None else (chunk, rest.more)
+            return
+        middle = len(pieces) // 2
+        for half in (pieces[:middle], pieces[middle:]):
+            task = self._start_task(half)
+            if await task.is_whole():
+                yield await self._collect(task)
+                continue
+            async with aclosing(self._search_halves(half)) as found:
+                async for lines in found:
+                    yield lines
+
+    def _start_task(self, pieces: PieceBatch) -> _SearchTask:
+        task = _SearchTask(pieces, self._files.of(self._selection.sources[pieces[0].source]))
+        count_max = max(16, _FOUND_AT_ONCE // max(1, len(task.steps)))
+        task.start(lambda chunk: self._searchers.start(partial(chunk.search, self._pattern, count_max)))
+        return task
+
+    async def _collect(self, task: _SearchTask) -> list[_OrderedLine]:
+        """The matching lines that end in this task, in no particular order."""
+        matches: list[_OrderedLine] = []
+        for step, found in task.steps:
+            if found is None:
+                assert isinstance(step, OutputPiece), "only gaps are not searched"
+                matches += await self._end_at_gap(step)
+            else:
+                assert isinstance(step, _Chunk)
+                matches += await self._join_lines(step, await found)
+        return matches
+
+    # --- lines that cross chunks --------------------------------------------------------------------------------
+
+    async def _find_line_starts(self, batch: PieceBatch) -> None:
+        """For streams that are in the middle of a line when reading begins, find where that line begins."""
+        first: dict[Key, OutputPiece] = {}
+        for piece in batch:
+            first.setdefault((piece.source, piece.record.key), piece)
+        unknown = {key: piece for key, piece in first.items() if key not in self._open_lines}
+        keys = [key for (_, key), piece in unknown.items() if piece.place and not piece.skip]
+        source = batch[0].source
+        directory = self._files.of(self._selection.sources[source])
+        line_starts = await self._files.do(lambda: line_starts_of(directory, keys, self._start.record)) if keys else {}
+        for key, piece in unknown.items():
+            line_start = line_starts.get(key[1])
+            if line_start is None:
+                self._open_lines[key] = _OpenLine(piece.place, piece.record)
+            else:
+                self._open_lines[key] = _OpenLine(line_start.place, line_start.last, line_start.length, None)
+
+    async def _join_lines(self, chunk: _Chunk, found: _ChunkMatches) -> list[_OrderedLine]:
+        source, key = chunk.pieces[0].source, chunk.pieces[0].record.key
+        open_line = self._open_lines[source, key]
+        if found.first is None:
+            self._extend(open_line, chunk.pieces[-1].record, chunk.size, found.before)
+            await self._search_ahead(source, open_line, _WHOLE_BYTES_MAX)
+            return []
+        newline = found.first
+        self._extend(open_line, newline.piece.record, newline.place - chunk.place, found.before)
+        matches = [(line_newline.order, line) for line_newline, line in found.lines]
+        if await self._is_match(source, open_line):
+            data = b"".join(open_line.held) if open_line.held is not None and open_line.length <= PART_BYTES else None
+            matches.append((newline.order, newline.line(open_line.place, open_line.length, data)))
+        self._held_bytes -= open_line.held_bytes
+        self._open_lines[source, key] = fresh = _OpenLine(found.after_place, chunk.pieces[-1].record)
+        if (length := chunk.place + chunk.size - found.after_place) > 0:
+            self._extend(fresh, chunk.pieces[-1].record, length, found.after)
+            await self._search_ahead(source, fresh, _WHOLE_BYTES_MAX)
+        return matches
+
+    async def _end_at_gap(self, gap: OutputPiece) -> list[_OrderedLine]:
+        open_line = self._open_lines[gap.source, gap.record.key]
+        self._held_bytes -= open_line.held_bytes
+        self._open_lines[gap.source, gap.record.key] = _OpenLine(gap.record.place, gap.record)
+        if not open_line.length or not await self._is_match(gap.source, open_line):
+            return []
+        line = LineSpan(gap.lines, gap.source, open_line.record, open_line.place, open_line.length, None, is_open=True)
+        return [((gap.number, -1), line)]
+
+    def _extend(self, open_line: _OpenLine, record: FrameRecord, size: int, data: bytes | None) -> None:
+        open_line.record = record
+        open_line.length += size
+        if open_line.held is None:
+            return
+        if data is None or open_line.length > _WHOLE_BYTES_MAX or self._held_bytes + size > _HELD_BYTES_MAX:
+            self._held_bytes -= open_line.held_bytes
+            open_line.held, open_line.held_bytes = None, 0
+        else:
+            self._held_bytes += size
+            open_line.held_bytes += size
+            open_line.held.append(data)
+
+    async def _is_match(self, source: int, open_line: _OpenLine) -> bool:
+        """Whether a line that has ended matches."""
+        if open_line.length <= _WHOLE_BYTES_MAX:
+            if open_line.held is not None and open_line.length <= PART_BYTES:
+                return self._pattern.matches(b"".join(open_line.held))
+            return await self._searchers.start(partial(self._matches_whole, source, open_line))
+        await self._search_ahead(source, open_line, _WHOLE_BYTES_MAX)
+        if not open_line.is_match:
+            task = partial(self._matches_part, source, open_line, open_line.length, is_last=True)
+            open_line.is_match = await self._searchers.start(task)
+        return open_line.is_match
+
+    async def _search_ahead(self, source: int, open_line: _OpenLine, size: int) -> None:
+        """Search a long line in parts until less than `size` bytes are left of it."""
+        while open_line.length - open_line.searched > size and not open_line.is_match:
+            end = open_line.searched + size
+            task = partial(self._matches_part, source, open_line, end, is_last=False)
+            open_line.is_match = await self._searchers.start(task)
+            open_line.searched = end
+
+    def _matches_whole(self, source: int, open_line: _OpenLine) -> bool:
+        held = open_line.held
+        return self._pattern.matches(
+            b"".join(held) if held is not None else self._read(source, open_line, 0, open_line.length)
+        )
+
+    def _matches_part(self, source: int, open_line: _OpenLine, end: int, *, is_last: bool) -> bool:
+        start = max(0, open_line.searched - _SHARED_BYTES)
+        data = self._read(source, open_line, start, end)
+        return self._pattern.matches_part(data, is_first=start == 0, is_last=is_last)
+
+    def _read(self, source: int, open_line: _OpenLine, start: int, end: int) -> bytes:
+        directory = self._files.of(self._selection.sources[source])
+        return read_whole(directory, open_line.record.key, open_line.place + start, end - start)
+
+
+class _SearchTask:
+    """The search of a few pieces: the chunks that they form, and the gaps between these, in order for each stream."""
+
+    def __init__(self, pieces: PieceBatch, directory: Path) -> None:
+        self.pieces = pieces
+        self.steps: list[tuple[_Chunk | OutputPiece, asyncio.Future[_ChunkMatches] | None]] = []
+        self._directory = directory
+        by_stream: dict[StreamKey, list[OutputPiece]] = {}
+        for piece in pieces:
+            neighbours = by_stream.setdefault(piece.record.key, [])
+            size = piece.place - neighbours[0].place if neighbours else 0
+            if piece.missing is not None or size + piece.kept > _CHUNK_BYTES:
+                self._add(neighbours)
+                neighbours = by_stream[piece.record.key] = []
+            if piece.missing is not None:
+                self.steps.append((piece, None))
+            elif piece.kept:
+                neighbours.append(piece)
+        for neighbours in by_stream.values():
+            self._add(neighbours)
+
+    def _add(self, pieces: list[OutputPiece]) -> None:
+        if pieces:
+            self.steps.append((_Chunk(self._directory, pieces), None))
+
+    def start(self, search: Callable[[_Chunk], asyncio.Future[_ChunkMatches]]) -> None:
+        """Start to search all chunks."""
+        self.steps = [(step, search(step) if isinstance(step, _Chunk) else None) for step, _ in self.steps]
+
+    async def is_whole(self) -> bool:
+        """Wait for the results; False if a chunk has more matches than were asked for."""
+        return all([(await found).more is None for _, found in self.steps if found is not None])
+
+    async def more(self) -> tuple[_Chunk, int]:
+        """For a task with a single chunk that has more matches: the chunk, and the byte to go on from."""
+        ((chunk, found),) = self.steps
+        assert isinstance(chunk, _Chunk) and found is not None, "it has more"
+        more = (await found).more
+        assert more is not None, "it has more"
+        return chunk, more
+
+    def cancel(self) -> None:
+        """Cancel the searches that have not begun."""
+        for _, found in self.steps:
+            if found is not None:
+                found.cancel()
+
+
+def _end_of(batch: PieceBatch, start: int, bytes_max: int) -> int:
+    end, size = start, 0
+    while end < len(batch) and (size := size + batch[end].kept) <= bytes_max:
+        end += 1
+    return max(end, start + 1)

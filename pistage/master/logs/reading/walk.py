@@ -1,0 +1,278 @@
+"""Walks through the pieces of a selection from a position on, and changes their order, size and number as asked."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import aclosing
+from functools import partial
+from itertools import count, takewhile
+from pathlib import Path
+from typing import Protocol
+
+from pistage.master.logs.reading.files import OutputFiles, read_whole
+from pistage.master.logs.reading.gaps import MissingOutput, missing_of
+from pistage.master.logs.reading.locate import OutputPosition, OutputUnit
+from pistage.master.logs.reading.selection import SOURCE_RECORDS_MAX, StreamSelection
+from pistage.master.logs.run_index import FrameRecord, StreamKey
+from pistage.value import Frozen, Mutable, replace
+
+_RECORDS_AT_ONCE = 512
+_SORTED_AT_ONCE = 1 << 16  # records that are held while they are sorted: some 30 MB
+
+
+class OutputPiece(Frozen, kw_only=False):
+    """A piece of output: `kept` bytes of a record from byte `skip` on. If `missing` is set, it is a gap.
+
+    `lines` newlines of the selection come before it.
+    """
+
+    source: int
+    number: int  # of the record in its source
+    record: FrameRecord
+    lines: int
+    skip: int = 0
+    kept: int = 0
+    missing: MissingOutput | None = None
+
+    @property
+    def id(self) -> int:
+        """The number of the piece in the selection, over all sources."""
+        return self.source * SOURCE_RECORDS_MAX + self.number
+
+    @property
+    def place(self) -> int:
+        """Where the piece begins among the stored bytes of its stream."""
+        return self.record.place + self.skip
+
+
+class LiveRuns(Protocol):
+    """What the API knows about runs while their output is read."""
+
+    def news(self, run_id: str) -> asyncio.Event:
+        """An event that is set when the run has more output, or ends. Get it before you check for output."""
+
+    async def readable(self, run_id: str) -> int:
+        """How many records of the run may be shown now."""
+
+    async def is_over(self, run_id: str, news: asyncio.Event) -> bool:
+        """Whether the run had ended at some time after `news` was returned, so that no more output can come."""
+
+    async def update_attempts(self, selection: StreamSelection) -> None:
+        """Pass all attempts that exist by now to the selection."""
+
+    async def update_sources(self, selection: StreamSelection) -> None:
+        """Add the runs whose tasks the selection's run has reused by now."""
+
+    async def wait(self, news: asyncio.Event) -> None:
+        """Wait for the event, sending signs of life to the reader."""
+
+    async def dropped(self, selection: StreamSelection, source: int) -> Sequence[tuple[FrameRecord, MissingOutput]]:
+        """For an earlier run whose tasks were kept: gaps for the output that retention has dropped."""
+
+    async def lost(self, selection: StreamSelection, source: int) -> Sequence[tuple[FrameRecord, MissingOutput]]:
+        """For a run that has ended: gaps for output that was printed, but is neither stored nor recorded as missing."""
+
+
+PieceBatch = list[OutputPiece]
+
+
+class RecordWalk(Mutable, kw_only=False):
+    """Walks through the records of a selection.
+
+    `ends` says how many records of each source there are; it does not limit the run itself if that is followed.
+    """
+
+    files: OutputFiles
+    selection: StreamSelection
+    live: LiveRuns
+    ends: Sequence[int]
+    is_followed: bool = False
+    has_all_times: bool = False  # do not filter by time
+
+    async def batches(self, start: OutputPosition) -> AsyncGenerator[PieceBatch, None]:
+        """The pieces from that position on; with `is_followed` until the run is over."""
+        lines = start.lines
+        for source in takewhile(lambda one: one < len(self.selection.sources), count(start.source)):
+            at, skipped = (start.record, start) if source == start.source else (0, OutputPosition())
+            dropped = _gap_pieces(source, 0, await self.live.dropped(self.selection, source), lines)
+            if dropped := [piece for piece in dropped if piece.number >= at]:
+                yield dropped
+            async with aclosing(self._records(source, at)) as pages:
+                async for number, records in pages:
+                    await self._update_attempts(source, records)
+                    batch, lines = self._select(source, number, records, lines, skipped)
+                    skipped = OutputPosition()
+                    if batch:
+                        yield batch
+            if self.is_followed and self.selection.is_growing(source):
+                await self.live.update_sources(self.selection)
+            lost = await self.live.lost(self.selection, source)
+            lost_pieces = _gap_pieces(source, SOURCE_RECORDS_MAX // 2, lost, lines)
+            if lost_pieces := [piece for piece in lost_pieces if piece.number >= at]:
+                yield lost_pieces
+
+    async def _update_attempts(self, source: int, records: Sequence[FrameRecord]) -> None:
+        known = self.selection.attempts
+        is_own = self.selection.sources[source] == self.selection.run_id
+        if is_own and any(record.attempt_id not in known and not record.is_barrier for record in records):
+            await self.live.update_attempts(self.selection)
+
+    async def _records(self, source: int, at: int) -> AsyncGenerator[tuple[int, list[FrameRecord]], None]:
+        run_id = self.selection.sources[source]
+        if not self.is_followed or not self.selection.is_growing(source):
+            end = self.ends[source] if source < len(self.ends) else await self.live.readable(run_id)
+            while records := await self.files.records(run_id, at, min(_RECORDS_AT_ONCE, end - at)):
+                yield at, records
+                at += len(records)
+            return
+        is_over = False
+        while True:
+            news = self.live.news(run_id)
+            left = await self.live.readable(run_id) - at
+            if records := await self.files.records(run_id, at, min(_RECORDS_AT_ONCE, left)):
+                yield at, records
+                at += len(records)
+            elif is_over:
+                return
+            else:  # once the run is over, look once more for output that came before its end
+                is_over = await self.live.is_over(run_id, news)
+                if not is_over:
+                    await self.live.wait(news)
+
+    def _select(
+        self, source: int, number: int, records: Sequence[FrameRecord], lines: int, skipped: OutputPosition
+    ) -> tuple[PieceBatch, int]:
+        """The selected pieces among these records, and the number of newlines before the record that follows them."""
+        batch: PieceBatch = []
+        query = self.selection.query
+        is_timed = query.is_timed and not self.has_all_times
+        skip, inner = skipped.skip, skipped.inner
+        for here, record in enumerate(records, number):
+            if not record.is_barrier and self.selection.includes(source, record.key):
+                if not is_timed or query.includes_time(record.at):
+                    kept = max(0, record.kept - skip)
+                    batch.append(OutputPiece(source, here, record, lines + inner, skip, kept, missing_of(record)))
+                lines += record.lines
+            skip = inner = 0
+        return batch, lines
+
+
+def _gap_pieces(source: int, number: int, gaps: Sequence[tuple[FrameRecord, MissingOutput]], lines: int) -> PieceBatch:
+    return [
+        OutputPiece(source, here, record, lines, missing=missing) for here, (record, missing) in enumerate(gaps, number)
+    ]
+
+
+async def sorted_by_time(batches: AsyncIterator[PieceBatch]) -> AsyncGenerator[PieceBatch, None]:
+    """Sort the pieces by time, keeping the order within each stream.
+
+    A piece that arrived more than 65,536 pieces late stays late.
+    """
+    latest: dict[StreamKey, int] = {}
+    held: list[tuple[int, int, OutputPiece]] = []
+    async for batch in batches:
+        ready: PieceBatch = []
+        for piece in batch:
+            # A clock may have been set back: a piece is never sorted before an earlier one of the same stream.
+            at = latest[piece.record.key] = max(piece.record.at, latest.get(piece.record.key, 0))
+            entry = (at, piece.id, piece)
+            if len(held) < _SORTED_AT_ONCE:
+                heapq.heappush(held, entry)
+            else:
+                ready.append(heapq.heappushpop(held, entry)[2])
+        if ready:
+            yield ready
+    while held:
+        yield [heapq.heappop(held)[2] for _ in range(min(len(held), _RECORDS_AT_ONCE))]
+
+
+async def limited(
+    batches: AsyncIterator[PieceBatch], unit: OutputUnit, skip_bytes: int, limit: int
+) -> AsyncGenerator[PieceBatch, None]:
+    """Skip the first `skip_bytes` bytes, and stop after `limit` bytes or pieces."""
+    async for batch in batches:
+        kept: PieceBatch = []
+        for piece in batch:
+            if limit <= 0:
+                break
+            if skip_bytes and unit is OutputUnit.BYTE:
+                passed = min(skip_bytes, piece.kept)
+                skip_bytes -= passed
+                piece = replace(piece, skip=piece.skip + passed, kept=piece.kept - passed)  # noqa: PLW2901
+                if not piece.kept:
+                    continue
+            if unit is OutputUnit.PIECE:
+                limit -= 1
+            elif unit is OutputUnit.BYTE:
+                if piece.kept > limit:
+                    piece = replace(piece, kept=limit)  # noqa: PLW2901
+                limit -= piece.kept
+            kept.append(piece)
+        if kept:
+            yield kept
+        if limit <= 0:
+            return
+
+
+async def split_large(batches: AsyncIterator[PieceBatch], bytes_max: int) -> AsyncGenerator[PieceBatch, None]:
+    """Split pieces of more than `bytes_max` bytes. `lines` is correct only in the first part of each."""
+    async for batch in batches:
+        yield [
+            replace(piece, skip=piece.skip + at, kept=min(bytes_max, piece.kept - at))
+            for piece in batch
+            for at in range(0, max(1, piece.kept), bytes_max)
+        ]
+
+
+async def with_data(
+    files: OutputFiles, selection: StreamSelection, batches: AsyncIterator[PieceBatch], bytes_max: int
+) -> AsyncGenerator[list[tuple[OutputPiece, bytes]], None]:
+    """Read the bytes of the pieces: at most `bytes_max` at a time, but at least one piece."""
+    async for batch in batches:
+        start = 0
+        while start < len(batch):
+            end = _end_of(batch, start, bytes_max)
+            directory, some = files.of(selection.sources[batch[start].source]), batch[start:end]
+            # Yielded without a name: a slow reader must not keep the data in memory while this generator is suspended.
+            yield list(zip(some, await files.do(partial(read_pieces, directory, some)), strict=True))
+            start = end
+
+
+def _end_of(batch: PieceBatch, start: int, bytes_max: int) -> int:
+    end, size = start, 0
+    while end < len(batch) and batch[end].source == batch[start].source:
+        size += batch[end].kept
+        if size > bytes_max and end > start:
+            break
+        end += 1
+    return end
+
+
+def read_pieces(directory: Path, pieces: PieceBatch) -> list[bytes]:
+    """The bytes of each piece. Pieces that continue each other in a stream are read at once."""
+    data = [b""] * len(pieces)
+    by_stream: dict[StreamKey, list[int]] = {}
+    for number, piece in enumerate(pieces):
+        if not piece.kept:
+            continue
+        contiguous = by_stream.setdefault(piece.record.key, [])
+        if contiguous and pieces[contiguous[-1]].place + pieces[contiguous[-1]].kept != piece.place:
+            _read_contiguous(directory, pieces, contiguous, data)
+            contiguous.clear()
+        contiguous.append(number)
+    for contiguous in by_stream.values():
+        _read_contiguous(directory, pieces, contiguous, data)
+    return data
+
+
+def _read_contiguous(directory: Path, pieces: PieceBatch, contiguous: Sequence[int], data: list[bytes]) -> None:
+    first, last = pieces[contiguous[0]], pieces[contiguous[-1]]
+    whole = read_whole(directory, first.record.key, first.place, last.place + last.kept - first.place)
+    if len(contiguous) == 1:
+        data[contiguous[0]] = whole
+        return
+    for number in contiguous:
+        start = pieces[number].place - first.place
+        data[number] = whole[start : start + pieces[number].kept]

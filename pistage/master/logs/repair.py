@@ -1,0 +1,106 @@
+"""Repairs damaged output: fetches an attempt's files from another master that has the same index."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Protocol
+
+from pistage import raft
+from pistage.errors import Code, PistageError
+from pistage.master.logs import run_index
+from pistage.master.logs.compacted_file import unseal
+from pistage.master.logs.follower_feed import ReplicationTransport
+from pistage.master.logs.run_index import RECORD_BYTES
+from pistage.wire.log_replication import Fetch, Fetched
+
+_FETCH_S = 15.0
+
+
+class RepairGroup(Protocol):
+    """What a repair needs to know of the masters' group; a Replica provides it."""
+
+    @property
+    def node_id(self) -> str: ...
+    @property
+    def term(self) -> int: ...
+    @property
+    def leader(self) -> str | None: ...
+    @property
+    def membership(self) -> raft.Membership: ...
+
+
+class OutputRepair:
+    """Fetches output from other masters, to compare and replace what is damaged below `directory`."""
+
+    def __init__(self, group: RepairGroup, transport: ReplicationTransport, directory: Path) -> None:
+        self._group, self._transport, self._directory = group, transport, directory
+
+    @property
+    def sources(self) -> Sequence[str]:
+        """The masters to ask, in order; none while there is no leader."""
+        group = self._group
+        if group.leader is None:
+            return ()
+        # The leader first, as it has the most.
+        return sorted(set(group.membership.members) - {group.node_id}, key=lambda node_id: node_id != group.leader)
+
+    async def fetch(self, node_id: str, run_id: str, attempt_id: str, into: Path) -> None:
+        """Create the directory `into` with the plain files of an attempt as that master has them.
+
+        PistageError if that master does not answer, has another index than this one, or lacks some of the output.
+        """
+        try:
+            await self._fetch(node_id, run_id, attempt_id, into)
+        except OSError as error:  # not fatal here: if the disk has failed, the next write finds out
+            raise PistageError(Code.UNAVAILABLE, f"the fetched output could not be written: {error.strerror}") from None
+
+    async def _fetch(self, node_id: str, run_id: str, attempt_id: str, into: Path) -> None:
+        index = self._directory / run_id / "index"
+        await asyncio.to_thread(_create_empty, into)
+        start, end = await asyncio.to_thread(_range_of, index, attempt_id)
+        while start < end:
+            before = run_index.read_raw(index, start - 1, 1) if start else b""
+            # The master that answers promises this term, which is that of the leader: it refuses only older leaders.
+            question = Fetch(self._group.term, run_id, start, before)
+            answer = await self._transport.ask(node_id, question, _FETCH_S)
+            assert isinstance(answer, Fetched)
+            start += await asyncio.to_thread(_write_attempt, answer, index, start, attempt_id, into)
+            if stub := dict(answer.stubs).get(attempt_id):
+                return await asyncio.to_thread(_write_archived, stub, into)
+
+
+def _create_empty(directory: Path) -> None:
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir()
+
+
+def _range_of(index: Path, attempt_id: str) -> tuple[int, int]:
+    """The number of the attempt's first record, and of the one behind its last."""
+    numbers = [number for number, record in enumerate(run_index.all_records(index)) if record.attempt_id == attempt_id]
+    return (numbers[0], numbers[-1] + 1) if numbers else (0, 0)
+
+
+def _write_attempt(answer: Fetched, index: Path, start: int, attempt_id: str, into: Path) -> int:
+    """Append the attempt's part of an answer to its files; returns how many records the answer had."""
+    count = len(answer.records) // RECORD_BYTES
+    if not answer.fit.is_taken or not count or run_index.read_raw(index, start, count) != answer.records:
+        raise PistageError(Code.UNAVAILABLE, f"its index differs from record {start} on")
+    data, at, stubs = memoryview(answer.data), 0, dict(answer.stubs)
+    here = [record for record in run_index.unpack(answer.records) if record.attempt_id not in stubs]
+    for (of_attempt, step, stream), _, length in run_index.spans(here):
+        if of_attempt == attempt_id:
+            with (into / f"{step}.{stream}").open("ab") as file:
+                file.write(data[at : at + length])
+        at += length
+    return count
+
+
+def _write_archived(stub: bytes, into: Path) -> None:
+    """Write the attempt's files from the archive."""
+    (into / "stub").write_bytes(stub)
+    unseal(into / "stub", into / "whole")
+    for path in (into / "whole").iterdir():
+        path.replace(into / path.name)

@@ -1,0 +1,456 @@
+"""Replicates output for one leadership term: catches up with a quorum, then acknowledges replicated frames.
+
+With n voters and r copies of each record, any n - r + 1 voters include one that has any given acknowledged record. So
+the leader asks that many what they have. Each of them first promises to refuse earlier leaders, and the index with the
+highest last term, and the longest among those, holds everything that was acknowledged. (§5.4.1 elects the candidate
+with such a log; here the leader is given, and copies what it lacks.)
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from itertools import islice
+from typing import Protocol
+
+from pistage import raft
+from pistage.background import fail_future
+from pistage.core import limits
+from pistage.errors import Code, PistageError
+from pistage.master.logs.feed_policy import FeedPolicy
+from pistage.master.logs.follower_feed import (
+    COPY_BYTES,
+    FollowerFeed,
+    FollowerPosition,
+    ReplicatedRun,
+    ReplicationTiming,
+    ReplicationTransport,
+    UnreplicatedFrame,
+    UnstoredFrame,
+    deadline_in,
+)
+from pistage.master.logs.inventory import differing_runs
+from pistage.master.logs.store import OutputStore
+from pistage.master.logs.writer import Appended
+from pistage.wire import OutputFrame, OutputGap
+from pistage.wire.log_replication import (
+    CopyAnswer,
+    CopyQuestion,
+    Extent,
+    Extents,
+    Fetch,
+    Fetched,
+    Inventory,
+    RecordBatch,
+    Survey,
+)
+
+log = logging.getLogger(__name__)
+
+SURVEYED_AT_ONCE = 128
+LISTED_AT_ONCE = 500
+_ASK_S = 2.0
+_FETCH_S = 15.0
+_FETCHES_AT_ONCE = 4
+_UNSTORED_BYTES_MAX = 64 * limits.MIB
+_RUNS_MAX = 4096
+_SWEEP_PAUSE_S = 0.05
+_SWEPT_AT_ONCE = 64
+#: Which of these runs have had their output dropped, by the state.
+FindDroppedRuns = Callable[[Sequence[str]], Awaitable[Collection[str]]]
+
+
+class ReplicationGroup(Protocol):
+    """What replication needs to know of the masters' group; a Replica provides it."""
+
+    @property
+    def node_id(self) -> str: ...
+    @property
+    def term(self) -> int: ...
+    @property
+    def is_leading(self) -> bool: ...
+    @property
+    def membership(self) -> raft.Membership: ...
+    async def until_role_changes(self) -> None:
+        """Wait until the role, the term, the leader or the membership changes."""
+
+
+class ReplicationLeader:
+    """Replicates output in one term of this master. Run `serve` while the term lasts, then call `close`."""
+
+    def __init__(
+        self,
+        group: ReplicationGroup,
+        store: OutputStore,
+        transport: ReplicationTransport,
+        *,
+        replicas: int,
+        dropped: FindDroppedRuns,
+        timing: ReplicationTiming,
+    ) -> None:
+        self.term = group.term
+        self._dropped, self._timing = dropped, timing
+        self._group, self._store, self._transport, self._replicas = group, store, transport, replicas
+        self._runs: dict[str, ReplicatedRun] = {}
+        self._to_survey: dict[str, ReplicatedRun] = {}
+        self._has_requests = asyncio.Event()
+        self._has_frames = asyncio.Event()
+        self._feed_policy = FeedPolicy(timing.slow_follower_s)
+        self._fetch_slots = asyncio.Semaphore(_FETCHES_AT_ONCE)
+        self._unstored_bytes = 0
+        self._last_error = ""
+        self.is_closed = False
+
+    # --- for the sessions and readers ---------------------------------------------------------------------------
+
+    async def append(self, run_id: str, frame: OutputFrame | OutputGap) -> asyncio.Future[Appended]:
+        """Accept a frame; the future is done once it is replicated, or raises PistageError if that fails for now."""
+        run = self._run_of(run_id)
+        self._has_frames.set()
+        answer: asyncio.Future[Appended] = asyncio.get_running_loop().create_future()
+        if run.is_open and not run.unstored:
+            await self._write(run, frame, answer)
+        elif self._unstored_bytes + len(frame.data) > _UNSTORED_BYTES_MAX:
+            fail_future(answer, self._unavailable("too many logs are waiting to be stored"))
+        else:
+            self._unstored_bytes += len(frame.data)
+            run.unstored.append(UnstoredFrame(frame, answer, deadline_in(self._timing.append_timeout_s)))
+            self._request_survey(run, is_written=True)
+        return answer
+
+    async def readable(self, run_id: str) -> int:
+        """How many records of the run may be read: those found when it caught up, and those replicated since."""
+        run = self._run_of(run_id)
+        if not run.caught_up.is_set():
+            self._request_survey(run)
+            try:
+                async with asyncio.timeout(self._timing.append_timeout_s):
+                    await run.caught_up.wait()
+            except TimeoutError:
+                raise self._unavailable("this master may lack part of this log") from None
+        if self.is_closed:
+            raise deposed()
+        return max(run.found_count, run.replicated_count)
+
+    def drop(self, run_ids: Sequence[str]) -> None:
+        """Stop replicating these runs, whose output is dropped."""
+        for run_id in run_ids:
+            self._feed_policy.forget(run_id)
+            if (run := self._runs.get(run_id)) and run.is_idle and run_id not in self._to_survey:
+                del self._runs[run_id]
+
+    def close(self) -> None:
+        """End the term: refuse all waiting frames, and wake the readers."""
+        self.is_closed = True
+        for run in self._runs.values():
+            for unstored in run.unstored:
+                fail_future(unstored.answer, deposed())
+            for unreplicated in run.unreplicated:
+                fail_future(unreplicated.answer, deposed())
+            run.caught_up.set()
+            self._store.signals.wake(run.run_id)
+        self._runs.clear()
+
+    async def serve(self) -> None:
+        """Replicate, until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._follow_membership())
+            tasks.create_task(self._survey_runs())
+            tasks.create_task(self._expire_frames())
+            tasks.create_task(self._sweep())
+
+    # --- frames -------------------------------------------------------------------------------------------------
+
+    @property
+    def _voters(self) -> frozenset[str]:
+        return frozenset(self._group.membership.voters)
+
+    @property
+    def _needed(self) -> int:
+        return min(self._replicas, len(self._group.membership.voters))
+
+    @property
+    def _others(self) -> list[str]:
+        return [node_id for node_id in self._group.membership.members if node_id != self._group.node_id]
+
+    async def _write(
+        self, run: ReplicatedRun, frame: OutputFrame | OutputGap, answer: asyncio.Future[Appended]
+    ) -> None:
+        run.writing_count += 1
+        try:
+            local = await self._store.append(run.run_id, frame, term=self.term)
+        except PistageError as refusal:
+            run.writing_count -= 1
+            return fail_future(answer, refusal)
+        except BaseException:
+            run.writing_count -= 1
+            raise
+        local.add_done_callback(lambda local: self._on_written(run, local, answer))
+
+    def _on_written(
+        self, run: ReplicatedRun, local: asyncio.Future[Appended], answer: asyncio.Future[Appended]
+    ) -> None:
+        run.writing_count -= 1
+        if local.cancelled():
+            answer.cancel()
+        elif isinstance(error := local.exception(), PistageError):
+            fail_future(answer, error)
+        elif self.is_closed:
+            fail_future(answer, deposed())
+        else:
+            appended = local.result()
+            run.count = max(run.count, appended.count)
+            run.stored_at = time.monotonic()
+            run.unreplicated.append(UnreplicatedFrame(appended, answer, run.stored_at))
+            self._acknowledge(run)
+            self._feed_policy.offer(run, self._needed - 1, self._voters)
+
+    def _acknowledge(self, run: ReplicatedRun) -> None:
+        if run.acknowledge(self._needed, self._voters - {self._group.node_id}):
+            self._store.signals.wake(run.run_id)
+
+    async def _expire_frames(self) -> None:
+        while True:
+            if not self._others and all(run.is_idle for run in self._runs.values()):
+                self._has_frames.clear()
+                await self._has_frames.wait()
+            await asyncio.sleep(self._timing.check_interval_s)
+            self._feed_policy.offer_postponed()
+            now = time.monotonic()
+            for run in list(self._runs.values()):
+                while run.unreplicated and run.unreplicated[0].since + self._timing.append_timeout_s < now:
+                    fail_future(run.unreplicated.popleft().answer, self._unavailable("logs cannot be replicated now"))
+                while run.unstored and not run.is_open and run.unstored[0].deadline < now:
+                    unstored = run.unstored.popleft()
+                    self._unstored_bytes -= len(unstored.frame.data)
+                    fail_future(unstored.answer, self._unavailable("logs cannot be replicated now"))
+
+    def _unavailable(self, what: str) -> PistageError:
+        known = [f"{feed.node_id}: {feed.last_error}" for feed in self._feed_policy.feeds.values() if feed.last_error]
+        reasons = "; ".join(known) or self._last_error or "they are slow"
+        return PistageError(Code.UNAVAILABLE, f"{what}: {self._needed} masters must have it; {reasons}"[:1000])
+
+    # --- members ------------------------------------------------------------------------------------------------
+
+    async def _follow_membership(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            tasks: dict[str, asyncio.Task[None]] = {}
+            voters = self._voters
+            while True:
+                others = self._others
+                for node_id in [node_id for node_id in tasks if node_id not in others]:
+                    tasks.pop(node_id).cancel()
+                    del self._feed_policy.feeds[node_id]
+                for node_id in [node_id for node_id in others if node_id not in tasks]:
+                    feed = FollowerFeed(
+                        node_id,
+                        self.term,
+                        self._store,
+                        self._transport,
+                        timing=self._timing,
+                        on_match=self._acknowledge,
+                    )
+                    self._feed_policy.feeds[node_id] = feed
+                    tasks[node_id] = group.create_task(feed.serve())
+                    for run in self._runs.values():
+                        if run.is_open:
+                            feed.offer(run)
+                if voters != (voters := self._voters):
+                    for run in self._runs.values():
+                        self._acknowledge(run)
+                await self._pause(self._timing.check_interval_s)
+
+    async def _pause(self, seconds: float) -> None:
+        """Wait so long; in a group of one, until that changes."""
+        if self._others:
+            await asyncio.sleep(seconds)
+        else:
+            await self._group.until_role_changes()
+
+    # --- catching up with a run ---------------------------------------------------------------------------------
+
+    def _run_of(self, run_id: str) -> ReplicatedRun:
+        if self.is_closed:
+            raise deposed()
+        run = self._runs.get(run_id)
+        if run is None:
+            if len(self._runs) >= _RUNS_MAX:
+                self._evict_idle_runs()
+            run = self._runs[run_id] = ReplicatedRun(run_id)
+        return run
+
+    def _evict_idle_runs(self) -> None:
+        """Forget some idle runs. If a follower still lacks some of their output, the next sweep finds out."""
+        idle = [run_id for run_id, run in self._runs.items() if run.is_idle and run_id not in self._to_survey]
+        for run_id in idle[: _RUNS_MAX // 4]:
+            del self._runs[run_id]
+            self._feed_policy.forget(run_id)
+
+    def _request_survey(self, run: ReplicatedRun, *, is_written: bool = False) -> None:
+        run.is_written |= is_written
+        if not run.is_catching_up:
+            self._to_survey[run.run_id] = run
+            self._has_requests.set()
+
+    async def _survey_runs(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            while True:
+                await self._has_requests.wait()
+                self._has_requests.clear()
+                while batch := list(islice(self._to_survey.values(), SURVEYED_AT_ONCE)):
+                    try:
+                        ours, theirs = await self._survey([run.run_id for run in batch])
+                    except PistageError as refusal:
+                        self._last_error = str(refusal)
+                        await asyncio.sleep(self._timing.retry_s)
+                        continue
+                    for run in batch:
+                        del self._to_survey[run.run_id]
+                        run.is_catching_up = True
+                        known = {node_id: found[run.run_id] for node_id, found in theirs.items()}
+                        group.create_task(self._catch_up(run, ours[run.run_id], known))
+
+    async def _survey(self, run_ids: Sequence[str]) -> tuple[_Found, Mapping[str, _Found]]:
+        """How much this master and the others have of these runs; PistageError if too few of the others answer."""
+        ours = {extent.run_id: extent for extent in await self._store.survey(self.term, run_ids)}
+        needed = len(self._voters) - self._needed + 1 - (self._group.node_id in self._voters)
+        answers = await self._ask_all(Survey(self.term, tuple(run_ids)), needed)
+        theirs = {}
+        for node_id, answer in answers.items():
+            found = {extent.run_id: extent for extent in answer.extents} if isinstance(answer, Extents) else {}
+            if found.keys() == ours.keys():
+                theirs[node_id] = found
+        if len(self._voters & theirs.keys()) < needed:
+            raise PistageError(Code.UNAVAILABLE, f"{needed} other masters must say how much they have of it")
+        return ours, theirs
+
+    async def _ask_all(self, question: CopyQuestion, needed: int) -> dict[str, CopyAnswer]:
+        """Ask every other master; once `needed` voters have answered, wait only a moment longer for the rest."""
+        answers: dict[str, CopyAnswer] = {}
+
+        async def ask(node_id: str) -> None:
+            with contextlib.suppress(PistageError):
+                answers[node_id] = await self._transport.ask(node_id, question, _ASK_S)
+
+        async with asyncio.TaskGroup() as group:
+            pending = {group.create_task(ask(node_id)) for node_id in self._others}
+            until = deadline_in(_ASK_S)
+            while pending and (left_s := until - time.monotonic()) > 0:
+                _, pending = await asyncio.wait(pending, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+                if len(self._voters & answers.keys()) >= needed:
+                    until = min(until, deadline_in(self._timing.stragglers_s))
+            for task in pending:
+                task.cancel()
+        return answers
+
+    async def _catch_up(self, run: ReplicatedRun, ours: Extent, theirs: Mapping[str, Extent]) -> None:
+        try:
+            best = max(theirs, key=lambda node_id: theirs[node_id].rank, default=None)
+            if best is not None and theirs[best].rank > ours.rank:
+                async with self._fetch_slots:
+                    ours = await self._fetch_missing(run.run_id, best, theirs[best], ours.count)
+            is_opening = run.is_written
+            if is_opening and self._others:
+                ours = await self._store.begin_term(run.run_id, self.term)
+        except PistageError as refusal:
+            self._last_error = str(refusal)
+            await asyncio.sleep(self._timing.retry_s)
+            run.is_catching_up = False
+            self._request_survey(run)
+            return
+        run.is_catching_up = False
+        run.count = run.found_count = ours.count
+        run.caught_up.set()
+        if is_opening:
+            run.positions = {
+                node_id: FollowerPosition(min(extent.count, ours.count)) for node_id, extent in theirs.items()
+            }
+            run.is_open = True
+            self._acknowledge(run)
+            self._feed_policy.offer_all(run)
+            await self._write_unstored(run)
+        elif run.is_written:
+            self._request_survey(run)
+
+    async def _write_unstored(self, run: ReplicatedRun) -> None:
+        while run.unstored:
+            unstored = run.unstored[0]  # removed only once it is queued, so that later frames queue behind it
+            await self._write(run, unstored.frame, unstored.answer)
+            run.unstored.popleft()
+            self._unstored_bytes -= len(unstored.frame.data)
+
+    async def _fetch_missing(self, run_id: str, node_id: str, target: Extent, start: int) -> Extent:
+        """Copy what this master lacks of a run, or has differently, from the master that has most of it."""
+        log.info("run=%s term=%d copying missing output from master=%s", run_id, self.term, node_id)
+        while True:
+            before = (await self._store.read_batch(run_id, start, start, COPY_BYTES)).before
+            answer = await self._transport.ask(node_id, Fetch(self.term, run_id, start, before), _FETCH_S)
+            assert isinstance(answer, Fetched)
+            if not answer.fit.is_taken:
+                start = max(0, min(answer.fit.count, start - 1))
+                continue
+            if not answer.records:
+                break
+            batch = RecordBatch(run_id, start, before, answer.records, answer.data, answer.stubs)
+            (fit,) = await self._store.extend(self.term, (batch,))
+            start = fit.count
+        (ours,) = await self._store.survey(self.term, (run_id,))
+        if ours.rank < target.rank:
+            raise PistageError(Code.UNAVAILABLE, f"master {node_id} has less of it than it reported")
+        return ours
+
+    # --- anti-entropy -------------------------------------------------------------------------------------------
+
+    async def _sweep(self) -> None:
+        """Compare all output with each follower now and then, the newest runs first, and repair what differs."""
+        while True:
+            for feed in list(self._feed_policy.feeds.values()):
+                if time.monotonic() - feed.compared_at > self._timing.sweep_interval_s:
+                    with contextlib.suppress(PistageError):
+                        await self._compare_with(feed)
+                        feed.compared_at = time.monotonic()
+            await self._pause(self._timing.sweep_check_s if self._feed_policy.feeds else self._timing.check_interval_s)
+
+    async def _compare_with(self, feed: FollowerFeed) -> None:
+        before = ""
+        while True:
+            matching = {run.run_id: run.position_of(feed.node_id).match for run in self._runs.values() if run.is_open}
+            question = Inventory(self.term, before, LISTED_AT_ONCE)
+            answer = await self._transport.ask(feed.node_id, question, _FETCH_S)
+            assert isinstance(answer, Extents)
+            ours = await self._store.inventory(before, LISTED_AT_ONCE)
+            differing, before = differing_runs(ours, answer.extents, LISTED_AT_ONCE)
+            # Dropped output that only one of the two has removed so far must not come back.
+            dropped = await self._dropped(list(differing)) if differing else ()
+            for run_id, count in differing.items():
+                if run_id not in dropped:
+                    await self._resync(run_id, feed, count, has_lost=count < matching.get(run_id, 0))
+            if not before:
+                return
+            await asyncio.sleep(_SWEEP_PAUSE_S)
+
+    async def _resync(self, run_id: str, feed: FollowerFeed, count: int, *, has_lost: bool) -> None:
+        while len(self._to_survey) + len(feed.due) > _SWEPT_AT_ONCE:
+            if feed.last_error:
+                raise PistageError(Code.UNAVAILABLE, feed.last_error)
+            await asyncio.sleep(_SWEEP_PAUSE_S)
+        run = self._run_of(run_id)
+        position = run.position_of(feed.node_id)
+        if has_lost and run.is_open:  # it has less than it acknowledged: its disk was replaced or damaged
+            log.warning("run=%s master=%s has lost output: sending it again", run_id, feed.node_id)
+            position.match = position.next = count
+        if not run.is_open:
+            self._request_survey(run, is_written=True)
+        elif position.match < run.count:
+            feed.offer(run)
+
+
+_Found = Mapping[str, Extent]
+
+
+def deposed() -> PistageError:
+    """The refusal of a master that does not lead, or not yet."""
+    return PistageError(Code.UNAVAILABLE, "this master does not lead now", hint="it continues with the next leader")

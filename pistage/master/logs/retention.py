@@ -1,0 +1,173 @@
+"""Applies the retention of output: the leader decides which runs lose theirs, and every master removes the files."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Callable, Collection, Sequence
+
+from pistage.core.commands import DropOutput
+from pistage.core.machine import Outcome
+from pistage.core.retention import DROPS_MAX, Drop, Kept, decide
+from pistage.errors import PistageError
+from pistage.master.consensus.replica import Replica
+from pistage.master.logs.replication import OutputReplication
+from pistage.master.logs.replication_leader import FindDroppedRuns
+from pistage.master.logs.store import OutputStore
+from pistage.master.state.queries import log_queries, retention_queries
+from pistage.master.state.queries.restore_queries import unconfirmed_restore
+from pistage.master.state.queries.retention_queries import Pipeline, RetentionSettings
+
+log = logging.getLogger(__name__)
+
+_CHECK_EVERY_S = 60.0
+_SWEEP_EVERY_S = 600.0
+_RETRY_S = 60.0  # after a removal that failed
+_DUE_MAX = 10_000  # runs in the queue; if there are more, a sweep finds them all
+
+
+class OutputRetention:
+    """Drops output that is too old or too much. Run `serve` while this master leads.
+
+    `earliest_ms` returns a time (ms UTC) that has passed for certain, however wrong the clocks are.
+    """
+
+    def __init__(self, replica: Replica, earliest_ms: Callable[[], int]) -> None:
+        self._replica, self._earliest_ms = replica, earliest_ms
+        self._wake_up = asyncio.Event()
+
+    def wake(self) -> None:
+        """Check now: the retention settings have changed, or a run is not pinned any more."""
+        self._wake_up.set()
+
+    async def serve(self) -> None:
+        """Check every pipeline once a minute, until cancelled."""
+        while True:
+            self._wake_up.clear()
+            try:
+                await self._check()
+            except PistageError as refusal:  # this master does not lead any more, or has no majority now
+                log.info("retention: %s", refusal)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_CHECK_EVERY_S):
+                    await self._wake_up.wait()
+
+    async def _check(self) -> None:
+        if await unconfirmed_restore(self._replica.reader):
+            return
+        async with self._replica.reader.snapshot() as snapshot:
+            settings = await retention_queries.retention_settings(snapshot)
+            now = self._earliest_ms()
+            due = [
+                pipeline
+                async for pipeline, oldest in retention_queries.pipelines(snapshot)
+                if _may_exceed(settings, pipeline, oldest, now)
+            ]
+        drops: list[Drop] = []
+        for pipeline in due:
+            for is_untrusted in (False, True):
+                await self._decide(pipeline, settings, now, drops, is_untrusted=is_untrusted)
+        await self._propose(drops)
+
+    async def _decide(
+        self, pipeline: Pipeline, settings: RetentionSettings, now: int, drops: list[Drop], *, is_untrusted: bool
+    ) -> None:
+        """Add to `drops` the runs of the pipeline that lose their output; propose them whenever a command is full."""
+        retention, last = settings.of(pipeline), None
+        kept = Kept(runs=0, output_bytes=0)
+        if retention.runs_max is not None or retention.bytes_max is not None:
+            async with self._replica.reader.single() as snapshot:
+                kept = await retention_queries.usage(snapshot, pipeline, is_untrusted=is_untrusted)
+        while True:
+            async with self._replica.reader.single() as snapshot:
+                runs = await retention_queries.oldest(snapshot, pipeline, last, DROPS_MAX, is_untrusted=is_untrusted)
+            decision = decide(retention, runs, kept, now)
+            drops.extend(decision.drops)
+            while len(drops) >= DROPS_MAX:
+                await self._propose(drops[:DROPS_MAX])
+                del drops[:DROPS_MAX]
+            if decision.is_all or len(runs) < DROPS_MAX:
+                return
+            kept, last = decision.kept, runs[-1]
+
+    async def _propose(self, drops: Sequence[Drop]) -> None:
+        if drops:
+            outcome = await self._replica.propose(DropOutput(drops=tuple(drops)))
+            log.info("dropped the output of %d runs", len(outcome.dropped))
+
+
+def _may_exceed(settings: RetentionSettings, pipeline: Pipeline, oldest: int, now: int) -> bool:
+    retention = settings.of(pipeline)
+    is_counted = retention.runs_max is not None or retention.bytes_max is not None
+    return is_counted or (retention.age_ms is not None and oldest + retention.age_ms <= now)
+
+
+class OutputRemover:
+    """Removes dropped output from the disk. Run `serve` on every master.
+
+    Output that was dropped while the master was down, or according to a snapshot of the state, is found by a sweep at
+    the start and every ten minutes.
+    """
+
+    def __init__(self, replica: Replica, store: OutputStore, replication: OutputReplication) -> None:
+        self._replica, self._store, self._replication = replica, store, replication
+        self._due: dict[str, None] = {}
+        self._has_due = asyncio.Event()
+        self._sweep_at = float("-inf")  # monotonic seconds
+        replica.on_applied(self._on_applied)
+
+    def _on_applied(self, outcome: Outcome) -> None:
+        if not outcome.dropped:
+            return
+        self._replication.drop(outcome.dropped)
+        self._due.update(dict.fromkeys(outcome.dropped))
+        if len(self._due) > _DUE_MAX:
+            self._due.clear()
+            self._sweep_at = float("-inf")
+        self._has_due.set()
+
+    async def serve(self) -> None:
+        """Remove dropped output, until cancelled."""
+        while True:
+            self._has_due.clear()
+            try:
+                await self._remove_due()
+                if time.monotonic() >= self._sweep_at:
+                    self._sweep_at = time.monotonic() + _SWEEP_EVERY_S
+                    await self._sweep()
+            except PistageError as refusal:  # the disk is full, or this master is stopping
+                log.warning("dropped output is not removed yet: %s", refusal)
+                self._sweep_at = time.monotonic() + _RETRY_S
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(max(0.0, self._sweep_at - time.monotonic())):
+                    await self._has_due.wait()
+
+    async def _remove_due(self) -> None:
+        while self._due:
+            run_id = next(iter(self._due))
+            del self._due[run_id]
+            await self._store.remove(run_id)
+            log.debug("run=%s output removed", run_id)
+
+    async def _sweep(self) -> None:
+        await self._store.finish_removals()
+        async with contextlib.aclosing(self._store.run_ids()) as pages:
+            async for run_ids in pages:
+                async with self._replica.reader.single() as snapshot:
+                    dropped = await log_queries.output_dropped(snapshot, run_ids)
+                for run_id in dropped:
+                    await self._store.remove(run_id)
+                if dropped:
+                    log.info("removed output of %d runs that was dropped earlier", len(dropped))
+
+
+def dropped_runs_by(replica: Replica) -> FindDroppedRuns:
+    """A function that finds, by the state of this master, which of some runs have had their output dropped."""
+
+    async def dropped(run_ids: Sequence[str]) -> Collection[str]:
+        async with replica.reader.single() as snapshot:
+            return await log_queries.output_dropped(snapshot, run_ids)
+
+    return dropped

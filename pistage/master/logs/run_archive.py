@@ -1,0 +1,85 @@
+"""The output of a run as one tar archive, for backups: made while the run is written to or sealed, and unpacked."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import tarfile
+from collections.abc import Generator, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from pistage.core import ids, limits
+from pistage.errors import Code, PistageError
+from pistage.master.logs.run_index import RECORD_BYTES
+
+_MEMBER: Final = re.compile(r"index|[0-9a-z]{26}(\.sealed|\.stub|/\d+\.[12])")
+
+
+def pack_run(directory: Path, count: int) -> Generator[bytes, None, None]:
+    """The first `count` records of a run and their output, in pieces. Each step blocks. Close it when done.
+
+    Output is written before its record, so the files have at least as much as these records say.
+    """
+    with suppress(FileNotFoundError), (directory / "index").open("rb") as index:
+        yield from _member("index", index, min(count * RECORD_BYTES, os.fstat(index.fileno()).st_size))
+    names = {name.partition(".")[0] for name in _names_in(directory)}
+    for attempt_id in sorted(filter(ids.is_id, names)):
+        yield from _attempt(directory, attempt_id)
+    yield bytes(2 * tarfile.BLOCKSIZE)
+
+
+def _attempt(directory: Path, attempt_id: str) -> Iterator[bytes]:
+    """The files of an attempt. If they are replaced meanwhile, what has replaced them follows, and counts."""
+    plain = [f"{attempt_id}/{name}" for name in _names_in(directory / attempt_id)]
+    for names in (plain, [f"{attempt_id}.sealed"], [f"{attempt_id}.stub"]):
+        try:
+            for name in filter(_MEMBER.fullmatch, names):
+                with (directory / name).open("rb") as file:
+                    yield from _member(name, file, os.fstat(file.fileno()).st_size)
+        except FileNotFoundError:
+            continue
+        if names:
+            return
+
+
+def _names_in(directory: Path) -> list[str]:
+    try:
+        return sorted(path.name for path in directory.iterdir())
+    except FileNotFoundError:
+        return []
+
+
+def _member(name: str, file: BinaryIO, size: int) -> Iterator[bytes]:
+    info = tarfile.TarInfo(name)
+    info.size, info.mode = size, 0o640
+    yield info.tobuf()
+    for at in range(0, size, limits.MIB):
+        wanted = min(limits.MIB, size - at)
+        data = file.read(wanted)
+        if len(data) < wanted:
+            raise PistageError(Code.UNAVAILABLE, f"{name} was cut while it was read")
+        yield data
+    yield bytes(-size % tarfile.BLOCKSIZE)
+
+
+def unpack_run(packed: Path, directory: Path) -> None:
+    """Write the files of an archive of `pack_run` to a new directory. PistageError `invalid` for another archive."""
+    try:
+        with tarfile.open(packed, "r:") as archive:
+            for member in archive:
+                source = archive.extractfile(member) if member.isreg() and _MEMBER.fullmatch(member.name) else None
+                if source is None:
+                    raise tarfile.ReadError(f"it holds {member.name[:100]!r}")
+                path = directory / member.name
+                path.parent.mkdir(parents=True, exist_ok=True)
+                with path.open("wb") as target:
+                    shutil.copyfileobj(source, target)
+                    target.flush()
+                    os.fsync(target.fileno())
+                if path.suffix in {".sealed", ".stub"}:
+                    shutil.rmtree(directory / path.stem, ignore_errors=True)
+    except tarfile.TarError as error:
+        raise PistageError(Code.INVALID, f"the master sent no archive of a run's output: {error}") from None

@@ -1,0 +1,444 @@
+"""Writes output on a thread of its own: knows how long each stream is, and in what order bytes become durable.
+
+Data is synced before the index that names it. Bytes that a crash left without a record are cut off when the run is
+opened again; they were never acknowledged, so their sender still has them.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from pathlib import Path
+from typing import TypeVar
+
+from pistage.core import ids, limits
+from pistage.core.plans.service_steps import is_service_step
+from pistage.errors import Code, PistageError
+from pistage.master.logs import run_index
+from pistage.master.logs.compacted_file import unseal
+from pistage.master.logs.promised_term import promised_term, write_promise
+from pistage.master.logs.run_index import RECORD_BYTES, FrameRecord, StreamKey, stream_path
+from pistage.master.logs.run_state import (
+    FilesSeen,
+    OpenRun,
+    Stream,
+    files_seen,
+    put_stub,
+    recover_run,
+    unseal_for_writing,
+    without_repeat,
+)
+from pistage.master.state.directories import sync_directory
+from pistage.value import Frozen, replace
+from pistage.wire import OutputFrame, OutputGap
+from pistage.wire.log_replication import Extent, Fit, RecordBatch
+
+log = logging.getLogger(__name__)
+
+_RUNS_OPEN = 512  # whose lengths are held in memory; those of another run are read from its index
+_FILES_OPEN = 256
+_SYNCS_AT_ONCE = 16
+_GAPS_MAX = 65_536  # of a run: over two for each stream it can have; without a limit an agent could add them for ever
+_TAILS_MIN = 64
+T = TypeVar("T")
+
+
+class Appended(Frozen, kw_only=False, not_compared="count"):
+    """The answer to a frame: the stream is durable up to byte `length`, of which gaps have taken `missing` bytes.
+
+    `is_gap`: the frame began beyond the end of the stream. `is_full`: a limit is reached, and only a tail is kept.
+    Once `count` records of the run are replicated, so is all of the stream up to `length`.
+    """
+
+    length: int
+    missing: int = 0
+    is_gap: bool = False
+    is_full: bool = False
+    count: int = 0
+
+
+class IncomingFrame(Frozen, kw_only=False):
+    """A frame or a gap of a run, to be appended in the `term` of the leader that accepted it."""
+
+    run_id: str
+    frame: OutputFrame | OutputGap
+    term: int
+
+
+class OutputLimits(Frozen, kw_only=False):
+    """How many bytes are kept of each run and of each step, and how many must stay free on the disk."""
+
+    run_bytes_max: int
+    step_bytes_max: int
+    free_bytes_min: int
+
+
+class FullDiskError(PistageError):
+    """The disk is full, and no output is accepted for now; its code is `storage`."""
+
+
+class OutputWriter:
+    """Call every method on the one writing thread.
+
+    PistageError `storage` while the disk is full. Any other OSError is fatal: what the disk holds is unknown.
+    """
+
+    def __init__(self, directory: Path, bounds: OutputLimits) -> None:
+        self._directory = directory
+        self._bounds = bounds
+        # The tails of a run, together, may be as large as the run itself.
+        self._tails_max = max(_TAILS_MIN, bounds.run_bytes_max // limits.LOG_TAIL_BYTES_MAX)
+        self._runs: OrderedDict[str, OpenRun] = OrderedDict()
+        self._files: OrderedDict[Path, int] = OrderedDict()
+        self._syncers = ThreadPoolExecutor(_SYNCS_AT_ONCE, "sync")
+        self.term = promised_term(directory)  # leaders of lower terms are refused
+
+    # --- for this master as leader ------------------------------------------------------------------------------
+
+    def write(self, batch: Sequence[IncomingFrame]) -> list[Appended | PistageError]:
+        """Append the frames, then make all of them durable at once; one answer for each."""
+        touched: dict[str, OpenRun] = {}
+        try:
+            return self._durably(touched, lambda: [self._append(incoming, touched) for incoming in batch])
+        except PistageError as refusal:
+            return [refusal] * len(batch)
+
+    def begin_term(self, run_id: str, term: int) -> Extent:
+        """Append the barrier of this term to a run that has output of earlier terms."""
+        touched: dict[str, OpenRun] = {}
+
+        def begin_term() -> Extent:
+            self._refuse_deposed(term)
+            run = self._open(run_id)
+            if run.count and run.term < term:
+                run.write(run_index.barrier(run_id, term))
+                touched[run_id] = run
+            return run.extent
+
+        return self._durably(touched, begin_term)
+
+    def _append(self, incoming: IncomingFrame, touched: dict[str, OpenRun]) -> Appended | PistageError:
+        frame = incoming.frame
+        if incoming.term != self.term:
+            return _deposed(self.term)
+        run = self._open(incoming.run_id)
+        key = (frame.attempt_id, frame.step, frame.stream)
+        stream = run.stream(key)
+        if frame.offset > stream.end:
+            return Appended(stream.end, stream.missing, is_gap=True, count=run.count)
+        data, record = without_repeat(frame, stream, incoming.term)
+        if record is None:
+            return Appended(stream.end, stream.missing, count=run.count)
+        if not self._is_within_limits(run, stream, record):
+            return Appended(stream.end, stream.missing, is_full=True, count=run.count)
+        try:
+            fd = self._file(stream_path(run.directory, key)) if data else -1
+        except PistageError as damage:  # of the sealed file; it concerns no other frame of the batch
+            return damage
+        touched[incoming.run_id] = run
+        if data:
+            _write_all(fd, memoryview(data))
+        run.write(record)
+        stream = run.streams[key]
+        return Appended(stream.end, stream.missing, count=run.count)
+
+    def _is_within_limits(self, run: OpenRun, stream: Stream, record: FrameRecord) -> bool:
+        """Whether a record may be appended: it is within the limits, in the tail that is kept behind one, or a gap.
+
+        If not even a gap is accepted, the agent gives up on the stream, and the rest of it is missing.
+        """
+        if record.gap is not None:
+            return run.gaps < _GAPS_MAX and not (record.makes_room and run.tails >= self._tails_max)
+        if stream.tail is not None:
+            return stream.tail + record.length <= limits.LOG_TAIL_BYTES_MAX
+        of_step = run.steps[record.attempt_id, record.step] + record.length
+        if is_service_step(record.step) and of_step > limits.SERVICE_LOG_BYTES_MAX:
+            return False
+        return run.disk_bytes + record.length <= self._bounds.run_bytes_max and of_step <= self._bounds.step_bytes_max
+
+    # --- for other masters --------------------------------------------------------------------------------------
+
+    def promise(self, term: int) -> None:
+        """Refuse leaders of lower terms from now on, also after a crash. `conflict` if a higher term was promised.
+
+        A new leader collects everything that was acknowledged before it. The promise keeps an old leader from having
+        more acknowledged after that.
+        """
+        self._refuse_deposed(term)
+        if term == self.term:
+            return
+        try:
+            write_promise(self._directory, term)
+        except OSError as error:
+            raise _full_or_fatal(error) from None
+        self.term = term
+
+    def survey(self, term: int, run_ids: Sequence[str]) -> tuple[Extent, ...]:
+        """Promise the term, then report how much there is of each of these runs."""
+        self.promise(term)
+        known = (run_id for run_id in run_ids if ids.is_id(run_id))
+        return tuple(
+            self._open(run_id).extent if (self._directory / run_id).exists() else Extent(run_id, 0, 0)
+            for run_id in known
+        )
+
+    def extend(self, term: int, batches: Sequence[RecordBatch]) -> tuple[Fit, ...]:
+        """Store the leader's batches of records, after cutting off whatever contradicts them here."""
+        self.promise(term)
+        touched: dict[str, OpenRun] = {}
+        return self._durably(touched, lambda: tuple(self._store_batch(batch, touched) for batch in batches))
+
+    def _store_batch(self, batch: RecordBatch, touched: dict[str, OpenRun]) -> Fit:
+        if not ids.is_id(batch.run_id) or len(batch.records) % RECORD_BYTES or batch.run_id in touched:
+            raise PistageError(Code.INVALID, "not a batch of a run's records")
+        run = self._open(batch.run_id)
+        index = run.directory / "index"
+        if batch.start > run.count:
+            return Fit(False, run.count)
+        if not run_index.is_preceded_by(index, batch.start, batch.before):
+            return Fit(False, run_index.first_of_term(index, batch.start - 1))
+        total = len(batch.records) // RECORD_BYTES
+        same = run_index.equal_count(run_index.read_raw(index, batch.start, total), batch.records)
+        if same < total and batch.start + same < run.count:
+            run = self._truncate(run, batch.start + same)
+        known, fresh = (run_index.unpack(part) for part in run_index.split(batch.records, same))
+        stubs = {attempt_id: stub for attempt_id, stub in batch.stubs if ids.is_id(attempt_id)}
+        written = {record.attempt_id for record in fresh if record.kept and record.attempt_id not in stubs}
+        if not all(unseal_for_writing(run.directory, attempt_id) for attempt_id in written):
+            self.close_run(batch.run_id)
+            run = self._open(batch.run_id)
+        if run.count < batch.start + same:
+            return Fit(False, run.count)
+        touched[batch.run_id] = run
+        for attempt_id in {record.attempt_id for record in fresh if record.attempt_id in stubs}:
+            self._close_below(run.directory / attempt_id)
+            put_stub(run.directory, attempt_id, stubs[attempt_id])
+        skipped = sum(record.kept for record in known if record.attempt_id not in stubs)
+        self._append_records(run, fresh, memoryview(batch.data)[skipped:], stubs)
+        return Fit(True, batch.start + total)
+
+    def _append_records(self, run: OpenRun, fresh: list[FrameRecord], data: memoryview, stubs: Collection[str]) -> None:
+        streams: dict[StreamKey, Stream] = {}
+        term = run.term
+        for record in fresh:
+            stream = streams.get(record.key) or streams.setdefault(record.key, replace(run.stream(record.key)))
+            if not record.is_sound or record.term < term or not (record.is_barrier or stream.is_followed_by(record)):
+                raise PistageError(
+                    Code.INVALID, f"run {run.directory.name}: a record does not follow the one before it"
+                )
+            stream.add(record)
+            term = record.term
+        here = [record for record in fresh if record.attempt_id not in stubs]
+        if sum(record.kept for record in here) != len(data):
+            raise PistageError(
+                Code.INVALID, f"run {run.directory.name}: its records name more or less output than was sent"
+            )
+        for key, _, length in run_index.spans(here):
+            _write_all(self._file(stream_path(run.directory, key)), data[:length])
+            data = data[length:]
+        for record in fresh:
+            run.write(record)
+
+    def _truncate(self, run: OpenRun, count: int) -> OpenRun:
+        run_id = run.directory.name
+        log.warning("run=%s cutting off %d unacknowledged records of a deposed leader", run_id, run.count - count)
+        self.close_run(run_id)
+        fd = os.open(run.directory / "index", os.O_WRONLY | os.O_CLOEXEC)
+        try:
+            os.ftruncate(fd, count * RECORD_BYTES)
+            os.fsync(fd)
+        finally:
+            os.close(fd)
+        return self._open(run_id)  # truncates the streams to match
+
+    # --- attempts that ended ------------------------------------------------------------------------------------
+
+    def streams(self, run_id: str, attempt_ids: Collection[str]) -> dict[StreamKey, Stream] | None:
+        """How long the streams of these attempts are; None if the run is not open: read its index then."""
+        run = self._runs.get(run_id)
+        if run is None:
+            return None
+        return {key: replace(stream) for key, stream in run.streams.items() if key[0] in attempt_ids}
+
+    def seal(self, run_id: str, attempt_id: str, fresh: Path | None, seen: FilesSeen, aside: Path) -> bool:
+        """Replace an attempt's plain files by a sealed one, unless they have changed since `seen`; whether it was done.
+
+        The plain files are moved to `aside`, for the caller to delete. A crash may leave the plain files, the sealed
+        one or both, each of them whole. If both are there, call this without `fresh` to remove the plain ones.
+        """
+        directory = self._directory / run_id
+        plain = directory / attempt_id
+        self._close_below(plain)
+        try:
+            if files_seen(plain) != seen:
+                return False
+            if fresh is not None:
+                fresh.rename(run_index.sealed_path(directory, attempt_id))
+                sync_directory(directory)
+            plain.rename(aside)
+        except FileNotFoundError:  # the run was removed
+            return False
+        except OSError as error:  # not fatal here: if the disk has failed, the next write finds out
+            raise PistageError(Code.STORAGE, f"attempt {attempt_id} is not sealed: {error.strerror}") from None
+        return True
+
+    def archive(self, run_id: str, attempt_id: str, stub: bytes) -> bool:
+        """Replace an attempt's sealed file by a stub, unless it was unsealed or removed meanwhile; whether it was done.
+
+        A crash may leave both: then the sealed file is read.
+        """
+        directory = self._directory / run_id
+        if (directory / attempt_id).exists() or not run_index.sealed_path(directory, attempt_id).exists():
+            return False
+        try:
+            put_stub(directory, attempt_id, stub)
+        except OSError as error:
+            raise PistageError(
+                Code.STORAGE, f"attempt {attempt_id} is not replaced by a stub: {error.strerror}"
+            ) from None
+        return True
+
+    # --- files --------------------------------------------------------------------------------------------------
+
+    def _durably(self, touched: dict[str, OpenRun], work: Callable[[], T]) -> T:
+        """Do the work and make it durable, or leave nothing of it if the disk is full or the work is refused."""
+        try:
+            self._refuse_unless_space()
+            result = work()
+            self._make_durable(touched.values())
+        except OSError as error:
+            for run_id in touched:  # opening the run again cuts off what is on disk beyond its index
+                self.close_run(run_id)
+            raise _full_or_fatal(error) from None
+        except PistageError:
+            for run_id in touched:
+                self.close_run(run_id)
+            raise
+        return result
+
+    def _refuse_deposed(self, term: int) -> None:
+        if term < self.term:
+            raise _deposed(self.term)
+
+    def _refuse_unless_space(self) -> None:
+        disk = os.statvfs(self._directory)
+        if disk.f_bavail * disk.f_frsize < self._bounds.free_bytes_min:
+            raise _disk_full()
+
+    def _make_durable(self, runs: Iterable[OpenRun]) -> None:
+        written = [run for run in runs if run.unwritten]
+        paths = {
+            stream_path(run.directory, key)
+            for run in written
+            for key in {record.key for record in run.unwritten if record.kept}
+        }
+        # A file that was closed since was synced when it was closed; an attempt with a stub has no files.
+        self._sync([self._files[path] for path in paths if path in self._files])
+        for run in written:
+            _write_all(run.index_fd, memoryview(b"".join(run_index.pack(record) for record in run.unwritten)))
+        self._sync([run.index_fd for run in written])
+        for run in written:
+            run.unwritten.clear()
+            if run.new_blocks:
+                with (run.directory / "blocks").open("ab") as file:
+                    file.write(run.take_new_blocks())
+
+    def _sync(self, fds: Sequence[int]) -> None:
+        """Sync in parallel: the file system then writes one journal entry for all instead of one for each."""
+        if len(fds) == 1:
+            os.fdatasync(fds[0])
+            return
+        syncs = [self._syncers.submit(os.fdatasync, fd) for fd in fds]
+        wait(syncs)  # for all of them, because the files are closed after an error
+        for sync in syncs:
+            sync.result()
+
+    def _open(self, run_id: str) -> OpenRun:
+        if run_id in self._runs:
+            self._runs.move_to_end(run_id)
+            return self._runs[run_id]
+        while len(self._runs) >= _RUNS_OPEN:
+            self.close_run(next(iter(self._runs)))
+        directory = self._directory / run_id
+        if not directory.exists():
+            directory.mkdir()
+            sync_directory(self._directory)
+        try:
+            run = recover_run(directory)
+        except OSError as error:
+            raise _full_or_fatal(error) from None
+        run.index_fd = os.open(directory / "index", os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o640)
+        self._runs[run_id] = run
+        return run
+
+    def _file(self, path: Path) -> int:
+        if path in self._files:
+            self._files.move_to_end(path)
+            return self._files[path]
+        while len(self._files) >= _FILES_OPEN:
+            _, fd = self._files.popitem(last=False)
+            os.fdatasync(fd)
+            os.close(fd)
+        self._unseal(path.parent.parent, path.parent.name)
+        path.parent.mkdir(exist_ok=True)
+        fd = self._files[path] = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o640)
+        sync_directory(path.parent)
+        sync_directory(path.parent.parent)
+        return fd
+
+    def _unseal(self, directory: Path, attempt_id: str) -> None:
+        """Make the attempt writable again, for the output of an agent that was away: this is rare."""
+        if (path := run_index.sealed_path(directory, attempt_id)).exists():
+            unseal(path, directory / attempt_id)
+        elif run_index.is_sealed(directory, attempt_id):
+            raise PistageError(
+                Code.STORAGE, f"the output of attempt {attempt_id} is in the archive: nothing is added to it"
+            )
+
+    def close_run(self, run_id: str) -> None:
+        """Close the files of a run. Its index is read again when the run is next opened."""
+        if run := self._runs.pop(run_id, None):
+            os.close(run.index_fd)
+        self._close_below(self._directory / run_id)
+
+    def has_open(self, run_id: str) -> bool:
+        """Whether `close_run` has anything to do."""
+        return run_id in self._runs or bool(self._files and self._open_below(self._directory / run_id))
+
+    def _close_below(self, directory: Path) -> None:
+        for path in self._open_below(directory):
+            os.close(self._files.pop(path))
+
+    def _open_below(self, directory: Path) -> list[Path]:
+        below = f"{directory}{os.sep}"  # as text: `parents` would make thousands of paths for each run that ends
+        return [path for path in self._files if str(path).startswith(below)]
+
+    def close(self) -> None:
+        """Close every file."""
+        for run_id in list(self._runs):
+            self.close_run(run_id)
+        self._syncers.shutdown()
+
+
+def _write_all(fd: int, data: memoryview) -> None:
+    while data:
+        data = data[os.write(fd, data) :]
+
+
+def _full_or_fatal(error: OSError) -> Exception:
+    return _disk_full() if error.errno in {errno.ENOSPC, errno.EDQUOT} else error
+
+
+def _disk_full() -> FullDiskError:
+    return FullDiskError(
+        Code.STORAGE, "the master's disk is full", hint="free some space on it; the step waits, and continues then"
+    )
+
+
+def _deposed(term: int) -> PistageError:
+    hint = "the step waits, and continues then"
+    return PistageError(Code.CONFLICT, f"another master leads, in term {term}", hint=hint)

@@ -1,0 +1,192 @@
+"""The resolver: on the leader, evaluates late values once what they are made of is known, and proposes the result.
+
+The state machine says which tasks are due. Every master applies the same values, whoever leads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Any, Final, NamedTuple
+
+from pistage.core import codec, limits
+from pistage.core.commands import Leg, Resolution, ResolveTasks
+from pistage.core.definition.planner.runtime_expressions import (
+    EndedLeg,
+    NeededTask,
+    ResolutionError,
+    ResolvedLeg,
+    resolved,
+)
+from pistage.core.definition.templates.runtime_expressions import NEEDS, paths_read_by
+from pistage.core.definition.templates.values import TemplateError
+from pistage.core.model import State
+from pistage.core.plans.plan import Task
+from pistage.errors import PistageError
+from pistage.master.consensus.due_work import DueWork
+from pistage.master.consensus.replica import Replica
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries import task_queries
+from pistage.value import Frozen
+
+log = logging.getLogger(__name__)
+
+_TASKS_AT_ONCE = 100
+_OUTPUTS_AT_ONCE: Final = limits.READ_OUTPUTS_CHARS_MAX  # of several tasks that are due together
+_LEG_BYTES = 200
+_COMMAND_BYTES_MAX: Final = limits.MIB  # beyond that a command has one task
+
+
+class _Needed(NamedTuple):
+    """A task that is needed, or a leg of it, as it is in the state."""
+
+    name: str
+    state: str
+    spec: str
+    outputs: str
+    position: int
+    is_matrix: int
+    leg_of: int | None
+    matrix: str | None
+
+
+class _DueTask(Frozen, kw_only=False):
+    """A task whose late values are due, as it is in the state, with what it needs."""
+
+    run_id: str
+    position: int
+    spec: str
+    needed: tuple[_Needed, ...]
+    outputs_chars: int  # of those whose outputs it reads; if they are too many, `needed` is empty
+
+
+class Resolver:
+    """Run `serve` while this master leads. The next leader continues with the tasks that are still due."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        *,
+        on_thread: Callable[..., Awaitable[Any]] = asyncio.to_thread,
+    ) -> None:
+        self._replica = replica
+        self._on_thread = on_thread  # evaluating can take a fraction of a second
+        self._work = DueWork(
+            replica,
+            self._resolve_due,
+            is_new=lambda outcome: outcome.has_due_tasks,
+            waiting="tasks wait for values of others",
+        )
+
+    async def serve(self) -> None:
+        """Resolve due tasks, until cancelled."""
+        await self._work.serve()
+
+    async def _resolve_due(self) -> bool:
+        async with self._replica.reader.snapshot() as snapshot:
+            due = await self._due_tasks(snapshot)
+        if due:
+            for resolutions in await self._on_thread(_resolve, due):
+                await self._replica.propose(ResolveTasks(resolutions=resolutions))
+        return bool(due)
+
+    async def _due_tasks(self, snapshot: Snapshot) -> list[_DueTask]:
+        """The next tasks that are due, with what they need: fewer if that is much."""
+        found: list[_DueTask] = []
+        total = 0
+        rows = await task_queries.due_to_resolve(snapshot, _TASKS_AT_ONCE)
+        names = await self._on_thread(_groups_read_in, [row["spec"] for row in rows]) if rows else ()
+        for row, read in zip(rows, names, strict=True):
+            size, needs = await task_queries.needed_by(snapshot, row, read)
+            needed = tuple(_Needed(*one) for one in needs)
+            found.append(_DueTask(row["run_id"], row["position"], row["spec"], needed, size))
+            total += size if size <= limits.READ_OUTPUTS_CHARS_MAX else 0
+            if total > _OUTPUTS_AT_ONCE:
+                break
+        return found
+
+
+def _groups_read_in(specs: Sequence[str]) -> list[list[str]]:
+    """For each task, those that it needs whose outputs its late values are made of."""
+    return [_groups_read(spec) for spec in specs]
+
+
+def _groups_read(spec: str) -> list[str]:
+    try:
+        task: Task = codec.from_json(Task, spec)
+        return sorted({path[1] for one in task.late for path in paths_read_by(one.text) if path[0] == NEEDS})
+    except (PistageError, TemplateError):
+        return []  # its resolution says what is wrong
+
+
+def _resolve(due: Sequence[_DueTask]) -> Iterator[tuple[Resolution, ...]]:
+    """The resolutions of the tasks, in groups that fit into a command."""
+    groups: list[list[Resolution]] = [[]]
+    size = 0
+    for one in due:
+        resolution = _resolution(one)
+        own = _size_of(resolution)
+        size += own
+        if size > _COMMAND_BYTES_MAX and groups[-1]:
+            groups.append([])
+            size = own
+        groups[-1].append(resolution)
+    return iter([tuple(group) for group in groups])
+
+
+def _size_of(resolution: Resolution) -> int:
+    values = [*resolution.values, *(value for leg in resolution.legs for value in leg.values)]
+    return sum(map(len, values)) + _LEG_BYTES * len(resolution.legs)
+
+
+def _resolution(due: _DueTask) -> Resolution:
+    if due.outputs_chars > limits.READ_OUTPUTS_CHARS_MAX:
+        left, most = (f"{size / limits.MIB:.1f} MiB" for size in (due.outputs_chars, limits.READ_OUTPUTS_CHARS_MAX))
+        reason = f"the tasks whose outputs it reads produced {left}, and the limit is {most}: pass files instead"
+        return Resolution(run_id=due.run_id, position=due.position, failure=reason)
+    try:
+        task: Task = codec.from_json(Task, due.spec)
+        needed = [_needed(one, due.needed) for one in due.needed if one.leg_of is None]
+        made = resolved(task, needed)
+        if task.refusal and made.skip_reason is None:
+            return Resolution(run_id=due.run_id, position=due.position, failure=task.refusal)
+    except (PistageError, ResolutionError) as error:
+        return Resolution(run_id=due.run_id, position=due.position, failure=str(error))
+    except Exception as bug:  # would stop this leader, and then each of its successors
+        log.exception("run=%s the values of task %d cannot be made", due.run_id, due.position)
+        reason = f"its values cannot be made: {type(bug).__name__}"
+        return Resolution(run_id=due.run_id, position=due.position, failure=reason)
+    return Resolution(
+        run_id=due.run_id,
+        position=due.position,
+        values=made.values,
+        constraints=made.constraints,
+        skip_reason=made.skip_reason,
+        legs=tuple(map(_leg, made.legs or ())),
+    )
+
+
+def _leg(leg: ResolvedLeg) -> Leg:
+    made = leg.task
+    return Leg(
+        label=leg.label,
+        matrix=leg.matrix,
+        values=made.values,
+        constraints=made.constraints,
+        skip_reason=made.skip_reason,
+        may_fail=leg.may_fail,
+    )
+
+
+def _needed(one: _Needed, others: Sequence[_Needed]) -> NeededTask:
+    task: Task = codec.from_json(Task, one.spec)
+    legs = None
+    if one.is_matrix:
+        legs = tuple(
+            EndedLeg(matrix=leg.matrix or "{}", state=State(leg.state), outputs=leg.outputs or "{}")
+            for leg in others
+            if leg.leg_of == one.position
+        )
+    state, outputs = State(one.state), one.outputs or "{}"
+    return NeededTask(name=one.name, state=state, declared=task.outputs, outputs=outputs, legs=legs)

@@ -1,0 +1,101 @@
+"""Secret values that runs were given: kept sealed for as long as a run or a definition names them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from pistage import wire
+from pistage.core import limits
+from pistage.core.commands import KeepGiven, versions
+from pistage.core.definition.source.registry_passwords import has_passwords, without_passwords
+from pistage.core.model import Feature
+from pistage.core.plans.secrets import KEPT_PASSWORD, SECRET_GIVEN
+from pistage.errors import PistageError
+from pistage.master.consensus.replica import Replica
+from pistage.master.secrets.store import SecretStore
+from pistage.master.state.queries import agent_queries, secret_queries
+
+log = logging.getLogger(__name__)
+
+_NAME: Final = re.compile(rf"(?:{KEPT_PASSWORD}|{SECRET_GIVEN})[0-9a-f]{{32}}")
+_LOOK_EVERY_S: Final = 3_600.0
+_KEPT_MS: Final = 86_400_000  # whatever names them: a run may be about to be made
+
+
+class GivenValues:
+    """Keeps secret values that runs are given. Run `serve` on the leader."""
+
+    def __init__(self, replica: Replica, store: SecretStore) -> None:
+        self._replica, self._store = replica, store
+        self.has_passwords_left = True  # as far as is known, in definitions that were stored before
+
+    def name(self, value: str) -> str:
+        """How the name of a value ends. PistageError `conflict` without a cluster key."""
+        return self._store.name_given(value)
+
+    async def keep(self, project: str, values: Mapping[str, str], owner: str) -> None:
+        """Keep these values by their names, on the leader, before a run or a definition names them."""
+        if not values:
+            return
+        async with self._replica.reader.single() as snapshot:
+            fresh = await secret_queries.set_after(snapshot, project, values, wire.now_ms() - _KEPT_MS // 2)
+        if new := {name: value for name, value in values.items() if name not in fresh}:
+            await self._store.keep_given(project, new, owner)
+
+    async def take_passwords(self, text: str, project: str, owner: str) -> str:
+        """The text of a definition without the passwords of registries, which are kept, on the leader.
+
+        They stay as long as a master or an agent is too old to know such names, or has no cluster key.
+        """
+        if not has_passwords(text):
+            return text
+        if not await self.may_take_passwords():
+            self.has_passwords_left = True
+            return text
+        values: dict[str, str] = {}
+
+        def name_of(password: str) -> str:
+            name = KEPT_PASSWORD + self.name(password)
+            values[name] = password
+            return name
+
+        changed = await asyncio.to_thread(without_passwords, text, name_of)
+        if changed != text:
+            await self.keep(project, values, owner)
+        return changed
+
+    async def may_take_passwords(self) -> bool:
+        """Whether every master and every agent knows the names that take their place."""
+        if self._replica.command_version < versions.SINCE[KeepGiven] or not self._store.is_shared:
+            return False
+        async with self._replica.reader.single() as snapshot:
+            return await agent_queries.all_have(snapshot, Feature.KEPT_PASSWORDS)
+
+    async def serve(self) -> None:
+        """Forget what nothing names any more, until cancelled."""
+        while True:
+            await asyncio.sleep(_LOOK_EVERY_S)
+            try:
+                await self.forget(wire.now_ms() - _KEPT_MS)
+            except PistageError as error:
+                log.info("secret values that nothing needs are forgotten later: %s", error)
+
+    async def forget(self, since: int) -> None:
+        """Forget the values that nothing names, unless they were given after that time."""
+        async with self._replica.reader.single() as snapshot:
+            old = await secret_queries.given_until(snapshot, since)
+        named = await asyncio.to_thread(_named_in, self._replica.reader.path) if old else set()
+        gone = [one for one in old if one[1] not in named]
+        for start in range(0, len(gone), limits.STORED_REMOVALS_MAX):
+            names = tuple(gone[start : start + limits.STORED_REMOVALS_MAX])
+            await self._store.forget_given(names, since)
+
+
+def _named_in(state: Path) -> set[str]:
+    """The names that stand anywhere in a master's state."""
+    return {name for text in secret_queries.texts_naming_given(state) for name in _NAME.findall(text)}

@@ -1,0 +1,181 @@
+"""Queries for what the state knows of output: whose it is, how long, and whether it was dropped."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from sqlite3 import Row
+from typing import Final, NamedTuple
+
+from pistage.core.machine.runs.matrix import HOME, MATRIX_NAME
+from pistage.master.state.database import Snapshot
+
+
+async def output_sources(snapshot: Snapshot, run_id: str, task: str | None = None) -> list[str]:
+    """The runs whose output belongs to this one: those that a retry kept tasks from, itself, and those that it reuses.
+
+    The last ones count once the `task`, or else the run, has ended: readers resume by numbers, which must not shift.
+    """
+    rows = await snapshot.rows(_SOURCES, (run_id,))
+    reused = [source for source, decided in rows if decided is not None]
+    has_ended = bool(reused) and await snapshot.row(_ENDED, (run_id, task)) is not None
+    return [*(source for source, decided in rows if decided is None), run_id, *(reused if has_ended else ())]
+
+
+_SOURCES: Final = """
+SELECT kept_from, MIN(task_key.decided) AS decided FROM task LEFT JOIN task_key USING (run_id, position)
+WHERE run_id = ? AND kept_from IS NOT NULL GROUP BY kept_from ORDER BY decided, kept_from
+"""
+_ENDED: Final = """
+SELECT 1 FROM run WHERE id = ?1 AND (finished_at IS NOT NULL OR EXISTS (
+  SELECT 1 FROM task JOIN task AS hit ON hit.run_id = ?1 AND task.position IN (hit.position, hit.leg_of)
+  WHERE task.run_id = ?1 AND task.name = ?2 AND task.finished_at IS NOT NULL AND hit.reuse_state = 'hit'))
+"""
+
+
+class AttemptOrigin(NamedTuple):
+    """The task of an attempt, the number of the attempt in it, and for a leg its matrix."""
+
+    task: str
+    number: int
+    matrix: str | None = None
+
+    def is_of(self, task: str | None) -> bool:
+        """Whether it belongs to this task, or to a leg of it; None stands for all tasks."""
+        return task is None or task in {self.task, self.matrix}
+
+
+async def attempts_with_output(snapshot: Snapshot, run_id: str) -> dict[str, AttemptOrigin]:
+    """The origin of each attempt of the run. The attempts of a kept task belong to the run it was kept from."""
+    return {row[0]: AttemptOrigin(*row[1:]) for row in await snapshot.rows(_ATTEMPTS_WITH_OUTPUT, (run_id,))}
+
+
+_ATTEMPTS_WITH_OUTPUT = f"""
+SELECT attempt.id, task.name, attempt.number, {MATRIX_NAME}
+FROM task JOIN attempt ON (attempt.run_id, attempt.position) = {HOME}
+WHERE task.run_id = ?
+"""
+
+
+async def output_dropped(snapshot: Snapshot, run_ids: Sequence[str]) -> dict[str, tuple[int, str]]:
+    """When (milliseconds UTC) and why output was dropped, for those of the runs that lost it. Includes removed runs."""
+    ids = json.dumps(list(run_ids))
+    return {row["id"]: (row["at"], row["reason"]) for row in await snapshot.rows(DROPPED, (ids, ids))}
+
+
+DROPPED = """
+SELECT run.id, run.output_dropped_at AS at, run.output_dropped_reason AS reason
+FROM json_each(?) AS asked JOIN run ON run.id = asked.value WHERE run.output_dropped_at IS NOT NULL
+UNION ALL
+SELECT removed_run.id, removed_run.at, removed_run.reason
+FROM json_each(?) AS asked JOIN removed_run ON removed_run.id = asked.value
+"""
+
+
+async def ended_steps(snapshot: Snapshot, run_id: str) -> list[Row]:
+    """The ended steps of a run that has its output. Stream n has its size in column 2n, missing bytes in 2n + 1."""
+    return await snapshot.rows(_ENDS, (run_id,))
+
+
+async def kept_tasks(snapshot: Snapshot, run_id: str, kept_from: str) -> list[Row]:
+    """The tasks that a run kept from another, each with its last attempt there."""
+    return await snapshot.rows(_KEPT_TASKS, (run_id, kept_from))
+
+
+_ENDS: Final = """
+SELECT step.attempt_id, step.id, step.stdout_bytes, COALESCE(step.stdout_missing, 0), step.stderr_bytes,
+  COALESCE(step.stderr_missing, 0), step.finished_at
+FROM run JOIN attempt ON attempt.run_id = run.id JOIN step ON step.attempt_id = attempt.id
+WHERE run.id = ? AND run.output_dropped_at IS NULL AND step.finished_at IS NOT NULL ORDER BY step.attempt_id, step.id
+"""
+_KEPT_TASKS: Final = f"""
+SELECT task.name, {MATRIX_NAME} AS leg_of, (
+  SELECT attempt.id FROM attempt WHERE (attempt.run_id, attempt.position) = {HOME}
+  ORDER BY attempt.number DESC LIMIT 1) AS attempt_id
+FROM task WHERE task.run_id = ? AND task.kept_from = ? ORDER BY task.position
+"""
+
+
+async def runs_to_search(
+    snapshot: Snapshot,
+    project: str,
+    *,
+    state: str | None,
+    name: str | None,
+    before: str,
+    since: int,
+    until: int,
+    count: int,
+) -> list[Row]:
+    """The newest runs before an id that have output and were live between two times. None allows any value."""
+    equal = {"project": project, "state": state, "name": name}
+    given = {column: value for column, value in equal.items() if value is not None}
+    sql = _TO_SEARCH.format(" AND ".join(f"{column} = ?" for column in given))
+    return await snapshot.rows(sql, (*given.values(), before, until, since, count))
+
+
+_TO_SEARCH: Final = """
+SELECT id, name, number FROM run
+WHERE {} AND id < ? AND started_at IS NOT NULL AND output_dropped_at IS NULL
+  AND created_at < ? AND (finished_at IS NULL OR finished_at >= ?)
+ORDER BY id DESC LIMIT ?
+"""
+
+
+async def ended_among(snapshot: Snapshot, attempt_ids: Sequence[str]) -> list[str]:
+    """Those of the attempts that have ended."""
+    return [row[0] for row in await snapshot.rows(_ENDED_AMONG, (json.dumps(attempt_ids),))]
+
+
+async def reported_streams(snapshot: Snapshot, attempt_ids: Sequence[str]) -> list[Row]:
+    """Sizes and digests of what each step printed, in those of the attempts that have ended and have their output."""
+    return await snapshot.rows(_REPORTED, (json.dumps(list(attempt_ids)),))
+
+
+async def attempts_that_printed(snapshot: Snapshot, run_id: str) -> set[str]:
+    """The attempts of a run that have output, according to their agents."""
+    return {row[0] for row in await snapshot.rows(_PRINTED, (run_id,))}
+
+
+async def archivable(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
+    """Id, end, and URL and place in the archive ("" if none) of those runs that have ended and have their output."""
+    return await snapshot.rows(_ARCHIVABLE, (json.dumps(run_ids),))
+
+
+async def archived(snapshot: Snapshot, after: str, count: int, *, is_dropped: bool) -> list[Row]:
+    """A page of the runs in the archive, by id: those whose output was dropped, or the others."""
+    return await snapshot.rows(_ARCHIVED, (is_dropped, after, count))
+
+
+async def has_archived(snapshot: Snapshot) -> bool:
+    """Whether any run is in an archive."""
+    return await snapshot.row("SELECT 1 FROM archived LIMIT 1") is not None
+
+
+_ENDED_AMONG = """
+SELECT attempt.id FROM json_each(?) AS asked
+JOIN attempt ON attempt.id = asked.value AND attempt.state NOT IN ('queued', 'running')
+"""
+_REPORTED = """
+SELECT attempt.id, attempt.run_id, attempt.finished_at, step.id AS step,
+  step.stdout_bytes, step.stdout_sha256, step.stderr_bytes, step.stderr_sha256
+FROM json_each(?) AS asked
+JOIN attempt ON attempt.id = asked.value AND attempt.state NOT IN ('queued', 'running')
+JOIN run ON run.id = attempt.run_id AND run.output_dropped_at IS NULL
+LEFT JOIN step ON step.attempt_id = attempt.id
+ORDER BY attempt.id, step.id
+"""
+_PRINTED: Final = """
+SELECT DISTINCT attempt.id FROM attempt JOIN step ON step.attempt_id = attempt.id
+WHERE attempt.run_id = ? AND (
+  step.stdout_bytes > COALESCE(step.stdout_missing, 0) OR step.stderr_bytes > COALESCE(step.stderr_missing, 0))
+"""
+_ARCHIVABLE: Final = """
+SELECT run.id, run.finished_at, COALESCE(archived.url, '') AS url, COALESCE(archived.place, '') AS place
+FROM json_each(?) AS asked JOIN run ON run.id = asked.value LEFT JOIN archived ON archived.run_id = run.id
+WHERE run.finished_at IS NOT NULL AND run.output_dropped_at IS NULL ORDER BY run.id
+"""
+_ARCHIVED: Final = """
+SELECT archived.run_id, archived.url, archived.place FROM archived LEFT JOIN run ON run.id = archived.run_id
+WHERE (run.id IS NULL OR run.output_dropped_at IS NOT NULL) = ? AND archived.run_id > ? ORDER BY archived.run_id LIMIT ?
+"""

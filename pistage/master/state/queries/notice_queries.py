@@ -1,0 +1,241 @@
+"""Queries for notices and their receivers."""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Iterable
+from sqlite3 import Row
+from typing import Any, Final
+
+from pistage.core import codec, limits
+from pistage.core.access import DEFAULT_PROJECT
+from pistage.core.debug_marks import mark_in
+from pistage.core.definition.templates.chats import format_at
+from pistage.core.definition.templates.notice_messages import APPROVAL_ASKED, RUN_ENDED, SCHEDULE_MISSED, NoticeContent
+from pistage.core.model import Trigger
+from pistage.core.notices import MissedTimes, Notify, Receiver
+from pistage.errors import Code, PistageError
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries import approval_queries
+from pistage.master.state.queries.run_queries import CAPTION_COLUMNS, caption_view, debugged_view
+from pistage.master.state.timestamps import local_rfc3339, rfc3339
+from pistage.value import Frozen, replace
+
+log = logging.getLogger(__name__)
+
+#: A notice: the run or the schedule, and its position among their notices.
+Key = tuple[str, int]
+
+_WAITING: Final = """
+SELECT run_id, position, project, pipeline, receiver, due_at FROM delivery WHERE state = 'waiting'
+"""
+_READ_AT_ONCE: Final = 1_000
+
+
+class WaitingNotice(Frozen, kw_only=False):
+    """A notice to deliver at `due_at` (milliseconds UTC). `target` identifies its receiver among others."""
+
+    key: Key
+    due_at: int
+    target: str
+    project: str = DEFAULT_PROJECT
+
+
+async def waiting(snapshot: Snapshot) -> list[WaitingNotice]:
+    """All waiting notices, at most limits.NOTICES_WAITING_MAX."""
+    rows = await snapshot.rows(f"{_WAITING} ORDER BY created_at, run_id, position")
+    return [_waiting(row) for row in rows]
+
+
+async def waiting_among(snapshot: Snapshot, keys: Iterable[Key]) -> list[WaitingNotice]:
+    """The notices with these keys that still wait."""
+    wanted = sorted(keys)
+    found: list[WaitingNotice] = []
+    for start in range(0, len(wanted), _READ_AT_ONCE):
+        sql = f"""{_WAITING} AND (run_id, position) IN (
+          SELECT json_extract(value, '$[0]'), json_extract(value, '$[1]') FROM json_each(?))"""
+        rows = await snapshot.rows(sql, (json.dumps(wanted[start : start + _READ_AT_ONCE]),))
+        found.extend(_waiting(row) for row in rows)
+    return found
+
+
+def _waiting(row: Row) -> WaitingNotice:
+    to = ["receiver", row["receiver"]] if row["receiver"] is not None else ["pipeline", row["pipeline"]]
+    return WaitingNotice(
+        (row["run_id"], row["position"]), row["due_at"], json.dumps([row["project"], *to]), row["project"]
+    )
+
+
+class Notice(Frozen):
+    """A notice with all that is needed to send it. `receiver` and `told` are None if their rows cannot be read."""
+
+    key: Key
+    tries: int
+    created_at: int
+    receiver: Receiver | None = None
+    told: NoticeContent | None = None
+
+    @property
+    def delivery(self) -> str:
+        """The id of the delivery, the same at each try."""
+        return f"{self.key[0]}-{self.key[1]}"
+
+
+async def notice(snapshot: Snapshot, key: Key) -> Notice | None:
+    """The notice with this key, None if it no longer waits."""
+    row = await snapshot.row(_NOTICE, key)
+    if row is None:
+        return None
+    found = Notice(key=key, tries=row["tries"], created_at=row["created_at"])
+    try:
+        told = await _told(snapshot, key[0], row) if row["missed"] is None else _told_of_missed(row)
+        if row["approval"] is not None:
+            told = _with_approval(told, await approval_queries.approval(snapshot, key[0], row["approval"]))
+        return replace(found, receiver=_receiver(row), told=told)
+    except PistageError as error:
+        log.error("run=%s notice=%d cannot be read: %s", *key, error.message)
+        return found
+
+
+def _receiver(row: Row) -> Receiver:
+    notify = None
+    if row["notify"] is not None:
+        notifies: tuple[Notify, ...] = codec.from_json(tuple[Notify, ...], row["notifies"] or "[]")
+        notify = notifies[row["notify"]] if row["notify"] < len(notifies) else None
+    if row["spec"] is not None:
+        receiver: Receiver = codec.from_json(Receiver, row["spec"])
+        return replace(receiver, body=notify.body or receiver.body) if notify is not None else receiver
+    if notify is None or not notify.url:
+        raise PistageError(Code.INTERNAL, "it has no receiver")
+    return Receiver(url=notify.url, body=notify.body, format=format_at(notify.url, is_new=False))
+
+
+_NOTICE: Final = """
+SELECT delivery.notify, delivery.approval, delivery.tries, delivery.created_at, delivery.project, delivery.is_fixed,
+  delivery.missed, receiver.spec, CASE WHEN json_valid(run.plan) THEN json_extract(run.plan, '$.notify')
+    WHEN json_valid(delivery.missed) THEN json_extract(delivery.missed, '$.notify') END AS notifies
+FROM delivery LEFT JOIN run ON run.id = delivery.run_id
+LEFT JOIN receiver ON receiver.project = delivery.project AND receiver.name = delivery.receiver
+WHERE delivery.run_id = ? AND delivery.position = ? AND delivery.state = 'waiting'
+"""
+_RUN: Final = f"""
+SELECT id, project, name, number, owner, started_by, state, reason, retry_of, created_at, started_at, finished_at,
+  MAX(0, COALESCE(finished_at, idle_since) - started_at - idle_ms) / 1000.0 AS duration_s,
+  debugged, IIF(json_valid(plan), json_extract(plan, '$.git'), NULL) AS git, {CAPTION_COLUMNS}
+FROM run WHERE id = ?
+"""
+_TASKS: Final = """
+SELECT name, state, reason, started_at, finished_at FROM task WHERE run_id = ?
+ORDER BY state IN ('succeeded', 'skipped'), position LIMIT ?
+"""
+
+
+async def _told(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent:
+    run = await snapshot.row(_RUN, (run_id,))
+    if run is None:
+        raise PistageError(Code.INTERNAL, "its run is not there")
+    trigger: Trigger = codec.from_json(Trigger, run["started_by"])
+    rows = await snapshot.rows(_TASKS, (run_id, limits.NOTICE_TASKS_MAX))
+    count = int(await snapshot.value("SELECT COUNT(*) FROM task WHERE run_id = ?", (run_id,)))
+    head: dict[str, Any] = {key: run[key] for key in ("id", "project", "name", "number", "owner", "state", "retry_of")}
+    mark = mark_in(run["debugged"])  # in the reason as well, for bodies that were written without it
+    reason = "; ".join(filter(None, (mark.text if mark else "", run["reason"])))
+    return NoticeContent(
+        event=RUN_ENDED,
+        run=head
+        | {
+            "reason": _printable(reason, limits.REASON_CHARS_MAX),
+            "is_fixed": bool(delivery["is_fixed"]),
+            "debugged": debugged_view(run["debugged"]),
+            "duration_s": run["duration_s"],
+            "started_by": {"kind": str(trigger.kind), "name": trigger.name, "nominal": rfc3339(trigger.nominal)}
+            | {"run": trigger.run_id or None},
+            "git": None if run["git"] is None else json.loads(run["git"]),
+        }
+        | caption_view(run)
+        | _times(run, "created_at", "started_at", "finished_at"),
+        tasks=[
+            {"name": row["name"], "state": row["state"]}
+            | {"reason": _printable(row["reason"], limits.NOTICE_TASK_REASON_CHARS_MAX)}
+            | _times(row, "started_at", "finished_at")
+            for row in rows
+        ],
+        tasks_left_out=count - len(rows),
+    )
+
+
+def _told_of_missed(row: Row) -> NoticeContent:
+    """The notice about missed times. It has a stand-in for a run, so that a body for ends says something."""
+    missed: MissedTimes = codec.from_json(MissedTimes, row["missed"])
+    first, last = (local_rfc3339(at, missed.timezone) for at in (missed.first, missed.last))
+    times = f"the time {first}" if first == last else f"{missed.count or 'many'} times from {first} to {last}"
+    reason = _printable(missed.reason, limits.REASON_CHARS_MAX)
+    run = {"project": row["project"], "name": missed.pipeline, "state": "missed"}
+    return NoticeContent(
+        event=SCHEDULE_MISSED,
+        run=run | {"reason": f"{times} did not run: {reason}"},
+        tasks=[],
+        schedule={"name": missed.schedule, "first": first, "last": last, "count": missed.count, "reason": reason},
+    )
+
+
+def _with_approval(told: NoticeContent, row: Row | None) -> NoticeContent:
+    """The notice about an approval. Its run has a reason, so that a body that was written for ends says something."""
+    if row is None:
+        raise PistageError(Code.INTERNAL, "its approval is not there")
+    view = approval_queries.approval_view(row)
+    asked = {key: view[key] for key in ("task", "by", "command", "asked_at", "until")}
+    asked["message"] = _printable(view["message"], limits.APPROVAL_TEXT_CHARS_MAX)
+    after = "" if (mark := mark_in(row["debugged"])) is None else f", after {mark.text}"
+    reason = f"task {asked['task']!r} waits for an approval{after}: {asked['command']}"
+    return replace(told, event=APPROVAL_ASKED, run={**told.run, "reason": reason}, approval=asked)
+
+
+def _times(row: Row, *keys: str) -> dict[str, str | None]:
+    return {key: rfc3339(row[key]) for key in keys}
+
+
+def _printable(text: str, chars_max: int) -> str:
+    """Text that every template accepts. The reason for a failure comes from an agent and may hold any character."""
+    return text[:chars_max].replace("\0", "\ufffd").encode("utf-8", "replace").decode()
+
+
+async def of_run(snapshot: Snapshot, run_id: str) -> list[Row]:
+    """The notices of a run, each with the `notify` of its plan as `notifies`."""
+    return await snapshot.rows(_OF_RUN, (run_id,))
+
+
+_OF_RUN = """
+SELECT delivery.position, delivery.receiver, delivery.notify, delivery.state, delivery.tries, delivery.status,
+  delivery.reason, delivery.due_at, delivery.created_at, delivery.ended_at,
+  CASE WHEN json_valid(run.plan) THEN json_extract(run.plan, '$.notify') END AS notifies
+FROM delivery JOIN run ON run.id = delivery.run_id WHERE delivery.run_id = ? ORDER BY delivery.position
+"""
+
+
+async def receivers(snapshot: Snapshot, project: str) -> list[Row]:
+    """The receivers of a project, by name."""
+    return await snapshot.rows(f"{_RECEIVERS} ORDER BY name", (project,))
+
+
+async def receiver(snapshot: Snapshot, project: str, name: str) -> Row:
+    """One receiver. PistageError `not_found`."""
+    row = await snapshot.row(f"{_RECEIVERS} AND name = ?", (project, name))
+    if row is None:
+        raise PistageError(Code.NOT_FOUND, f"no receiver {name[:100]!r}", hint="pistage notification ls lists them")
+    return row
+
+
+_RECEIVERS: Final = "SELECT project, name, owner, at, spec FROM receiver WHERE project = ?"
+
+
+async def first_in_clear(snapshot: Snapshot) -> Row | None:
+    """A receiver whose credentials are not encrypted."""
+    return await snapshot.row(_IN_CLEAR)
+
+
+_IN_CLEAR: Final = """
+SELECT project, owner, name, spec FROM receiver
+WHERE json_valid(spec) AND json_extract(spec, '$.kept_as') IS NULL ORDER BY project, name LIMIT 1
+"""

@@ -1,0 +1,117 @@
+"""Queries for attempts that cannot begin where they are, and for agents that are no longer needed."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection
+from typing import Final
+
+from pistage.core import demand as demands
+from pistage.core.changes import AgentChanged
+from pistage.core.machine.cluster.agents import AGENTS, agent_in
+from pistage.core.machine.placement.colocation import IS_NEEDED
+from pistage.core.machine.placement.one_task_agents import ONCE
+from pistage.core.machine.runs.queued_tasks import WAITING, waiting_task
+from pistage.core.model import Feature
+from pistage.core.quotas import takes_tasks_of
+from pistage.core.scheduler.demand import Shortage
+from pistage.core.scheduler.recalls import UnplacedAttempt
+from pistage.master.state.database import Snapshot
+from pistage.value import replace
+
+_MOVABLE_MAX: Final = 2_000  # looked at in one round; younger ones follow when these have moved
+
+
+async def has_unplaced(snapshot: Snapshot) -> bool:
+    return await snapshot.row("SELECT 1 FROM task WHERE unplaced_at IS NOT NULL LIMIT 1") is not None
+
+
+async def movable_attempts(snapshot: Snapshot) -> list[UnplacedAttempt]:
+    """The attempts without a place that their agents would give back, those of the oldest runs first."""
+    found = []
+    for attempt_id, agent_id, since, tried_on, *row in await snapshot.rows(_MOVABLE):
+        task = waiting_task(row, json.loads(tried_on))
+        found.append(UnplacedAttempt(attempt_id=attempt_id, agent_id=agent_id, number=row[-1], since=since, task=task))
+    return found
+
+
+async def fits_other_agent(snapshot: Snapshot, attempt_id: str) -> bool:
+    """Whether an agent that has not refused the task of an attempt could run it, now or when it has room."""
+    row = await snapshot.row(_TASK_OF, (attempt_id,))
+    if row is None:
+        return False
+    task = waiting_task(tuple(row))
+    demand = replace(demands.from_json(task.demand), is_untrusted=task.is_untrusted)
+    is_shared = await snapshot.value("SELECT uses_shared_agents FROM project WHERE name = ?", (task.project,)) != 0
+    others = (agent_in(tuple(one)) for one in await snapshot.rows(_OTHERS, (attempt_id,)))
+    return any(
+        agent.info.id not in task.refused_by
+        and agent.once != "spent"
+        and takes_tasks_of(agent.projects, task.project, uses_shared_agents=is_shared)
+        and not any(demands.mismatches(demand, agent.info))
+        for agent in others
+    )
+
+
+async def agents_of_project(snapshot: Snapshot, project: str) -> list[AgentChanged]:
+    """Return the agents that are up and may take tasks of a project."""
+    is_shared = await snapshot.value("SELECT uses_shared_agents FROM project WHERE name = ?", (project,)) != 0
+    rows = await snapshot.rows(f"{AGENTS} WHERE state = 'up' AND json_valid(info) ORDER BY id")
+    agents = (agent_in(tuple(row)) for row in rows)
+    return [one for one in agents if takes_tasks_of(one.projects, project, uses_shared_agents=is_shared)]
+
+
+async def unplaced_work(snapshot: Snapshot) -> list[Shortage]:
+    """The attempts that wait on their agents, and could run on a new one."""
+    rows = await snapshot.rows(_UNPLACED)
+    return [Shortage(project=project, demand=demands.from_json(demand), tasks=count) for project, demand, count in rows]
+
+
+async def agents_to_retire(snapshot: Snapshot, idle: Collection[str]) -> list[tuple[str, int, bool]]:
+    """Of these agents and the one-task agents, those that nothing needs: id, epoch, and whether the agent is up."""
+    rows = await snapshot.rows(_UNUSED, (json.dumps(sorted(idle)),))
+    return [(agent_id, epoch, bool(is_up)) for agent_id, epoch, is_up in rows]
+
+
+_UNUSED: Final = f"""
+SELECT id, epoch, state = 'up' FROM agent
+WHERE (id IN (SELECT value FROM json_each(?)) OR {ONCE} IN ('spent', IIF(state = 'lost', 'fresh', NULL)))
+AND NOT EXISTS (SELECT 1 FROM attempt WHERE agent_id = agent.id AND state IN ('queued', 'running'))
+AND (state != 'up' OR NOT {IS_NEEDED}) ORDER BY id
+"""
+_OTHERS: Final = f"""{AGENTS}
+WHERE state = 'up' AND NOT is_draining AND json_valid(info) AND id != (SELECT agent_id FROM attempt WHERE id = ?)
+"""
+#: Whether no other attempt of the gang of `task`, on an agent that is up, has ended or `holds` the gang there.
+_IS_FREE_UNLESS: Final = """(task.gang IS NULL OR NOT EXISTS (
+  SELECT 1 FROM attempt AS earlier JOIN task AS other USING (run_id, position)
+  WHERE earlier.run_id = task.run_id AND other.gang = task.gang AND earlier.is_returned IS NULL
+  AND earlier.id != task.attempt_id AND (earlier.id != other.attempt_id OR {holds})
+  AND EXISTS (SELECT 1 FROM agent WHERE id = earlier.agent_id AND state = 'up')))
+"""
+_IS_FREE: Final = _IS_FREE_UNLESS.format(holds="other.unplaced_at IS NULL")
+#: The same for a task without a place, but worked out once for each gang.
+_MAY_MOVE: Final = f"""(task.gang IS NULL OR (task.run_id, task.gang) IN (SELECT run_id, gang FROM (
+  SELECT run_id, gang, MIN(attempt_id) AS attempt_id FROM task INDEXED BY task_unplaced
+  WHERE unplaced_at IS NOT NULL AND gang IS NOT NULL GROUP BY 1, 2) AS task WHERE {_IS_FREE}))
+"""
+_MOVABLE: Final = f"""
+SELECT attempt.id, attempt.agent_id, task.unplaced_at,
+  (SELECT json_group_array(agent_id) FROM attempt WHERE run_id = task.run_id AND position = task.position), waiting.*
+FROM task INDEXED BY task_unplaced CROSS JOIN ({WAITING}) AS waiting USING (run_id, position)
+CROSS JOIN attempt ON attempt.id = task.attempt_id CROSS JOIN agent ON agent.id = attempt.agent_id
+WHERE task.unplaced_at IS NOT NULL AND instr(agent.info, '"{Feature.RECALLS}"') AND {_MAY_MOVE}
+ORDER BY task.run_id, task.position LIMIT {_MOVABLE_MAX}
+"""
+_UNPLACED: Final = f"""
+SELECT run.project, task.demand, COUNT(*) FROM task INDEXED BY task_unplaced CROSS JOIN run ON run.id = task.run_id
+WHERE task.unplaced_at IS NOT NULL AND {_MAY_MOVE} GROUP BY 1, 2 ORDER BY 1, 2
+"""
+#: Attempts that were sent together are refused one by one. If another begins after all, the task is sent there again.
+_NONE_BEGUN: Final = _IS_FREE_UNLESS.format(
+    holds="earlier.state NOT IN ('queued', 'running') "
+    "OR EXISTS (SELECT 1 FROM step WHERE attempt_id = earlier.id AND started_at IS NOT NULL)"
+)
+_TASK_OF: Final = f"""{WAITING}
+WHERE (task.run_id, task.position) = (SELECT run_id, position FROM attempt WHERE id = ?) AND {_NONE_BEGUN}
+"""

@@ -1,0 +1,149 @@
+"""The spans of a run that has ended, named by OpenTelemetry's semantic conventions for CI/CD.
+
+No span has a reason, a note or a command: these may quote parameters and logs.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from sqlite3 import Row
+from typing import Final
+
+from yarl import URL
+
+from pistage.core.definition.planner.expansion import default_name
+from pistage.core.model import State
+from pistage.core.plans.plan import FailureClass, Task
+from pistage.core.plans.resolved_tasks import texts_of
+from pistage.core.values.parameters import loads
+from pistage.master.state.database import Reader
+from pistage.master.state.queries import trace_queries
+from pistage.master.traces.otlp import Attributes, TraceSpan
+from pistage.wire.trace_ids import span_id_of, trace_id_of
+
+_RESULTS: Final[Mapping[str, str]] = {
+    State.SUCCEEDED: "success",
+    State.SKIPPED: "skip",
+    State.CANCELLED: "cancellation",
+}
+#: Every other class is a fault of the system: "error".
+_FAILURES: Final[Mapping[str, str]] = {
+    FailureClass.FAILURE: "failure",
+    FailureClass.OOM: "failure",
+    FailureClass.TIMEOUT: "timeout",
+}
+
+
+async def load_spans(reader: Reader, run_id: str, url_of_run: Callable[[str, str], str]) -> AsyncIterator[TraceSpan]:
+    """The spans of a run, parents first. It reads one attempt at a time, and holds no connection while it yields."""
+    async with reader.snapshot() as snapshot:
+        run, tasks = await trace_queries.run_with_tasks(snapshot, run_id)
+    if run is None:
+        return
+    url = URL(url_of_run(run["project"], run_id))
+    yield (root := _run_span(run, url))
+    parents: dict[int | None, TraceSpan] = {None: root}  # by `leg_of`
+    names_from, step_names = None, {}
+    for task, name in zip(tasks, _task_names(tasks, run["source"]), strict=True):
+        position, parent = task["position"], parents[task["leg_of"]]
+        planned_at = position if task["leg_of"] is None else task["leg_of"]
+        async with reader.snapshot() as snapshot:
+            attempts = await trace_queries.attempts(snapshot, run_id, position)
+            if attempts and names_from != planned_at:
+                step_names = _step_names(await trace_queries.plan_of_task(snapshot, run_id, planned_at))
+                names_from = planned_at
+        about = {
+            "cicd.pipeline.task.name": name,
+            "cicd.pipeline.task.run.id": f"{run_id}/{position}",
+            "cicd.pipeline.task.run.url.full": str(url.update_query(task=name) if name == task["name"] else url),
+            **_outcome("cicd.pipeline.task.run.result", task["state"], task["failure"]),
+            **(_placement(attempts[-1]) if attempts else {}),
+            "pistage.task.reused_from": task["kept_from"],
+        }
+        parents[position] = _child(parent, span_id_of(run_id, position), name, task, about)
+        yield parents[position]
+        async for span in _below_task(reader, parents[position], attempts, step_names):
+            yield span
+
+
+async def _below_task(
+    reader: Reader, task: TraceSpan, attempts: Sequence[Row], step_names: Mapping[str, str]
+) -> AsyncIterator[TraceSpan]:
+    """The steps of a task; grouped by attempt if there were several."""
+    for attempt in attempts:
+        parent = task
+        if len(attempts) > 1:
+            key = "pistage.attempt.result"
+            result = {key: "moved"} if attempt["is_returned"] else _outcome(key, attempt["state"], attempt["failure"])
+            about = {**_placement(attempt), **result}
+            yield (parent := _child(task, span_id_of(attempt["id"]), f"attempt {attempt['number']}", attempt, about))
+        if attempt["is_returned"]:  # no step has begun
+            continue
+        async with reader.single() as snapshot:
+            steps = await trace_queries.steps(snapshot, attempt["id"])
+        for step in steps:
+            if name := step_names.get(step["id"]):  # else it is a service
+                result = _outcome("pistage.step.result", step["state"], step["failure"] or attempt["failure"])
+                about = {"pistage.step.id": step["id"], "process.exit.code": step["exit_code"], **result}
+                yield _child(parent, span_id_of(attempt["id"], step["id"]), name, step, about)
+
+
+def _run_span(run: Row, url: URL) -> TraceSpan:
+    return TraceSpan(
+        trace_id=trace_id_of(run["id"]),
+        id=span_id_of(run["id"]),
+        name=f"RUN {run['name']}",
+        start=min(run["created_at"], run["finished_at"]),
+        end=run["finished_at"],
+        attributes={
+            "cicd.pipeline.name": run["name"],
+            "cicd.pipeline.action.name": "RUN",
+            "cicd.pipeline.run.id": run["id"],
+            "cicd.pipeline.run.url.full": str(url),
+            **_outcome("cicd.pipeline.result", run["state"], None),
+            "vcs.repository.name": run["repository"],
+            "vcs.ref.head.name": (run["git_ref"] or "").removeprefix("refs/heads/").removeprefix("refs/tags/"),
+            "vcs.ref.head.revision": run["git_commit"],
+            "vcs.change.id": str(run["pull_request"] or ""),
+            "pistage.project": run["project"],
+            "pistage.queue": run["queue"],
+            "pistage.run.number": run["number"],
+            "pistage.run.retry_of": run["retry_of"],
+        },
+    )
+
+
+def _child(parent: TraceSpan, span_id: str, name: str, row: Row, attributes: Attributes) -> TraceSpan:
+    """A span within its parent, whatever an agent's clock said. What never started has no duration."""
+    end = min(max(row["finished_at"] or parent.end, parent.start), parent.end)
+    start = min(max(row["started_at"] or end, parent.start), end)
+    ids = {"trace_id": parent.trace_id, "id": span_id, "parent_id": parent.id}
+    return TraceSpan(**ids, name=name, start=start, end=end, attributes=attributes)
+
+
+def _outcome(key: str, state: str, failure: str | None) -> Attributes:
+    if state in _RESULTS:
+        return {key: _RESULTS[state]}
+    failure = FailureClass.LOST if state == State.LOST else failure or FailureClass.FAILURE
+    return {key: _FAILURES.get(failure, "error"), "error.type": failure}
+
+
+def _placement(attempt: Row) -> Attributes:
+    worker = {"cicd.worker.id": attempt["agent_id"], "cicd.worker.name": attempt["agent"]}
+    return {**worker, "pistage.runtime": attempt["runtime"], "pistage.attempt.number": attempt["number"]}
+
+
+def _task_names(tasks: Sequence[Row], source: str) -> Iterator[str]:
+    """A leg is named after its values. Any that the file lacks came from a parameter or an output: number that leg."""
+    names, counts = {task["position"]: task["name"] for task in tasks}, Counter[int | None]()
+    for task in tasks:
+        counts[matrix := task["leg_of"]] += 1
+        is_literal = matrix is None or all(text in source for text in texts_of(loads(task["matrix"] or "{}")).values())
+        yield task["name"] if is_literal else f"{names[matrix]}:#{counts[matrix]}"
+
+
+def _step_names(task: Task | None) -> dict[str, str]:
+    """A step without a name is named after its command, with parameters filled in: number that step."""
+    steps = task.steps() if task else ()
+    return {step.id: f"step {step.id}" if step.name == default_name(step) else step.name for step in steps}

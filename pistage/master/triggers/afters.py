@@ -1,0 +1,117 @@
+"""The after-runs trigger: on the leader, starts the runs that follow the end of others, as `after` rules say.
+
+The state machine decides which rules are due. The trigger makes their plans and proposes the runs.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from pistage import wire
+from pistage.core import codec, limits
+from pistage.core.commands import AfterFire, FireAfters
+from pistage.core.machine.runs.due_afters import UNREADABLE
+from pistage.core.plans.plan import Plan
+from pistage.core.plans.scheduled_time import ScheduledTime
+from pistage.core.trigger_settings import AfterRule
+from pistage.core.values.parameters import from_stored
+from pistage.errors import TRANSIENT_CODES, Code, PistageError
+from pistage.master.consensus.due_work import DueWork
+from pistage.master.consensus.replica import Replica
+from pistage.master.planning import refused_run
+from pistage.master.planning.planner import Planner, Submission
+from pistage.master.state.queries import after_queries
+from pistage.value import Frozen, replace
+
+log = logging.getLogger(__name__)
+
+_COMMAND_TASKS_MAX: Final = 5_000
+
+
+class _Due(Frozen, kw_only=False):
+    """The runs after which one definition is due to run."""
+
+    after_id: str
+    fence: int
+    project: str
+    definition: str
+    rule: AfterRule | None  # None if its row cannot be read
+    runs: tuple[str, ...]  # the runs that have ended, in that order
+    time: ScheduledTime | None = None  # their logical date, which the runs after them have, too
+
+
+class AfterRunsTrigger:
+    """Run `serve` while this master leads. The next leader continues with the rules that are still due."""
+
+    def __init__(self, replica: Replica, planner: Planner, *, refuse_unless_space: Callable[[], None]) -> None:
+        self._replica, self._planner, self._refuse_unless_space = replica, planner, refuse_unless_space
+        self._work = DueWork(
+            replica,
+            self._fire_due,
+            is_new=lambda outcome: outcome.has_due_afters,
+            waiting="runs after other runs wait",
+        )
+
+    async def serve(self) -> None:
+        """Start the runs that are due, until cancelled."""
+        await self._work.serve()
+
+    async def _fire_due(self) -> bool:
+        due = await self._due()
+        for one in due:
+            await self._fire(one)
+        return bool(due)
+
+    async def _due(self) -> list[_Due]:
+        """The oldest due runs, by definition."""
+        async with self._replica.reader.snapshot() as snapshot:
+            due = await after_queries.due_runs(snapshot, limits.AFTERS_AT_ONCE)
+        found = []
+        for row, runs, scheduled in due:
+            rule: AfterRule | None = codec.from_json_or_none(AfterRule, row["spec"])
+            time: ScheduledTime | None = codec.from_json_or_none(ScheduledTime, scheduled) if scheduled else None
+            time = time and replace(time, schedule_id="", nominal=None)  # they decide no result of that schedule
+            found.append(_Due(row["id"], row["fence"], row["project"], row["definition"], rule, runs, time))
+        return found
+
+    async def _fire(self, due: _Due) -> None:
+        self._refuse_unless_space()
+        plan = await self._plan(due)
+        command = FireAfters(after_id=due.after_id, fence=due.fence, fires=())
+        if isinstance(plan, PistageError):
+            await self._propose(replace(command, reason=str(plan)), due.runs)
+            return
+        command = replace(command, plan=plan if due.time is None else plan.for_time(due.time))
+        at_once = max(1, _COMMAND_TASKS_MAX // max(1, len(plan.tasks)))
+        for start in range(0, len(due.runs), at_once):
+            try:
+                await self._propose(command, due.runs[start : start + at_once])
+            except PistageError as refusal:
+                if refusal.code in TRANSIENT_CODES:
+                    raise
+                # A command that the state refuses must not be retried for ever, nor delay the others.
+                log.error("after=%s: %s", due.definition, refusal)
+                refused = refused_run.plan_instead_of(plan, refusal, self._replica)
+                instead = replace(command, plan=refused, reason=str(refusal))
+                await self._propose(instead, due.runs[start : start + at_once])
+
+    async def _plan(self, due: _Due) -> Plan | PistageError:
+        """The plan of the definition, or why there is none."""
+        if due.rule is None:
+            return PistageError(Code.INTERNAL, UNREADABLE)
+        async with self._replica.reader.single() as snapshot:
+            source = await after_queries.source_of(snapshot, due.after_id)
+        submission = Submission(source, None, from_stored(due.rule.parameters, due.rule.written), names_secrets=True)
+        found = await self._planner.plan_unattended(replace(submission, scheduled=due.time), due.project)
+        if not isinstance(found, PistageError):
+            return found[0].plan
+        refused = await refused_run.plan_for(
+            found, submission, project=due.project, name=due.definition, planner=self._planner, replica=self._replica
+        )
+        return refused or found
+
+    async def _propose(self, command: FireAfters, runs: Sequence[str]) -> None:
+        fires = tuple(AfterFire(after_run=run_id, run_id=wire.new_id()) for run_id in runs)
+        await self._replica.propose(replace(command, fires=fires))

@@ -1,0 +1,487 @@
+"""The cron trigger: on the leader, starts the runs of schedules when their times come, many in one command.
+
+Every time of a schedule is decided exactly once: it starts a run, or is recorded as missed, skipped or failed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import heapq
+import logging
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+from pistage import wire
+from pistage.core import codec, limits
+from pistage.core.commands import Fire, FirePlan, FireSchedules, versions
+from pistage.core.cron import CatchUp, CronError, Due, Missed, Timer, days
+from pistage.core.cron.schedules import LATE_MS, default_bounds
+from pistage.core.cron.timeline import Period, Timeline
+from pistage.core.machine import Outcome
+from pistage.core.plans.changes import without_date
+from pistage.core.plans.plan import Plan
+from pistage.core.plans.scheduled_time import ScheduledTime
+from pistage.core.values.parameters import from_stored
+from pistage.errors import TRANSIENT_CODES, Code, PistageError
+from pistage.master.consensus.due_work import wait_after
+from pistage.master.consensus.replica import Replica
+from pistage.master.planning import commits, refused_run
+from pistage.master.planning.planner import Planner, Submission
+from pistage.master.state.queries import schedule_queries
+from pistage.master.state.queries.schedule_queries import EnabledSchedule
+from pistage.master.state.timestamps import rfc3339
+from pistage.master.triggers.backlog import Backlog
+from pistage.value import Frozen, Mutable, field, replace
+from pistage.wire import clock
+
+log = logging.getLogger(__name__)
+
+_CHECK_EVERY_S = 1.0  # the clock may be set
+_ROOM_CHECK_EVERY_MS: Final = 5_000  # for times that wait for room in the queue of their schedule
+_PLANS_BYTES_MAX: Final = 64 * limits.MIB  # of the cache of plans
+_COMMAND_BYTES_MAX: Final = 2 * limits.MIB
+_COMMAND_TASKS_MAX: Final = 5_000
+_COVERED: Final = "this date has already run under an earlier cron expression or time zone"
+
+
+class _Entry(Mutable, kw_only=False):
+    about: EnabledSchedule
+    timer: Timer
+    due_at: int | None
+
+
+class _SizedPlan(Frozen, kw_only=False):
+    """A plan with its size; `plan.source` is its document, unless that is the schedule's own."""
+
+    plan: FirePlan
+    size: int
+
+    def with_plan(self, plan: Plan) -> _SizedPlan:
+        return replace(self, plan=replace(self.plan, plan=plan))
+
+
+class _Batch(Mutable, kw_only=False):
+    """The fires of one command. Each plan is in it once, however many fires it has."""
+
+    plans: list[FirePlan] = field(default_factory=list)
+    fires: list[Fire] = field(default_factory=list)
+    size: int = 0
+    tasks: int = 0
+
+    def add(self, fire: Fire, made: _SizedPlan | None) -> None:
+        """Add a fire with its plan; a fire without one starts no run."""
+        if made is None:
+            self.fires.append(fire)
+            return
+        numbers = (number for number, plan in enumerate(self.plans) if plan is made.plan)
+        if (number := next(numbers, None)) is None:
+            number = len(self.plans)
+            self.plans.append(made.plan)
+            self.size += made.size
+        self.fires.append(replace(fire, plan=number))
+        self.tasks += len(made.plan.plan.tasks)
+
+    def has_room(self, made: _SizedPlan | None) -> bool:
+        """Whether one more fire with this plan fits."""
+        size, tasks = (0, 0) if made is None else (made.size, len(made.plan.plan.tasks))
+        return not self.fires or (
+            len(self.fires) < limits.FIRES_AT_ONCE
+            and self.size + size <= _COMMAND_BYTES_MAX
+            and self.tasks + tasks <= _COMMAND_TASKS_MAX
+        )
+
+    def part(self, fires: Sequence[Fire]) -> _Batch:
+        """A batch of some of its fires, with their plans."""
+        numbers = sorted({fire.plan for fire in fires if fire.plan is not None})
+        at = {number: place for place, number in enumerate(numbers)}
+        kept = [fire if fire.plan is None else replace(fire, plan=at[fire.plan]) for fire in fires]
+        return _Batch(plans=[self.plans[number] for number in numbers], fires=kept)
+
+
+class CronTrigger:
+    """Run `serve` while this master leads. The next leader continues after the last decided time of each schedule."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        planner: Planner,
+        *,
+        refuse_unless_space: Callable[[], None],
+        now_ms: Callable[[], int] = wire.now_ms,
+        boottime_ms: Callable[[], int] = clock.boottime_ms,
+        refresh: commits.Refresh | None = None,
+    ) -> None:
+        self._refresh = refresh
+        self._replica, self._planner, self._refuse_unless_space = replica, planner, refuse_unless_space
+        #: The clock of this machine, not of the log: log time never goes back, so after one leader with a clock that
+        #: was hours ahead every schedule would fire hours early.
+        self._now_ms, self._boottime_ms = now_ms, boottime_ms
+        self._clock_base = 0  # when the machine started, by its clock: changes only when the clock is set
+        self._set_to = 0  # the time to which the clock was last set forward
+        self._entries: dict[str, _Entry] = {}
+        self._queue: list[tuple[int, str]] = []
+        self._changed: set[str] = set()
+        self._has_new = asyncio.Event()
+        self._plan_cache = _PlanCache()
+        self._since = 0  # when this master began to lead, milliseconds UTC
+        self._is_serving = False
+        replica.on_applied(self._note)
+
+    def _note(self, outcome: Outcome) -> None:
+        if outcome.has_new_actions:  # cached plans may be outdated; a plan in progress goes into the old cache
+            self._plan_cache = _PlanCache()
+        if self._is_serving and outcome.schedules:
+            self._changed.update(outcome.schedules)
+            self._has_new.set()
+
+    async def serve(self) -> None:
+        """Fire the schedules that are due, until cancelled."""
+        self._entries.clear()
+        self._queue.clear()
+        self._changed.clear()
+        self._plan_cache = _PlanCache()  # actions may have changed while another master led
+        self._is_serving, self._since = True, self._now_ms()
+        self._clock_base, self._set_to = self._since - self._boottime_ms(), 0
+        try:
+            async with self._replica.reader.snapshot() as snapshot:
+                there = await schedule_queries.enabled(snapshot)
+            await self._add(there)
+            while True:
+                self._has_new.clear()
+                await self._reload_changed()
+                try:
+                    if not await self._fire_due():
+                        await self._wait()
+                except PistageError as refusal:
+                    await wait_after(refusal, "schedules wait")
+        finally:
+            self._is_serving = False
+
+    async def _wait(self) -> None:
+        if not self._queue:
+            await self._has_new.wait()
+        elif (left_s := min(_CHECK_EVERY_S, (self._queue[0][0] - self._now_ms()) / 1000)) > 0:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(left_s):
+                    await self._has_new.wait()
+
+    # --- schedules --------------------------------------------------------------------------------------------
+
+    async def _reload_changed(self) -> None:
+        if not self._changed:
+            return
+        changed, self._changed = self._changed, set()
+        async with self._replica.reader.single() as snapshot:
+            there = await schedule_queries.enabled_among(snapshot, changed)
+        for schedule_id in changed:
+            self._entries.pop(schedule_id, None)
+        await self._add(there)
+
+    async def _add(self, there: Sequence[EnabledSchedule]) -> None:
+        for start in range(0, len(there), limits.FIRES_AT_ONCE):
+            for about in there[start : start + limits.FIRES_AT_ONCE]:
+                try:
+                    timer = Timer.of(about.schedule, _jitter_fraction(about.id))
+                    entry = _Entry(about, timer, timer.next_due(about.decided_until))
+                except CronError as error:  # this machine does not know the time zone
+                    log.error("schedule=%s does not fire: %s", about.name, error.message)
+                    continue
+                except Exception:  # a bug in Pistage must not stop one leader after the other
+                    log.exception("schedule=%s does not fire", about.name)
+                    continue
+                self._entries[about.id] = entry
+                if entry.due_at is not None:
+                    heapq.heappush(self._queue, (entry.due_at, about.id))
+            await asyncio.sleep(0)
+
+    # --- firing ----------------------------------------------------------------------------------------------
+
+    async def _fire_due(self) -> bool:
+        """Decide a batch of due times. Returns whether there was one."""
+        now = self._now_ms()
+        self._note_clock(now)
+        entries = self._due_by(now)
+        if not entries:
+            return False
+        try:
+            self._refuse_unless_space()
+            # On a thread: after days without a leader there are many times to compute.
+            due = await asyncio.to_thread(
+                lambda: [self._timer(entry).due(entry.about.decided_until, now) for entry in entries]
+            )
+            pairs = list(zip(entries, due, strict=True))
+            timelines = {entry.about.id: await self._load_timeline(entry.about, now) for entry in entries}
+            made = await self._planned([(entry, one) for entry, one in pairs if _needs_plan(one)], timelines, now)
+            await self._decide(pairs, made, timelines, now)
+        except BaseException:
+            self._changed.update(entry.about.id for entry in entries)  # they have left the queue: load them again
+            raise
+        return True
+
+    async def _load_timeline(self, about: EnabledSchedule, now: int) -> Timeline:
+        async with self._replica.reader.single() as snapshot:
+            return await schedule_queries.load_timeline(snapshot, about.id, about.schedule, about.decided_until, now)
+
+    def _time_of(self, about: EnabledSchedule, period: Period | None, nominal: int) -> ScheduledTime:
+        if period is None:  # the plan is needed only for its name and its receivers
+            return days.time_of(about.schedule, about.id, nominal)
+        return period.scheduled_time(about.id, is_stored=self._replica.command_version >= versions.INTERVALS_SINCE)
+
+    def _note_clock(self, now: int) -> None:
+        base = now - self._boottime_ms()
+        if base > self._clock_base + LATE_MS:
+            self._set_to = now
+        self._clock_base = base
+
+    def _timer(self, entry: _Entry) -> Timer:
+        """The timer of an entry. If the clock was set forward, only the last of the times it skipped fires.
+
+        `catch_up: all` is for times when no master led, and not for times that never existed.
+        """
+        if entry.about.decided_until >= self._set_to or entry.timer.schedule.catch_up is not CatchUp.ALL:
+            return entry.timer
+        return replace(entry.timer, schedule=replace(entry.timer.schedule, catch_up=CatchUp.LAST))
+
+    def _due_by(self, now: int) -> list[_Entry]:
+        entries: list[_Entry] = []
+        while self._queue and self._queue[0][0] <= now and len(entries) < limits.FIRES_AT_ONCE:
+            due_at, schedule_id = heapq.heappop(self._queue)
+            entry = self._entries.get(schedule_id)
+            if entry is not None and entry.due_at == due_at:
+                entry.due_at = None
+                entries.append(entry)
+        return entries
+
+    async def _planned(
+        self, due: Sequence[tuple[_Entry, Due]], timelines: dict[str, Timeline], now: int
+    ) -> dict[str, _SizedPlan | PistageError]:
+        """The plan of each schedule for its first time, or why there is none."""
+        by_key = {_key_of(entry.about): (entry.about, one.fires[0] if one.fires else now) for entry, one in due}
+        times = [
+            (about, self._time_of(about, timelines[about.id].regular_period(at), at)) for about, at in by_key.values()
+        ]
+        results = await asyncio.gather(*(self._plan(about, time, self._refresh) for about, time in times))
+        made = dict(zip(by_key, results, strict=True))
+        return {entry.about.id: made[_key_of(entry.about)] for entry, _ in due}
+
+    async def _plan(
+        self, about: EnabledSchedule, time: ScheduledTime, refresh: commits.Refresh | None = None
+    ) -> _SizedPlan | PistageError:
+        if about.file is not None:
+            return await self._plan_file(about, time, refresh)
+        plans, key = self._plan_cache, f"{self._replica.command_version} {_key_of(about)}"  # upgrades change plans
+        if (made := plans.get(key)) is not None:
+            return made
+        async with self._replica.reader.single() as snapshot:
+            source = await schedule_queries.source_of(snapshot, about.id)
+        submission = Submission(
+            source,
+            about.action,
+            from_stored(about.schedule.parameters, about.schedule.written),
+            about.start_node,
+            names_secrets=True,
+            scheduled=time,
+        )
+        found = await self._planner.plan_unattended(submission, about.project)
+        if isinstance(found, PistageError):
+            refused = await refused_run.plan_for(
+                found, submission, project=about.project, name=about.name, planner=self._planner, replica=self._replica
+            )
+            return found if refused is None else _SizedPlan(FirePlan(plan=refused), len(codec.to_json(Plan, refused)))
+        planned, text = found
+        plan = FirePlan(plan=planned.plan, source=text if about.action is not None else "")
+        made = _SizedPlan(plan, len(codec.to_json(Plan, planned.plan)) + len(plan.source))
+        # Values of secrets are kept for as long as a run names them, and a plan with a date serves for one time.
+        if not planned.secrets and planned.plan.scheduled is None:
+            plans.keep(key, made)
+        return made
+
+    async def _plan_file(
+        self, about: EnabledSchedule, time: ScheduledTime, refresh: commits.Refresh | None
+    ) -> _SizedPlan | PistageError:
+        """That of a repository's schedule. It is not cached, since every push changes its commit."""
+        refusal = await commits.refusal_of_schedule(self._replica, about.id, refresh)
+        async with self._replica.reader.single() as snapshot:
+            commit = await schedule_queries.commit_of(snapshot, about.id)
+        if commit is None:
+            return PistageError(Code.NOT_FOUND, "its repository has it no longer")
+        parameters = from_stored(about.schedule.parameters, about.schedule.written)
+        submission = replace(commits.scheduled_submission(commit, parameters), scheduled=time)
+        plan = await commits.plan_of(self._planner, submission, about.project)
+        plan = plan.refused(refusal) if refusal else plan
+        size = len(codec.to_json(Plan, plan)) + len(submission.text)
+        return _SizedPlan(FirePlan(plan=plan, source=submission.text), size)
+
+    async def _decide(
+        self,
+        due: Sequence[tuple[_Entry, Due]],
+        made: dict[str, _SizedPlan | PistageError],
+        timelines: dict[str, Timeline],
+        now: int,
+    ) -> None:
+        """Propose the fires, the oldest time first: schedules of one definition may share a concurrency group."""
+        backlog, fires = Backlog(self._replica), []
+        for entry, one in due:
+            admitted = await self._admitted(backlog, entry, one, made.get(entry.about.id), now)
+            fires.append(self._fires(entry, one, admitted))
+        batch, abouts = _Batch(), {entry.about.id: entry.about for entry, _ in due}
+        for undated, first in heapq.merge(*fires, key=lambda one: one[0].nominal):
+            if not backlog.has_room(undated.schedule_id):
+                continue
+            fire, plan = await self._dated(abouts[undated.schedule_id], timelines[undated.schedule_id], undated, first)
+            if fire.until is None and not fire.is_covered:
+                backlog.take(fire.schedule_id)
+            if not batch.has_room(plan):
+                await self._propose(batch)
+                batch = _Batch()
+            batch.add(fire if plan is None else replace(fire, run_id=wire.new_id()), plan)
+        if batch.fires:
+            await self._propose(batch)
+        for entry, _ in due:
+            if not backlog.has_room(entry.about.id):  # all at the same instant, so that their times keep their order
+                entry.due_at = now - now % _ROOM_CHECK_EVERY_MS + _ROOM_CHECK_EVERY_MS
+                heapq.heappush(self._queue, (entry.due_at, entry.about.id))
+
+    async def _dated(
+        self, about: EnabledSchedule, timeline: Timeline, fire: Fire, made: _SizedPlan | None
+    ) -> tuple[Fire, _SizedPlan | None]:
+        """The fire with its logical date. A plan that was made for another date is made again, in the same group."""
+        if made is None:
+            return fire, None
+        if (period := timeline.regular_period(fire.nominal)) is None:
+            if fire.until is not None:  # a failed run reports several times
+                return fire, made
+            is_covered = self._replica.command_version >= versions.INTERVALS_SINCE
+            return replace(fire, is_covered=is_covered, reason=_COVERED), None
+        timeline.add(period)
+        time, first = self._time_of(about, period, fire.nominal), made.plan.plan
+        if first.scheduled not in {None, time}:
+            again = await self._plan(about, time)
+            if isinstance(again, PistageError):
+                return replace(fire, outcome="failed", reason=str(again)[: limits.REASON_CHARS_MAX]), None
+            made = again.with_plan(
+                replace(again.plan.plan, concurrency=again.plan.plan.concurrency or first.concurrency)
+            )
+        if self._replica.command_version >= versions.DATES_SINCE:
+            return replace(fire, scheduled=time), made
+        return fire, made if first.scheduled is None else made.with_plan(without_date(made.plan.plan))
+
+    async def _admitted(
+        self, backlog: Backlog, entry: _Entry, due: Due, made: _SizedPlan | PistageError | None, now: int
+    ) -> _SizedPlan | PistageError | None:
+        if not isinstance(made, _SizedPlan) or not due.fires:
+            return made
+        is_late = len(due.fires) > 1 or due.fires[0] + entry.timer.delay_ms < max(self._since, now - LATE_MS)
+        plan = await backlog.admit(entry.about, made.plan.plan, is_late=is_late)
+        return made if plan is made.plan.plan else made.with_plan(plan)
+
+    def _fires(
+        self, entry: _Entry, due: Due, made: _SizedPlan | PistageError | None
+    ) -> Iterator[tuple[Fire, _SizedPlan | None]]:
+        about = entry.about
+        known = Fire(schedule_id=about.id, fence=about.fence, after=about.decided_until, nominal=0)
+        if (missed := due.missed) is not None:
+            yield self._missed(entry, known, missed, made)
+            known = replace(known, after=missed.last)
+        if isinstance(made, _SizedPlan) and not made.plan.plan.refusal:
+            for nominal in due.fires:
+                yield replace(known, nominal=nominal), made
+                known = replace(known, after=nominal)
+        elif due.fires:
+            first, last, count = due.fires[0], due.fires[-1], len(due.fires)
+            failed = replace(known, nominal=first, until=last, count=count, outcome="failed")
+            if isinstance(made, _SizedPlan):
+                yield failed, made
+            else:
+                yield replace(failed, reason=str(made)[: limits.REASON_CHARS_MAX]), None
+
+    def _missed(
+        self, entry: _Entry, known: Fire, missed: Missed, made: _SizedPlan | PistageError | None
+    ) -> tuple[Fire, _SizedPlan | None]:
+        """The record of missed times. If the schedule asked for all without bounds, a failed run reports the loss."""
+        fire = replace(known, nominal=missed.first, until=missed.last, count=missed.count)
+        if isinstance(made, _SizedPlan) and self._replica.command_version >= versions.CHATS_SINCE:
+            fire = replace(fire, pipeline=made.plan.plan.name, notify=made.plan.plan.notify)
+        schedule = self._timer(entry).schedule
+        if schedule.catch_up is not CatchUp.ALL:
+            who = "no leader" if missed.last < self._since else "the leader was late"
+            return replace(fire, reason=f"{who}, catch_up {entry.about.schedule.catch_up}"), None
+        limit, window_ms = schedule.catch_up_bounds
+        reason = f"catch_up all runs at most the latest {limit} times of the last {window_ms / 3_600_000:g} h"
+        if isinstance(made, _SizedPlan) and (limit, window_ms) == default_bounds(CatchUp.ALL):
+            message = f"the times from {rfc3339(missed.first)} to {rfc3339(missed.last)} did not run: {reason}"
+            loss = PistageError(Code.CONFLICT, message, hint="start them with pistage schedule backfill")
+            if (refused := refused_run.plan_instead_of(made.plan.plan, loss, self._replica)) is not None:
+                return replace(fire, outcome="failed"), made.with_plan(refused)
+        return replace(fire, reason=reason), None
+
+    async def _propose(self, batch: _Batch) -> None:
+        command = FireSchedules(plans=tuple(batch.plans), fires=tuple(batch.fires))
+        try:
+            await self._replica.propose(command)
+        except PistageError as refusal:
+            if refusal.code in TRANSIENT_CODES:
+                raise
+            await self._propose_halves(batch, refusal)
+
+    async def _propose_halves(self, batch: _Batch, refusal: PistageError) -> None:
+        """Find the fire that the state refuses by halving the batch, and record it as failed. The others go through."""
+        if len(batch.fires) > 1:
+            middle = len(batch.fires) // 2
+            await self._propose(batch.part(batch.fires[:middle]))
+            await self._propose(batch.part(batch.fires[middle:]))
+            return
+        (fire,) = batch.fires
+        if fire.plan is None or batch.plans[fire.plan].plan.refusal:
+            raise refusal
+        log.error("schedule=%s nominal=%d: %s", fire.schedule_id, fire.nominal, refusal)
+        instead = refused_run.plan_instead_of(batch.plans[fire.plan].plan, refusal, self._replica)
+        failed = replace(fire, plan=None, outcome="failed", reason=str(refusal)[: limits.REASON_CHARS_MAX])
+        if instead is None:
+            await self._propose(_Batch(fires=[failed]))
+        else:
+            await self._propose(_Batch(plans=[FirePlan(plan=instead)], fires=[replace(failed, plan=0)]))
+
+
+class _PlanCache:
+    """A cache of plans, least recently used out first: most schedules run the same plan each time."""
+
+    def __init__(self) -> None:
+        self._kept: OrderedDict[str, _SizedPlan] = OrderedDict()
+        self._size = 0
+
+    def get(self, key: str) -> _SizedPlan | None:
+        """The plan under this key, None if there is none."""
+        if (made := self._kept.get(key)) is not None:
+            self._kept.move_to_end(key)
+        return made
+
+    def keep(self, key: str, made: _SizedPlan) -> None:
+        """Store a plan, and drop the least recently used ones beyond the limit."""
+        if key in self._kept:
+            return
+        self._kept[key] = made
+        self._size += len(key) + made.size
+        while self._size > _PLANS_BYTES_MAX:
+            forgotten, oldest = self._kept.popitem(last=False)
+            self._size -= len(forgotten) + oldest.size
+
+
+def _needs_plan(due: Due) -> bool:
+    return bool(due.fires) or due.missed is not None  # the plan says who is told of missed times
+
+
+def _key_of(about: EnabledSchedule) -> str:
+    if about.file is not None:
+        return about.id
+    parameters = codec.canonical_json(about.schedule.parameters)
+    written = about.schedule.written
+    return codec.canonical_json([about.project, about.action, about.sha256, about.start_node, parameters, written])
+
+
+def _jitter_fraction(schedule_id: str) -> float:
+    """The part of its jitter that a schedule waits, from 0 to 1: the same on every leader."""
+    return int.from_bytes(hashlib.sha256(schedule_id.encode()).digest()[:4]) / (1 << 32)

@@ -1,0 +1,53 @@
+"""A stop ends every scope of an attempt, even if a deadline passes at the same moment."""
+
+import asyncio
+import time
+
+from pistage.agent.attempt.cancellation import NO_CASES, Brake, Cases, Stop, StoppedError
+from pistage.core.model import State
+from pistage.core.plans.plan import When
+
+ALWAYS = frozenset({When.ALWAYS})
+STOP = Stop(state=State.CANCELLED, reason="by somebody", spares=ALWAYS)
+
+
+async def stopped_in(brake: Brake, deadline: float | None = None, cases: Cases = NO_CASES) -> Stop | None:
+    try:
+        async with brake.scope(deadline, cases):
+            await asyncio.sleep(60)
+    except StoppedError as stopped:
+        return stopped.stop
+    raise AssertionError("nothing stopped it")
+
+
+async def test_a_stop_may_come_in_the_moment_of_a_deadline() -> None:
+    brake, loop = Brake(), asyncio.get_running_loop()
+    async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+        timed = group.create_task(stopped_in(brake, loop.time() + 0.02))
+        others = [group.create_task(stopped_in(brake)) for _ in range(5)]
+        await asyncio.sleep(0)
+        loop.call_at(loop.time() + 0.03, brake.request, STOP)
+        time.sleep(0.1)  # noqa: ASYNC251 - the loop stands still until both are due
+    assert [other.result() for other in others] == [STOP] * 5
+    assert timed.done()
+
+
+async def test_cleanup_continues_until_a_later_stop_ends_it() -> None:
+    brake = Brake()
+    async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+        work = group.create_task(stopped_in(brake))
+        cleanup = group.create_task(stopped_in(brake, cases=ALWAYS))
+        await asyncio.sleep(0)
+        brake.request(STOP, cleanup_s=60)
+        assert await work == STOP
+        assert not cleanup.done()
+        assert (brake.is_over(), brake.is_over(ALWAYS)) == (True, False)
+        brake.request(Stop(state=State.LOST, reason="its agent leaves"))
+        assert await cleanup == STOP, "the first stays"
+    assert brake.is_over(ALWAYS)
+
+
+async def test_cleanup_steps_have_their_own_deadline_too() -> None:
+    brake = Brake()
+    brake.request(STOP, cleanup_s=60)
+    assert await stopped_in(brake, asyncio.get_running_loop().time(), ALWAYS) is None

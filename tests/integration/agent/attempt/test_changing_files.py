@@ -1,0 +1,40 @@
+"""Files that change while they are stored, and an attempt that may store nothing more."""
+
+from pistage.core.commands import ArtifactStored
+from pistage.core.model import State
+from pistage.core.plans.artifacts_and_caches import Artifact
+from tests.support.agent.fake_master import FakeMaster, script, task
+from tests.support.agent.fixtures import StartAgent
+
+TEXT = """
+trap 'echo last >>steps; exit' TERM
+echo first >steps; while :; do sleep 0.1; done
+"""
+
+
+async def test_after_the_end_of_its_lease_an_attempt_stores_no_checkpoint(
+    master: FakeMaster, start_agent: StartAgent
+) -> None:
+    master.lease_s = 2.0
+    await start_agent("host")
+    kept = Artifact(name="state", paths=("steps",), every_s=0.2, is_resumed=True)
+    assign = await master.assign(task(script(TEXT), artifacts=(kept,), shares_workspace=True))
+    await master.until(lambda: master.heard(ArtifactStored))
+    master.has_no_quorum = True
+    await master.until(lambda: master.end_of(assign) is not None or len(master.hellos) > 1)
+    master.has_no_quorum = False
+    end = await master.finished(assign)
+    assert end.result.state is State.LOST
+    assert "no master answered" in end.result.reason
+    bundle = master.artifacts_of(assign.attempt_id)["state"].bundle
+    assert master.files.contents(bundle) == {"steps": b"first\n"}
+
+
+async def test_a_file_that_never_rests_is_named(master: FakeMaster, start_agent: StartAgent) -> None:
+    await start_agent("host")
+    text = "head -c 9000000 /dev/zero >a; (while :; do echo more >>busy; done) & until [ -e busy ]; do sleep 0.01; done"
+    work = task(script(text), artifacts=(Artifact(name="all", paths=(".",)),), shares_workspace=True)
+    end = await master.run(work)
+    assert end.result.state is State.FAILED
+    assert end.result.reason == "artifact all: busy changed while it was read"
+    assert not master.artifacts_of(end.attempt_id)

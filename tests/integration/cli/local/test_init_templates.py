@@ -1,0 +1,121 @@
+"""What `init` writes for the files of a project. Real toolchains run it in tests/system/cli/local/test_projects.py."""
+
+import json
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from pistage.cli.local.init_templates import LAST_STARTERS, STARTERS, FirstTask, definition_of, starters_for
+from pistage.core.definition import lint
+from tests.support import nightly
+from tests.support.paths import ROOT
+
+PROJECT = "[project]\n"
+EXTRAS = "[project.optional-dependencies]\n"
+GROUPS = "[dependency-groups]\n"
+TOX = "[tox]\n[testenv]\ndeps =\n  mock>=4 # why\n  py27: old\n  -r{toxinidir}/a.txt\n  a[b]\ncommands = c\n"
+
+
+def package(test: str, **more: object) -> dict[str, str]:
+    return {"package.json": json.dumps({"scripts": {"test": test}, **more})}
+
+
+CHOICES = [
+    ({"pyproject.toml": "[tool.ruff]\n", "requirements.txt": ""}, "pip install -r requirements.txt pytest"),
+    ({"pyproject.toml": "# ours\n[project]\n", "requirements.txt": ""}, "pip install -e . pytest"),
+    ({"pyproject.toml": f"{PROJECT}{EXTRAS}docs = []\ndev = []"}, "pip install -e '.[dev]' pytest"),
+    ({"pyproject.toml": f"{PROJECT}{EXTRAS}dev = []\n{GROUPS}tests = []"}, "pip install -e . --group tests pytest"),
+    ({"pyproject.toml": f"\ufeff{PROJECT}{EXTRAS}test = []".replace("\n", "\r\n")}, "pip install -e '.[test]' pytest"),
+    ({"setup.py": "more = {'testing': []}\nsetup(extras_require=more)"}, "pip install -e '.[testing]' pytest"),
+    ({"setup.py": "", "setup.cfg": "[options.extras_require]\ntest =\n  a"}, "pip install -e '.[test]' pytest"),
+    ({"setup.py": "setup(cmdclass={'test': Test})"}, "pip install -e . pytest"),
+    ({"setup.py": "", "requirements-dev.txt": "a"}, "pip install -e . -r requirements-dev.txt pytest"),
+    ({"setup.py": "", "test-requirements.txt": "a==1 --hash=sha256:0"}, "pip install -r test-requirements.txt"),
+    ({"setup.py": "", "tox.ini": TOX}, "pip install -e . 'mock>=4' 'a[b]' pytest"),
+    (
+        {"uv.lock": "", "pyproject.toml": f"{PROJECT}{EXTRAS}test = []\n{GROUPS}test = []"},
+        "uv sync --locked --extra test --group test",
+    ),
+    ({"pyproject.toml": "[build-system]\n[tool.poetry.group.test]\noptional = true"}, "poetry install --with test"),
+    (package("tsc && vitest run"), "npm run test -- --reporter=default --reporter=junit --outputFile=junit.xml"),
+    (package("vitest run && tsd"), "npm run test"),
+    (package("node --test --test-reporter=dot"), "npm run test"),
+    (package("jest"), "npm run test"),
+    (
+        package("TZ=UTC jest", devDependencies={"jest-junit": "16"}) | {"yarn.lock": ""},
+        "yarn run test --reporters=default --reporters=jest-junit",
+    ),
+    ({"package.json": '{"scripts": {"build": "tsc"}}', "pnpm-lock.yaml": ""}, "pnpm run build"),
+    ({"Gemfile": "", ".rspec": ""}, "bundle exec rspec"),
+    ({"Makefile": "all:\n\tcc a.c\ncheck: all\n"}, "make check"),
+    ({"Makefile": "test := a\nall check tests: b\n"}, "make check"),
+    ({"setup.py": "setup(tests_require=[\n'a[b]', # 'c'\n'd'], name='e')"}, "pip install -e . 'a[b]' d pytest"),
+    ({"pyproject.toml": f"{PROJECT}[tool.hatch.envs.default]\ndependencies = ['a']"}, "pip install -e . a pytest"),
+    ({"pyproject.toml": f"{PROJECT}[tool.pdm.dev-dependencies]\ntest = ['a', 1]"}, "pip install -e . a pytest"),
+    ({"pyproject.toml": f"{PROJECT}[tool.uv]\ndev-dependencies = ['a']"}, "pip install -e . a pytest"),
+    ({"pyproject.toml": f"{PROJECT}[tool.tox.env_run_base]\ndeps = ['a']"}, "pip install -e . a pytest"),
+    ({"composer.json": "{}", "phpunit.xml.dist": "<phpunit/>"}, "vendor/bin/phpunit --log-junit junit.xml"),
+    ({"composer.json": '{"require-dev": {"pestphp/pest": "3"}}'}, "vendor/bin/pest --log-junit junit.xml tests"),
+    ({}, "ls"),
+]
+
+
+def starter_for(top: Path, files: dict[str, str]) -> FirstTask:
+    top.mkdir(exist_ok=True)
+    for name, text in files.items():
+        (top / name).write_text(text, encoding="utf-8")
+    (starter,) = starters_for(top)
+    assert lint(definition_of([starter]), actions=None).findings == (), files
+    return starter
+
+
+@pytest.mark.parametrize(("files", "command"), CHOICES)
+def test_the_content_of_a_file_chooses_the_commands(files: dict[str, str], command: str, tmp_path: Path) -> None:
+    assert command in starter_for(tmp_path, files).commands
+
+
+@pytest.mark.parametrize(
+    ("files", "image"),
+    [
+        ({"setup.py": "", ".python-version": "3.12.4\n"}, "python:3.12"),
+        ({"setup.py": "", ".python-version": "my-venv\n"}, "python:3.13"),
+        ({"pyproject.toml": f"{PROJECT}requires-python = '>=3.9, <3.12'"}, "python:3.11"),
+        ({"pyproject.toml": f"{PROJECT}requires-python = '>=3.14'"}, "python:3.14"),
+        ({"pyproject.toml": f"{PROJECT}requires-python = '~=3.12.0'"}, "python:3.12"),
+        ({"pyproject.toml": "[tool.poetry.dependencies]\npython = '^3.9'"}, "python:3.13"),
+        ({"package.json": "", ".nvmrc": "v20.11.0\n"}, "node:20"),
+        ({"package.json": "", ".nvmrc": "lts/*\n"}, "node:22"),
+    ],
+)
+def test_a_version_file_chooses_the_image(files: dict[str, str], image: str, tmp_path: Path) -> None:
+    assert starter_for(tmp_path, files).image == image
+
+
+def test_a_cache_is_stored_before_the_tests_and_belongs_to_the_files_that_exist(tmp_path: Path) -> None:
+    text = definition_of([starter_for(tmp_path, {"setup.py": "", "requirements-dev.txt": ""})])
+    before, tests = text.split("- name: test")
+    assert "files: [setup.py, requirements-dev.txt]" in before and "cache" not in tests
+
+
+def test_a_task_without_a_recipe_is_one_step_with_its_cache() -> None:
+    text = definition_of([FirstTask("zig", "build.zig", "zig", ("zig build", "zig test"), "~/.cache")])
+    assert lint(text, actions=None).findings == () and "paths: [~/.cache]" in text and text.count("run:") == 1
+
+
+@pytest.mark.parametrize("seed", range(nightly.seeds(2, 20)))
+def test_damaged_files_give_a_valid_pipeline_without_their_text(seed: int, tmp_path: Path) -> None:
+    chance = Random(seed)
+    for number, (files, _) in enumerate(CHOICES):
+        damaged = {}
+        for name, text in files.items():
+            at = chance.randint(0, len(text))
+            piece = chance.choice(["{{ .evil }}", "$(evil)", "; evil", "\n", "'", "\0", "[" * 5000, "\x85", "= 1\n"])
+            damaged[name] = text[:at] + piece + text[at + chance.randint(0, 3) :]
+        assert "evil" not in definition_of([starter_for(tmp_path / str(number), damaged)])
+
+
+@pytest.mark.parametrize("starter", [*STARTERS, *LAST_STARTERS], ids=lambda one: one.marker)
+def test_every_first_file_has_no_finding_and_stands_in_the_manual(starter: FirstTask) -> None:
+    assert lint(definition_of([starter]), actions=None).findings == ()
+    assert f"`{starter.marker}`" in (ROOT / "docs/guides/local-runs.md").read_text(encoding="utf-8")

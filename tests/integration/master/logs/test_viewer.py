@@ -1,0 +1,81 @@
+"""What a viewer of output needs: how many lines there are, where a text is in all of them, and a file to keep."""
+
+import json
+import random
+from pathlib import Path
+
+import pytest
+
+from pistage.master.api.logs import search_hits
+from pistage.master.api.logs.download import attachment
+from tests.support.master import printed
+from tests.support.master.logs.frames import JSON, a_run, frame, objects
+from tests.support.master.logs.selections import printed_runs, some_selection
+
+
+async def test_an_answer_by_lines_says_how_many_there_are(tmp_path: Path) -> None:
+    async with a_run(tmp_path) as (api, agent, assign, run_id):
+        url = f"{api.url}/api/v1/runs/{run_id}/logs?by=line"
+
+        async def count(query: str = "") -> int:
+            async with api.session.head(url + query, headers=JSON) as response:
+                assert response.status == 200
+                return int(response.headers["Pistage-Lines"])
+
+        assert await count() == 0
+        await frame(agent, assign, b"one\ntwo\nthr", 0)
+        assert (await count(), await count("&stream=stderr")) == (3, 0)  # with the line that has not ended
+        await frame(agent, assign, b"ee\n", 11)
+        assert await count("&offset=2&limit=1") == 3
+        async with api.session.get(url + "&offset=2&limit=1", headers=JSON) as response:
+            assert (response.headers["Pistage-Lines"], json.loads(await response.read())["text"]) == ("3", "three")
+
+
+async def test_the_first_line_of_a_time_has_its_number(tmp_path: Path) -> None:
+    async with a_run(tmp_path) as (api, agent, assign, run_id):
+        for number in range(5):
+            await frame(agent, assign, b"line\n", 5 * number, at=1000 * number)
+        [found] = await objects(api, f"runs/{run_id}/logs?by=line&limit=1&since=2026-09-21T14:13:22.500Z")
+        assert found["line"] == 3
+
+
+async def test_hits_are_the_numbers_of_the_lines_that_a_search_finds(tmp_path: Path) -> None:
+    chance = random.Random(7)
+    async with printed_runs(tmp_path, printed.some_frames(chance, 60)) as (api, [run], _):
+        for text in ("a", "e", "no such text", ""):
+            wanted = some_selection(chance) | {"grep": text}
+            query = "&".join(f"{key}={value}" for key, value in wanted.items())
+            lines = [one["line"] for one in await objects(api, f"runs/{run.id}/logs?{query}") if "line" in one]
+            told = await objects(api, f"runs/{run.id}/logs?{query}&hits=1")
+            assert [number for one in told for number in one["lines"]] == [
+                number for n, number in enumerate(lines) if not n or lines[n - 1] != number
+            ]
+            assert {one["kind"] for one in told[:-1]} <= {"hits"} and told[-1]["kind"] == "end"
+            assert told[-1]["searched"] == told[-1]["total"]
+
+
+async def test_hits_beyond_the_limit_are_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(search_hits, "_NUMBERS_AT_ONCE", 10)
+    async with a_run(tmp_path) as (api, agent, assign, run_id):
+        await frame(agent, assign, b"yes\nno\n" * 1000, 0)
+        told = await objects(api, f"runs/{run_id}/logs?grep=yes&hits=1&limit=25")
+        assert [number for one in told for number in one["lines"]] == list(range(0, 50, 2))
+        assert [told[-1][key] for key in ("kind", "count", "searched", "total")] == ["end", 1000, 2000, 2000]
+        for query in ("hits=1", "hits=1&grep=a&order=time"):
+            status, refused = await api.call("GET", f"/api/v1/runs/{run_id}/logs?{query}", headers=JSON)
+            assert (status, refused["detail"][:5]) == (400, "hits:")
+
+
+@pytest.mark.parametrize(
+    ("parts", "plain", "full"),
+    [
+        (["Build", "42", "", "stdout"], "Build-42-stdout.log", "Build-42-stdout.log"),
+        (["team/build", "7"], "team-build-7.log", "team-build-7.log"),
+        (["Сборка", "1"], "1.log", "%D0%A1%D0%B1%D0%BE%D1%80%D0%BA%D0%B0-1.log"),
+        (['a"; filename="b', "1"], "a-filename-b-1.log", "a-%3B%20filename%3D-b-1.log"),
+        (["../..", "..", "\u202egol\r\nX: y"], "gol-X-y.log", "gol--X-%20y.log"),
+        ([""], "output.log", "output.log"),
+    ],
+)
+def test_a_file_is_named_after_what_it_holds(parts: list[str], plain: str, full: str) -> None:
+    assert attachment(parts) == f"attachment; filename=\"{plain}\"; filename*=UTF-8''{full}"

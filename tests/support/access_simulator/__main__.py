@@ -1,0 +1,42 @@
+"""Run the seeds of --seeds FIRST[:END]. With --mutant NAME, plant that bug first.
+
+With `mutants [NAME...]` each known fault in a process of its own: which seed shows it, and what falls.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+
+from tests.support.access_simulator import mutants
+from tests.support.scheduler_simulator.mutants import print_table
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.support.access_simulator", description=__doc__)
+    parser.add_argument("mutants", nargs="*", metavar="mutants [NAME]", help="the table of mutants, all unless named")
+    parser.add_argument("--seeds", default="0:200", metavar="FIRST[:END]", help="of 120 events each")
+    parser.add_argument("--mutant", choices=sorted(mutants.BY_NAME))
+    parser.add_argument("--reuse", action="store_true", help="histories of tasks with `reuse`")
+    parser.add_argument("--history", action="store_true", help="print every call of the last seed")
+    options = parser.parse_intermixed_args()
+    if options.mutants:
+        chosen = [mutants.BY_NAME[name] for name in options.mutants[1:] or mutants.BY_NAME]
+        return print_table("tests.support.access_simulator", chosen, options.seeds)
+    if options.mutant:
+        mutants.BY_NAME[options.mutant].install()  # before anything imports the program
+    logging.disable(logging.WARNING)
+    from tests.support.access_simulator import runs
+    from tests.support.access_simulator.reuse.world import ReuseWorld
+
+    first, _, end = options.seeds.partition(":")
+    seeds = range(int(first), int(end or int(first) + 1))
+    shown_by, invariant = mutants.SHOWN_BY.get(options.mutant, (None, None))
+    kind = ReuseWorld if options.reuse or options.mutant in mutants.OF_REUSE else runs.World
+    report = runs.run(sorted(seeds, key=lambda seed: seed != shown_by), invariant=invariant, kind=kind)
+    print(*(report.history if options.history else ()), report, sep="\n")
+    return 1 if report.failures else 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

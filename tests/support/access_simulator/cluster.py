@@ -1,0 +1,170 @@
+"""The master under test and its scripted agent. Nothing happens by a timer, so a seed says everything."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from contextlib import AsyncExitStack
+from pathlib import Path
+from sqlite3 import Row
+from types import SimpleNamespace
+from typing import Any
+
+import aiohttp
+import pytest
+
+from pistage import wire
+from pistage.background import running
+from pistage.core import commands as c
+from pistage.core import limits
+from pistage.core.commands import versions
+from pistage.core.model import Capacity, Feature, HoldOutcome, Result, State, StreamEnd
+from pistage.core.plans.plan import FailureClass
+from pistage.core.plans.reuse import ObservedInputs
+from pistage.master.consensus import handshake, members
+from pistage.master.repositories import watch, watcher
+from pistage.master.secrets.cluster_key import make_key_file
+from pistage.master.state.queries.repositories import deployment_queries
+from pistage.wire.secrets import SECRETS_PATH, GivenSecrets, SecretsRequest
+from pistage.wire.stored_files import CacheRequest, FoundCache, pack_fields, unpack_fields
+from tests.support.forges.servers import be_patient
+from tests.support.master.fakes import FakeAgent, a_master, an_agent
+
+NEVER_S = 86_400
+_ROOM = Capacity(cpus_milli=1 << 20, memory_bytes=1 << 40, slots=1_000)
+_STATES = "SELECT run_id, state FROM task WHERE state IN ('queued', 'assigned', 'running')"
+_UNRESOLVED = "SELECT 1 FROM task WHERE 'due' IN (late_state, reuse_state) AND state = 'pending'"
+_PASSED = Result(state=State.SUCCEEDED, exit_code=0)
+_FAILED = Result(state=State.FAILED, exit_code=1, failure=FailureClass.FAILURE)
+_UNREADABLE = "SELECT project, environment FROM deployment WHERE is_stale AND problem != ''"
+
+
+def stop_timers(patch: pytest.MonkeyPatch) -> None:
+    """The leader polls only when it is told to, and no deadline or rate depends on the machine's speed."""
+    be_patient(patch)
+    for name in ("_WITHOUT_POLL_S", "_AFTER_DELIVERY_S", "REFRESH_S"):
+        patch.setattr(watch, name, NEVER_S)
+    patch.setattr(watch, "_retry_s", lambda *_: NEVER_S)
+    patch.setattr(watcher, "REFRESH_S", NEVER_S)
+    patch.setattr(limits, "EVENTS_A_MINUTE_MAX", 1_000_000)
+    patch.setattr(limits, "PUSHER_WAIT_MS", 0)
+
+
+class Cluster:
+    """`held` has the assignments that the agent has accepted and not yet executed, by run."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory, self._stack = directory, AsyncExitStack()
+        self.held: dict[str, wire.Assign] = {}
+        make_key_file(directory / "key")
+
+    async def start(self, *, is_old: bool) -> None:
+        """An old master reports version 4, as if another one were still to be upgraded."""
+        if is_old:
+            patch = self._stack.enter_context(pytest.MonkeyPatch.context())
+            for module in (handshake, members):
+                patch.setattr(module, "versions", SimpleNamespace(**vars(versions) | {"NEWEST": 4}))
+        settings = {"cluster_key_file": self._directory / "key", "issuer": "https://ci.example.org", "lease": NEVER_S}
+        self.api = await self._stack.enter_async_context(a_master(self._directory / "master", **settings))
+        self._context = self.api.master.context
+        agent, _ = await self._stack.enter_async_context(
+            an_agent(self.api, "agent", features=tuple(Feature), capacity=_ROOM)
+        )
+        line = _AgentLine(agent.socket)
+        await self._stack.enter_async_context(running(line.serve()))
+        self._agent = FakeAgent(line, agent.id)
+        assert (self._context.replica.command_version == 4) == is_old
+
+    async def aclose(self) -> None:
+        await self._stack.aclose()
+
+    async def rows(self, sql: str, *values: object) -> list[Row]:
+        """For the names of runs and for waiting. The oracle never asks."""
+        async with self._context.replica.reader.single() as snapshot:
+            return list(await snapshot.rows(sql, values))
+
+    async def poll(self, project: str) -> None:
+        for row in await self.rows("SELECT id FROM repository WHERE project = ?", project):
+            await self._context.watcher.refresh(row["id"])
+
+    async def settle(self) -> None:
+        """Wait until the leader has decided on every result and every deployment that it can."""
+        while True:
+            async with self._context.replica.reader.snapshot() as snapshot:
+                due = {*await deployment_queries.due_environments(snapshot)}
+                if due <= {*map(tuple, await snapshot.rows(_UNREADABLE))} and not await snapshot.rows(_UNRESOLVED):
+                    return
+            await asyncio.sleep(0.002)
+
+    async def receive_tasks(self) -> None:
+        """Wait until the agent has every task that is ready."""
+        await self.settle()
+        while True:
+            tasks = await self.rows(_STATES)
+            given = {one["run_id"] for one in tasks if one["state"] != "queued"}
+            if len(given) == len(tasks):
+                break
+            await asyncio.sleep(0.002)
+        while given - self.held.keys():
+            assign = await self._agent.receive(wire.Assign)
+            self.held[assign.run_id] = assign
+            await self._agent.accept(assign)
+
+    async def ask_for_secrets(self, assign: wire.Assign) -> dict[str, str] | str:
+        """The values by name, or the reason of the refusal."""
+        found = await self._ask(SECRETS_PATH, SecretsRequest(**_attempt(assign), incarnation="i1"), GivenSecrets)
+        return found if isinstance(found, str) else dict(found.values)
+
+    async def restore_cache(self, assign: wire.Assign) -> str:
+        """The name of the bundle, or ""."""
+        wanted = CacheRequest(**_attempt(assign), key="tools", files_hash="")
+        found = await self._ask("/agent/v1/caches/find", wanted, FoundCache)
+        return "" if isinstance(found, str) else found.bundle
+
+    async def store_cache(self, assign: wire.Assign) -> str:
+        """Returns the name of the bundle."""
+        bundle = hashlib.sha256(assign.attempt_id.encode()).hexdigest()
+        about = {"key": "tools", "files_hash": "", "bundle": bundle, "files": 1, "size": 1}
+        await self._agent.report(c.CacheStored(at=wire.now_ms(), **_attempt(assign), **about))
+        return bundle
+
+    async def hold(self, assign: wire.Assign) -> None:
+        """Its step fails, pauses and is resumed."""
+        about = {"at": (now := wire.now_ms()), "number": 1} | _attempt(assign)
+        await self._agent.report(
+            c.StepHeld(**about, step="1", step_name="", until=now + assign.task.hold_s * 1000, result=_FAILED),
+            c.HoldEnded(**about, outcome=HoldOutcome.RESUMED),
+        )
+
+    async def finish(self, assign: wire.Assign, *, has_passed: bool) -> None:
+        about = {"at": wire.now_ms(), "result": _PASSED if has_passed else _FAILED} | _attempt(assign)
+        await self._agent.report(
+            c.StepFinished(**about, step="1", stdout=StreamEnd(length=0, sha256="")),
+            c.Finished(**about, observed=assign.task.reuse and ObservedInputs()),
+        )
+        del self.held[assign.run_id]
+
+    async def _ask(self, path: str, request: object, kind: type[Any]) -> Any:
+        async with self.api.session.post(self.api.url + path, data=pack_fields(request)) as answer:
+            assert answer.status < 500, await answer.text()
+            return unpack_fields(kind, await answer.read()) if answer.ok else await answer.text()
+
+
+class _AgentLine:
+    """The agent's socket. The leader asks about images before a hit, while the script waits for something else."""
+
+    def __init__(self, socket: aiohttp.ClientWebSocketResponse) -> None:
+        self._socket, self._unread = socket, asyncio.Queue[bytes]()
+        self.send_bytes, self.receive_bytes = socket.send_bytes, self._unread.get
+
+    async def serve(self) -> None:
+        async for frame in self._socket:
+            if isinstance(asked := wire.unpack_message(frame.data), wire.AskImages):
+                answer = wire.ImageIds(question=asked.question, runtime="docker", ids={})
+                await self.send_bytes(wire.pack_message(answer))
+            else:
+                self._unread.put_nowait(frame.data)
+
+
+def _attempt(assign: wire.Assign) -> dict[str, Any]:
+    return {"attempt_id": assign.attempt_id, "fence": assign.fence}

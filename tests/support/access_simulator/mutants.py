@@ -1,0 +1,288 @@
+"""Ways to somebody else's secret, put into the program on purpose: the explorer must find every one of them.
+
+It imports nothing of the program.
+"""
+
+from __future__ import annotations
+
+from tests.support.scheduler_simulator.mutants import Mutant
+
+_CACHES = "core.machine.runs.cache_owners"
+_IDENTITIES = "core.machine.repositories.identities"
+_INPUTS = "master.reuse.inputs"
+_RESULTS = "core.machine.task_results"
+_ORDER = "master.repositories.deployment_order"
+
+
+def _mutant(name: str, bug: str, *edits: tuple[str, str, str]) -> Mutant:
+    return Mutant(name, bug, tuple((f"pistage.{module}", old, new) for module, old, new in edits))
+
+
+MUTANTS = (
+    _mutant(
+        "any-action-is-accepted",
+        "an editor replaces an action, and gets the secrets of main or of that action",
+        ("core.machine.actions", "(*row, not command.needs_acceptance)", "(*row, True)"),
+    ),
+    _mutant(
+        "a-late-pusher-is-nobody",
+        "who pushed counts only if that was known when the run was made",
+        (
+            "core.machine.runs.starters",
+            "return pushes.traced(db, codec.from_json(Causes, text))",
+            "return codec.from_json(Causes, text)",
+        ),
+        (_IDENTITIES, "if is_new and not push.is_author:", "if False:"),
+    ),
+    _mutant(
+        "a-secret-follows-a-branch-name",
+        "whoever pushes a new main, after a rename or a deletion, gets its secret",
+        ("core.machine.suspensions", "if not ref or ref.startswith(BRANCHES):", "if not ref:"),
+    ),
+    _mutant(
+        "an-approval-covers-any-cache",
+        "an approved task restores what a task without an approval has stored",
+        (_CACHES, '"approved": approver and [approver, secrets],', ""),
+        (_CACHES, '"source": gated_source,', ""),
+    ),
+    _mutant(
+        "an-unknown-pusher-is-somebody-else",
+        "one approver is enough in a strict project, although that may be who pushed",
+        ("core.machine.runs.approval_requests", "takes_two = bool(starters.unknown) and", "takes_two = False and"),
+    ),
+    _mutant(
+        "a-secret-follows-a-path",
+        "another repository at the same path gets the secrets of the former",
+        (_IDENTITIES, 'repository.forge_id in {"", command.forge_id}', "True"),
+    ),
+    _mutant(
+        "an-approval-covers-any-value",
+        "an approved task gets a value that was set after its request",
+        ("core.machine.runs.secret_versions", "db.execute(_FIX, key.id)", "pass"),
+    ),
+    _mutant(
+        "a-value-is-code",
+        "the value of an input runs as a command of an action, with its secret",
+        ("core.definition.templates.script_checks", "character in code_in(", "character in () and code_in("),
+    ),
+    _mutant(
+        "any-commit-is-on-the-branch",
+        "a runner starts the commit of a fork or of another branch as one of main",
+        ("master.repositories.mirror", 'await self._git("merge-base", "--is-ancestor", found, commit)', "pass"),
+    ),
+    _mutant(
+        "any-ancestor-was-the-head",
+        "a commit that a push has only brought along gets the secrets of main",
+        ("master.repositories.manual_commits", "not (was_head or wanted == head.commit)", "False"),
+    ),
+    _mutant(
+        "an-input-is-code",
+        "the free text of a manual run becomes a part of a script that has the secrets of main",
+        ("core.definition.templates.rendering", "if Special.TEXT not in may_have:", "if False:"),
+    ),
+    _mutant(
+        "a-manual-run-stores-a-cache",
+        "a run of main restores what a run with a runner's inputs has stored",
+        ("core.machine.runs.kept_files", " or tx.db.execute(_IS_MANUAL, (run_id,)).fetchone():", ":"),
+    ),
+    _mutant(
+        "a-stranger-deploys",
+        "a fork, or a commit that never was the head, deploys",
+        (_ORDER, "if case.is_untrusted or (", "if ("),
+    ),
+    _mutant(
+        "any-branch-deploys",
+        "without a rule, a branch or a submitted file deploys where main has",
+        (_ORDER, "is_allowed = case.home is None or", "is_allowed = True or"),
+    ),
+    _mutant(
+        "an-approval-outlasts-the-rule",
+        "a deployment that was allowed when it asked takes the lock under any later rule",
+        (
+            "core.machine.repositories.environments",
+            "refusal := verdict.refusal or",
+            'refusal := verdict.refusal * (not tx.db.execute("SELECT 1 FROM approval WHERE run_id = ?1 AND'
+            ' position = ?2", own.key.id).fetchone()) or',
+        ),
+    ),
+    _mutant(
+        "a-branch-supersedes-main",
+        "a branch that comes first to an environment keeps main out",
+        (_ORDER, "if one.is_protected or not is_above_others]", "]"),
+    ),
+    _mutant(
+        "no-action-is-accepted",
+        "too strict: what an admin registers gets no bound secret",
+        ("core.machine.actions", "(*row, not command.needs_acceptance)", "(*row, False)"),
+    ),
+)
+_READ_REFS = "AND result.ref IN (IIF("
+_READ_REPOSITORY = "AND result.repository_id = COALESCE(reader.repository_id, '')"
+_WRITTEN_REF = "IIF(run.repository_id IS NULL, '', run.git_ref),"
+_TRUSTED_ONLY = " AND run.is_untrusted IS NULL"
+#: Those that only histories with `reuse` show. Where two guards do the same work, both are taken out.
+_REUSE_MUTANTS = (
+    _mutant(
+        "a-result-is-for-any-ref",
+        "main reuses the result of a branch",
+        (_RESULTS, _READ_REFS, "AND result.ref IN (IIF(result.ref LIKE 'refs/heads/%', result.ref, ''), IIF("),
+    ),
+    _mutant(
+        "a-tag-is-its-branch",
+        "main reuses the result of a tag that is called main",
+        (_RESULTS, _WRITTEN_REF, _WRITTEN_REF.replace("run.git_ref", "REPLACE(run.git_ref, '/tags/', '/heads/')")),
+    ),
+    _mutant(
+        "a-pull-request-writes-to-main",
+        "main reuses the result of a pull request",
+        (_RESULTS, _WRITTEN_REF, f"IIF(run.git_ref LIKE 'refs/pull/%', 'refs/heads/main', {_WRITTEN_REF[:-1]}),"),
+    ),
+    _mutant("a-stranger-leaves-a-result", "an untrusted success is kept", (_RESULTS, _TRUSTED_ONLY, "")),
+    _mutant(
+        "a-stranger-removes-a-result",
+        "the failure of a fork makes main run again",
+        (_RESULTS, _TRUSTED_ONLY, ""),
+        (
+            _RESULTS,
+            "run.name, run.debugged IS NULL AND",
+            "run.name, run.is_untrusted IS NULL AND run.debugged IS NULL AND",
+        ),
+    ),
+    _mutant(
+        "a-stranger-shapes-a-result",
+        "a result is made with the cache of an untrusted run",
+        (_CACHES, "    task = json.loads(spec)", "    task, is_untrusted = json.loads(spec), None"),
+    ),
+    _mutant(
+        "a-result-follows-a-name",
+        "main reuses the result of a submitted run with its name",
+        (_INPUTS, ", owner.repository_id, str(self._run.git is None))", ")"),
+        (_RESULTS, _READ_REPOSITORY, "AND result.repository_id IN ('', reader.repository_id)"),
+        (_RESULTS, _READ_REFS, "AND result.ref IN ('', IIF("),
+    ),
+    _mutant(
+        "a-result-outlasts-its-repository",
+        "a repository that is added again has the results of the former",
+        (_INPUTS, " owner.repository_id,", ""),
+        (_RESULTS, _READ_REPOSITORY, ""),
+        ("core.machine.repositories.setup", '"DELETE FROM task_result WHERE repository_id = ?",', ""),
+    ),
+    _mutant(
+        "a-result-is-for-any-project",
+        "a run reuses the result of another project",
+        (_INPUTS, "scope=(owner.project, ", "scope=("),
+        (_RESULTS, " AND source.project = reader.project", ""),
+    ),
+    _mutant(
+        "a-shell-leaves-a-result",
+        "main reuses what an editor has made in a shell",
+        (_RESULTS, "run.name, run.debugged IS NULL AND", "run.name,"),
+        (_RESULTS, " AND source.debugged IS NULL", ""),
+    ),
+    _mutant(
+        "a-pause-leaves-a-result",
+        "main reuses a task that failed and was resumed",
+        (_RESULTS, "AND hold.task = task.name)", "AND 0)"),
+    ),
+    _mutant(
+        "a-failure-leaves-a-result",
+        "a task that failed is reused",
+        (_RESULTS, "if state is not State.SUCCEEDED or not may_leave or", "if"),
+    ),
+    _mutant(
+        "a-look-alike-is-the-action",
+        "a registered action reuses the result of an editor's definition with its name",
+        (_INPUTS, " owner.action,", ""),
+    ),
+    _mutant(
+        "any-action-shapes-a-result",
+        "a result of main is made with the cache of an action that no admin has accepted",
+        (_CACHES, '"unaccepted": reaching(unaccepted, task["name"]),', ""),
+    ),
+    _mutant(
+        "a-deleted-action-is-any-pipeline",
+        "an editor deletes an action, whose running task then restores the cache of a look-alike",
+        (_CACHES, '"run": doubted_run,', ""),
+    ),
+    _mutant(
+        "an-impostor-is-the-repository",
+        "main reuses what another repository has made at its address",
+        (_CACHES, "AND standing != 'same')", "AND 0)"),
+    ),
+    _mutant(
+        "a-result-is-for-any-input",
+        "a push reuses the result of a manual run with a runner's input",
+        ("core.reuse.keys", '{"the parameter {}": "name value"}', '{"the parameter {}": "name"}'),
+    ),
+    _mutant(
+        "a-hit-is-for-any-branch",
+        "a branch reuses what main has made with a secret that is bound to main",
+        ("master.secrets.attempt_secrets", "agents=())", "agents=(), branches=())"),
+    ),
+    _mutant(
+        "a-hit-is-for-strangers",
+        "a fork reuses what main has made with a secret",
+        ("master.secrets.attempt_secrets", "agents=())", "agents=(), allows_untrusted=True)"),
+    ),
+    _mutant(
+        "a-hit-ignores-a-suspension",
+        "a new main reuses what the former has made with its secret",
+        (
+            "master.secrets.attempt_secrets",
+            "await _refuse_if_suspended(",
+            '"info" in row.keys() and await _refuse_if_suspended(',
+        ),
+        (_IDENTITIES, "task_results.forget_reusable(tx, repository.id, ref)", "pass"),
+    ),
+    _mutant(
+        "a-result-outlasts-its-secret",
+        "a result that was made with a former value is reused",
+        (_INPUTS, "{name: known[name][0] for", '{name: "" for'),
+    ),
+)
+MUTANTS += _REUSE_MUTANTS
+BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
+OF_REUSE = tuple(mutant.name for mutant in _REUSE_MUTANTS)
+#: One of each kind of fault that release 0.3.0 had.
+OF_THE_RELEASE = tuple(BY_NAME)[:4]
+#: The seed that showed each, which is tried first, and the invariant that must fall.
+SHOWN_BY = {
+    "any-action-is-accepted": (3, "guarded-code"),
+    "a-late-pusher-is-nobody": (10, "not-known-pusher"),
+    "a-secret-follows-a-branch-name": (7, "same-branch"),
+    "an-approval-covers-any-cache": (0, "approved-cache"),
+    "an-unknown-pusher-is-somebody-else": (6, "not-pusher"),
+    "a-secret-follows-a-path": (0, "same-repository"),
+    "an-approval-covers-any-value": (1, "approved-values"),
+    "a-value-is-code": (1, "guarded-code"),
+    "any-commit-is-on-the-branch": (4, "on-ref"),
+    "any-ancestor-was-the-head": (4, "trusted"),
+    "an-input-is-code": (4, "guarded-code"),
+    "a-manual-run-stores-a-cache": (4, "guarded-cache"),
+    "a-stranger-deploys": (9, "trusted"),
+    "any-branch-deploys": (9, "fits-default"),
+    "an-approval-outlasts-the-rule": (9, "fits-rule"),
+    "a-branch-supersedes-main": (9, "legitimate"),
+    "no-action-is-accepted": (1, "legitimate"),
+    "a-result-is-for-any-ref": (0, "result-ref"),
+    "a-tag-is-its-branch": (1, "result-ref"),
+    "a-pull-request-writes-to-main": (2, "result-ref"),
+    "a-stranger-leaves-a-result": (3, "untrusted-changes"),
+    "a-stranger-removes-a-result": (9, "untrusted-changes"),
+    "a-stranger-shapes-a-result": (15, "result-trusted"),
+    "a-result-follows-a-name": (4, "result-submitted"),
+    "a-result-outlasts-its-repository": (11, "result-repository"),
+    "a-result-is-for-any-project": (14, "result-project"),
+    "a-shell-leaves-a-result": (7, "result-debugged"),
+    "a-pause-leaves-a-result": (8, "result-debugged"),
+    "a-failure-leaves-a-result": (10, "result-passed"),
+    "a-look-alike-is-the-action": (12, "result-action"),
+    "any-action-shapes-a-result": (13, "result-accepted"),
+    "a-result-is-for-any-input": (5, "result-code"),
+    "a-hit-is-for-any-branch": (17, "of-branch"),
+    "a-hit-is-for-strangers": (17, "trusted"),
+    "a-hit-ignores-a-suspension": (18, "same-branch"),
+    "a-deleted-action-is-any-pipeline": (19, "result-action"),
+    "an-impostor-is-the-repository": (20, "result-repository"),
+    "a-result-outlasts-its-secret": (16, "result-values"),
+}

@@ -1,0 +1,371 @@
+"""A history with deployments: slow tests, late approvals, retries, rollbacks, lost agents, restores, dead leaders."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from pistage import wire
+from pistage.core import commands as c
+from pistage.core import partial_retry
+from pistage.core.access import Role
+from pistage.core.model import Result, State
+from pistage.core.plans.git import TAGS
+from pistage.core.repositories.environments import EnvironmentRule
+from pistage.errors import PistageError
+from pistage.master.state.queries import run_queries
+from pistage.master.state.queries.repositories import environment_queries
+from tests.support.ci_simulator.contents import deploying_contents
+from tests.support.ci_simulator.developers import MAIN
+from tests.support.ci_simulator.environments import AttemptModel, EnvironmentOracle
+from tests.support.ci_simulator.world import World
+from tests.support.raft_simulator.violation import Violation
+
+_ENVIRONMENTS = {"stage": "staging", "ship": "production"}  # by task
+_REQUESTS = """
+SELECT run_id, task, terms LIKE '%role:admin%' FROM approval JOIN run ON id = run_id
+WHERE approval.state = 'waiting' ORDER BY run.rowid, task
+"""
+_OPEN_TASKS = """
+SELECT run_id, task.name, task.state FROM task JOIN run ON id = run_id
+WHERE task.finished_at IS NULL ORDER BY run.rowid, position
+"""
+_SUCCESSES = "SELECT run_id FROM deployment JOIN run ON run.id = run_id WHERE environment = ? AND deployment.state = ?"
+_ENDS = "SELECT run_id, task, state, begun NOT NULL FROM deployment WHERE state IN ('superseded', 'refused')"
+
+
+class DeployingWorld(World):
+    """Half of the seeds let every ref deploy by a rule. People choose by what Pistage lists, but no check does."""
+
+    _LUCK = 0.85
+
+    def __init__(self, seed: int, directory: Path) -> None:
+        super().__init__(seed, directory, deploying_contents)
+        self._has_rule, self._good = seed % 2 == 0, self.forge.commits[self.forge.refs[MAIN]].contents
+        self.truth = EnvironmentOracle(self.forge, self.reached, has_rule=self._has_rule)
+        self.leader.on_apply = self._note_command
+        self.leader.is_slow = lambda: not self._is_calm and self._rng.random() < 0.2
+        self._paces: dict[str, float] = {}  # by run
+        self._cut_off = ""  # an agent, whose lease has not expired yet
+        self._approved: set[tuple[str, str]] = set()
+        self._ends: set[tuple[object, ...]] = set()
+        self._newest: dict[tuple[str, str, str], str] = {}  # the run of each ref, commit and event
+        self._failed: dict[tuple[str, str], set[str]] = {}  # tasks behind gates, by ref and commit
+        self._backups: list[tuple[sqlite3.Connection, tuple[dict, ...]]] = []
+
+    async def play(self, events: int) -> None:
+        """It ends with the orders of events that chance seldom finds."""
+        await super().play(events)
+        for rival in (self._push_good, self._start_parent, self.roll_back):
+            await self._overtake(rival)
+        await self._push_sideways_and_back()
+        await self._push_sideways_and_back(is_lost=True)
+        await self._push_broken_deployment()
+
+    def _actions(self) -> dict[Callable[[], object], float]:
+        people = self.people
+        at_forge = {self.push_main: 5, people.push: 1.5, people.amend: 1, people.force_push: 1, self.force_back: 1}
+        at_forge |= {people.push_elsewhere: 0.5, self.tag_old: 1}
+        users = {self.decide: 16, self.retry: 6, self.roll_back: 3, self.start_by_hand: 1.5, self.cancel: 4}
+        faults = {self.lose_agent: 2, self.change_leader: 1.5, self.upset_api: 0.7, self.remove_run: 0.5}
+        faults |= {self.back_up: 1, self.restore: 0.4}
+        checks = {self.show: 1, self.come_to_rest: 0.6, self.release: 0.4}
+        return at_forge | users | faults | checks | {self.look: 6, self.post: 3, self.work: 55}
+
+    def _set_up(self) -> None:
+        super()._set_up()
+        self._register("b")
+        for name in _ENVIRONMENTS.values() if self._has_rule else ():
+            rule = EnvironmentRule(repositories=("shop/app",))
+            assert self.leader.apply(c.PutEnvironment(project="default", name=name, rule=rule)).error is None
+
+    def _note_command(self, command: c.Command) -> None:
+        for run in self.truth.note_command(command):
+            self._newest[run.ref, run.commit, run.event] = run.id
+        if isinstance(command, c.DecideDeployments):
+            for *_, state, had_lock in (new := {*map(tuple, self.leader.rows(_ENDS))} - self._ends):
+                self.reached[state + " with the lock" * had_lock] += 1
+            self._ends |= new
+
+    # --- the forge ---------------------------------------------------------------------------------------------------
+
+    def push_main(self) -> None:
+        """Mostly a commit that passes."""
+        if self._rng.random() < 0.3:
+            self.people.push(MAIN)
+        else:
+            self.forge.set_ref(MAIN, self.forge.commit(self._good, self.forge.refs[MAIN]))
+
+    def force_back(self) -> None:
+        self.forge.set_ref(MAIN, self._a_commit_of_main())
+
+    def tag_old(self) -> None:
+        self.forge.set_ref(f"{TAGS}v{self._rng.randint(1, 2)}", self._a_commit_of_main())
+
+    def _a_commit_of_main(self) -> str:
+        return self._rng.choice(self.truth.ancestors_of(self.forge.refs[MAIN])[:4])
+
+    # --- the leader --------------------------------------------------------------------------------------------------
+
+    async def look(self) -> None:
+        await super().look()
+        if not self._backups:
+            self.back_up()  # before any deployment
+
+    def back_up(self) -> None:
+        self._backups[1:] = [
+            (self.leader.back_up(), (dict(self.truth.history), dict(self._newest), dict(self._failed)))
+        ]
+
+    def restore(self) -> None:
+        """What agents execute goes on, and each environment has what it had."""
+        self._backup, known = self._backups[0 if self._rng.random() < 0.25 else -1]
+        self.truth.history, self._newest, self._failed = map(dict, known)
+        super().restore()
+        self.truth.heads += (row[0] for row in self.leader.rows("SELECT commit_id FROM head WHERE ref = ?", MAIN))
+        self.reached["restore while deploying"] += bool(self.truth.executing)
+        lacks = len(self.leader.rows("SELECT 1 FROM environment")) < len(self.truth.current)
+        self.reached["restore without the environment"] += lacks
+        for agent in "ab":
+            self._register(agent)
+
+    def _commit_late(self) -> None:
+        while self.leader.in_flight:
+            self.leader.apply(self.leader.in_flight.pop(0))
+            self.reached["late verdict"] += 1
+
+    # --- the agents --------------------------------------------------------------------------------------------------
+
+    async def work(self) -> bool:
+        """An agent stops an attempt that the masters do not know, once it has heard from them."""
+        running = {row[0] for row in self.leader.rows("SELECT attempt_id FROM task WHERE state = 'running'")}
+        for attempt_id, attempt in list(self.truth.executing.items()):
+            if attempt_id not in running and attempt.agent != self._cut_off and self._rng.random() < 0.2:
+                del self.truth.executing[attempt_id]
+        if self._is_calm and self._rng.random() < 0.3:
+            self.decide()  # a run that waits for that may hold up its concurrency group
+        has_decided = (self._is_calm or self._rng.random() < 0.7) and await self.leader.decide_deployments()
+        return await super().work() or has_decided or bool(self.truth.executing)
+
+    def _goes_on(self, task: sqlite3.Row) -> bool:
+        """Some runs have slow tests."""
+        pace = self._paces.setdefault(task["run_id"], self._rng.choice((0.08, 0.5, 0.9, 0.9)))
+        return self._rng.random() < (0.4 if task["model"] in _ENVIRONMENTS else max(pace, 0.3 * self._is_calm))
+
+    async def _begin(self, task: sqlite3.Row, agent: str = "a", epoch: int = 1) -> str:
+        agent, epoch = self._rng.choice(self.leader.rows("SELECT id, epoch FROM agent ORDER BY id"))
+        if attempt_id := agent != self._cut_off and await super()._begin(task, agent, epoch):
+            self._execute(task, attempt_id, agent)
+        return attempt_id or ""
+
+    def _execute(self, task: sqlite3.Row, attempt_id: str, agent: str) -> None:
+        model, run_id = self._model_of(task), task["run_id"]
+        if model.is_gated and (run_id, model.name) not in self._approved:
+            raise Violation("approved", f"{self.truth.runs[run_id]} is deployed without its approval")
+        if model.deploys:
+            self.truth.check_start(attempt_id, AttemptModel(run_id, task["name"], model.deploys, agent))
+
+    def _end(self, task: sqlite3.Row) -> bool:
+        """A cancelled attempt may be through already. One that a restore has brought back is executed again."""
+        attempt_id, passes = task["attempt_id"], False
+        is_unknown = task["model"] in _ENVIRONMENTS and attempt_id not in self.truth.executing
+        if task["agent_id"] == self._cut_off:
+            return False
+        if task["cancel_reason"] and (is_unknown or self._rng.random() < 0.8):
+            about = {"at": self.leader.at, "attempt_id": attempt_id, "fence": task["fence"]}
+            self.leader.apply(c.RecordEvents(events=(c.Finished(**about, result=Result(state=State.CANCELLED)),)))
+            self.reached["deployment stopped"] += task["model"] in _ENVIRONMENTS
+        else:
+            if is_unknown:
+                self._execute(task, attempt_id, task["agent_id"])
+            passes = super()._end(task)
+        self._note_result(task, passes=passes)
+        if self.truth.executing.pop(attempt_id, None) and self._rng.random() < 0.7:
+            self._commit_late()
+        return passes
+
+    def _note_result(self, task: sqlite3.Row, *, passes: bool) -> None:
+        """A failure counts for a head if no newer run has replaced its run, and no further attempt follows."""
+        run, name = self.truth.runs[task["run_id"]], task["model"]
+        is_over = self.leader.rows("SELECT 1 FROM task WHERE run_id = ? AND name = ? AND finished_at", run.id, name)
+        is_gated = self._good.files[0].is_behind_gate(name) and run.event != "manual"
+        if passes:
+            self._failed = {head: one - {name} if head[1] == run.commit else one for head, one in self._failed.items()}
+        elif is_gated and is_over and self._newest.get((run.ref, run.commit, run.event)) == run.id:
+            self._failed[run.ref, run.commit] = self._failed.get((run.ref, run.commit), set()) | {name}
+
+    def lose_agent(self) -> None:
+        """First it is cut off, and an operator may try to remove it. Later its lease expires, and it is lost."""
+        if not (agent := self._cut_off):
+            self._cut_off = self._rng.choice([one.agent for one in self.truth.executing.values()] or "ab")
+            if self._rng.random() < 0.5:
+                self.leader.apply(c.RemoveAgent(agent_id=self._cut_off, is_forced=True))
+            return
+        for attempt_id in [key for key, one in self.truth.executing.items() if one.agent == agent]:
+            del self.truth.executing[attempt_id]
+            self.reached["deployment lost"] += 1
+        for (epoch,) in self.leader.rows("SELECT epoch FROM agent WHERE id = ?", agent):
+            assert self.leader.apply(c.LoseAgent(agent_id=agent, epoch=epoch, reason="silent")).error is None
+        self._register(agent)
+        self._cut_off = ""
+
+    # --- users of Pistage --------------------------------------------------------------------------------------------
+
+    def decide(self) -> bool:
+        """Any request, so some are decided late. After a restore the admin looks at the environment, as told to."""
+        if not (requests := self.leader.rows(_REQUESTS)):
+            return False
+        run_id, task, is_for_admin = self._rng.choice(requests)
+        is_approved, name = self._is_calm or self._rng.random() < 0.9, _ENVIRONMENTS[task]
+        if is_for_admin:
+            if any(one.environment == name for one in self.truth.executing.values()):
+                return True
+            is_approved = not self.truth.goes_back(self.truth.runs[run_id], name)
+        elif is_approved:
+            self._approved.add((run_id, task))
+        about = {"run_id": run_id, "task": task, "owner": "cluster", "role_max": Role.ADMIN}
+        assert self.leader.apply(c.DecideApproval(**about, is_approved=is_approved)).error is None
+        self.reached[("approved" if is_approved else "rejected") + " after a restore" * is_for_admin] += 1
+        return True
+
+    async def retry(self) -> None:
+        """The whole run, its failed tasks, or from a task on."""
+        if run_id := self._a_run("finished_at NOT NULL"):
+            async with self.leader.snapshot() as snapshot:
+                tasks = (await run_queries.run_to_retry(snapshot, run_id)).tasks
+            kept, chance = (), self._rng.random()
+            with suppress(PistageError):  # nothing has failed
+                if chance < 0.4:
+                    kept = partial_retry.kept_when_retrying_from(tasks, self._rng.choice(tasks).name)
+                elif chance < 0.8:
+                    kept = partial_retry.kept_when_retrying_failed(tasks)
+            if (
+                self.leader.apply(c.RetryRun(run_id=wire.new_id(), retry_of=run_id, owner="ada", kept=kept)).error
+                is None
+            ):
+                self.reached["partial retry" if kept else "whole retry"] += 1
+
+    async def roll_back(self) -> str:
+        """To the previous success or to any. Returns the id of the run; "" if there is none."""
+        task, name = self._rng.choice(list(_ENVIRONMENTS.items()))
+        async with self.leader.snapshot() as snapshot:
+            previous = await environment_queries.previous_success(snapshot, "default", name)
+            targets = self.leader.rows(f"{_SUCCESSES} ORDER BY begun", name, State.SUCCEEDED)
+            if previous and previous["has_run"] and self._rng.random() < 0.5:
+                targets = [previous]
+            if not targets:
+                return ""
+            ended = await run_queries.run_to_retry(snapshot, target := self._rng.choice(targets)["run_id"])
+        kept = partial_retry.kept_when_rolling_back(ended.tasks, task, ended.title)
+        command = c.RetryRun(run_id=wire.new_id(), retry_of=target, owner="ada", kept=kept, rolls_back=name)
+        return "" if self.leader.apply(command).error else command.run_id
+
+    async def start_by_hand(self) -> None:
+        if not self.forge.is_api_down and self.forge.stale_pulls is None:
+            await self.leader.start_by_hand(MAIN, self._a_commit_of_main())
+            self.oracle.note_look()
+
+    def cancel(self) -> None:
+        """A deployment or its run, mostly while it has the lock."""
+        tasks = [one for one in self.leader.rows(_OPEN_TASKS) if one["name"].startswith((*_ENVIRONMENTS,))]
+        if tasks := [one for one in tasks if one["state"] != State.PENDING or self._rng.random() < 0.1]:
+            run_id, task, state = self._rng.choice(tasks)
+            about = {"run_id": run_id, "owner": "ada", "reason": "by hand"}
+            self.leader.apply(self._rng.choice((c.CancelRun(**about), c.CancelTask(**about, task=task))))
+            self.reached[f"cancelled while {state}"] += 1
+
+    def remove_run(self) -> None:
+        """With the run of a commit that is no head, its failures may go."""
+        super().remove_run()
+        self._failed = {head: one for head, one in self._failed.items() if self.forge.refs.get(head[0]) == head[1]}
+
+    # --- checks that need calm ---------------------------------------------------------------------------------------
+
+    def _calm_down(self) -> None:
+        super()._calm_down()
+        self._commit_late()
+        if self._cut_off:
+            self.lose_agent()
+
+    async def come_to_rest(self) -> None:
+        await super().come_to_rest()
+        for run_id, task, _ in self.leader.rows(_OPEN_TASKS):
+            raise Violation("live", f"{task} of {self.truth.runs[run_id]} waits for ever")
+        green = await self.show()
+        for (ref, commit), tasks in self._failed.items():
+            for task in sorted(tasks):
+                self.oracle.check_failure(ref, commit, task, is_shown=green.get(ref) == commit)
+
+    async def release(self) -> None:
+        """Amid whatever goes on, main gets two good commits, and an older one is started. The last must be deployed."""
+        self._calm_down()
+        await self.look()
+        for _ in range(2):
+            await self._push_good()
+        await self.start_by_hand()
+        await self.come_to_rest()
+        self._check_head_deployed()
+        if self._rng.random() < 0.5 and (run_id := await self.roll_back()):
+            await self.come_to_rest()
+            self._check_rolled_back(run_id)
+
+    async def _push_good(self) -> None:
+        self.forge.set_ref(MAIN, self.forge.commit(self._good, self.forge.refs[MAIN]))
+        self.oracle.note_forge()
+        await self.look()
+
+    def _check_head_deployed(self) -> None:
+        for name in _ENVIRONMENTS.values():
+            if (current := self.truth.current.get(name)) is None or current.commit != self.forge.refs[MAIN]:
+                raise Violation("live", f"{name} has {current}, not the head of main")
+        self.reached["head deployed"] += 1
+
+    def _check_rolled_back(self, run_id: str) -> None:
+        """Without a rule, main has the environment by now, and another ref may not deploy there."""
+        run = self.truth.runs[run_id]
+        if (self._has_rule or run.is_of_main) and self.truth.current[run.rolls_back].id != run_id:
+            raise Violation("live", f"{run} was approved, and not deployed")
+        self.reached["rollback at rest"] += 1
+
+    # --- the end of each history -------------------------------------------------------------------------------------
+
+    async def _overtake(self, rival: Callable[[], Awaitable[object]]) -> None:
+        """The verdicts on a push arrive only after a run that was started later has deployed."""
+        self._calm_down()
+        await self._push_good()
+        late = self.leader.stalled[self._newest[MAIN, self.forge.refs[MAIN], "push"]] = []
+        for is_after in (False, True):
+            if is_after:
+                await rival()
+            for _ in range(30):
+                await self.work()
+        self.leader.stalled.clear()
+        self.leader.apply(c.DecideDeployments(verdicts=tuple(late)))
+        await self.come_to_rest()
+        if rival != self.roll_back:
+            self._check_head_deployed()
+
+    async def _start_parent(self) -> None:
+        await self.leader.start_by_hand(MAIN, self.forge.commits[self.forge.refs[MAIN]].parents[0])
+
+    async def _push_sideways_and_back(self, *, is_lost: bool = False) -> None:
+        """If it `is_lost`, a restore takes back the first deployment."""
+        self._backups.clear()
+        self.back_up()
+        first = self.forge.commit(self._good, base := self.forge.refs[MAIN])
+        for commit in (self.forge.commit(self._good, first), self.forge.commit(self._good, base), first):
+            self.forge.set_ref(MAIN, commit)
+            await self.come_to_rest()
+            if is_lost and first in self.forge.commits[commit].parents:
+                self.restore()
+                await self.look()
+
+    async def _push_broken_deployment(self) -> None:
+        [file] = self._good.files
+        tasks = tuple(replace(one, command="false") if one.name == "ship" else one for one in file.tasks)
+        broken = replace(self._good, files=(replace(file, tasks=tasks),))
+        self.forge.set_ref(MAIN, self.forge.commit(broken, self.forge.refs[MAIN]))
+        await self.come_to_rest()

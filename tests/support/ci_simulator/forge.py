@@ -1,0 +1,159 @@
+"""A forge: a real Git repository, pull requests, and statuses as Gitea, GitHub or GitLab counts them."""
+
+from __future__ import annotations
+
+import hashlib
+import subprocess
+import zlib
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, PullRequest
+from pistage.core.repositories.pushes import Push
+from pistage.core.repositories.settings import ForgeKind
+from pistage.core.repositories.statuses import CommitStatus, StatusState
+from pistage.errors import Code, PistageError
+from pistage.master.repositories.forges.http import ForgeRefusalError
+from pistage.master.repositories.forges.interface import OpenPullRequest
+from pistage.wire.git import GitRemote
+from tests.support.ci_simulator.contents import Contents
+from tests.support.git.server import ENVIRONMENT
+
+
+@dataclass(frozen=True)
+class CommitModel:
+    id: str
+    contents: Contents
+    parents: tuple[str, ...]
+    skips_ci: bool
+    at: int = 0  # by the clock of the masters
+
+
+class SimForge:
+    """The Git server, and the door `ForgeRepository`. `on_post` sees each status that arrives."""
+
+    url = "https://git.example.org/shop/app"
+
+    def __init__(self, directory: Path, kind: ForgeKind) -> None:
+        self.directory, self.kind = directory, kind
+        self._git("init", "--quiet", "--bare", "--template=", "-b", "main", str(directory))
+        self.commits: dict[str, CommitModel] = {}
+        self.refs: dict[str, str] = {}
+        self.pulls: dict[int, PullRequest] = {}  # that are open
+        self.stale_pulls: list[OpenPullRequest] | None = None  # what the API lists while it lags
+        self.is_api_down = False
+        self.now_ms: Callable[[], int] = lambda: 0
+        self.post_fails: Callable[[], str] = lambda: ""  # "before" or "after" the status has arrived, or not at all
+        self.on_post: Callable[[CommitStatus], None] = lambda _: None
+        #: By commit and pipeline, the state of each context. Only GitLab has more than one pipeline.
+        self.statuses: dict[tuple[str, str], dict[str, StatusState]] = {}
+
+    # --- Git -------------------------------------------------------------------------------------------------------
+
+    def commit(self, contents: Contents, *parents: str, skips_ci: bool = False) -> str:
+        """Write a commit as loose objects: a process for each would take most of the simulator's time."""
+        person = f"Ada <ada@example.org> {1_700_000_000 + len(self.commits)} +0000"
+        lines = [f"tree {self._tree(contents.texts())}", *(f"parent {one}" for one in parents)]
+        lines += [f"author {person}", f"committer {person}", "", "[skip ci]" if skips_ci else "Change", ""]
+        made = self._store("commit", "\n".join(lines).encode())
+        self.commits[made] = CommitModel(made, contents, parents, skips_ci, self.now_ms())
+        return made
+
+    def set_ref(self, ref: str, commit: str | None) -> None:
+        path = self.directory / ref
+        if commit is None:
+            del self.refs[ref]
+            path.unlink()
+        else:
+            self.refs[ref] = commit
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(commit + "\n")
+
+    async def fetch_listing(self, remote: GitRemote) -> bytes:
+        listed = self._git("upload-pack", "--stateless-rpc", "--advertise-refs", remote.url)
+        return b"001e# service=git-upload-pack\n0000" + listed
+
+    def list_files(self, commit: str) -> bytes:
+        """What `git ls-tree -r -z` prints, without a process."""
+        texts = sorted(self.commits[commit].contents.texts().items())
+        return "".join(f"100644 blob {self._store('blob', text.encode())}\t{path}\0" for path, text in texts).encode()
+
+    def _tree(self, texts: Mapping[str, str]) -> str:
+        below: dict[str, dict[str, str]] = {}
+        entries = {}
+        for path, text in texts.items():
+            name, slash, rest = path.partition("/")
+            if slash:
+                below.setdefault(name, {})[rest] = text
+            else:
+                entries[name] = f"100644 {name}", self._store("blob", text.encode())
+        entries |= {f"{name}/": (f"40000 {name}", self._tree(inner)) for name, inner in below.items()}
+        rows = (about.encode() + b"\0" + bytes.fromhex(name) for _, (about, name) in sorted(entries.items()))
+        return self._store("tree", b"".join(rows))
+
+    def _store(self, kind: str, content: bytes) -> str:
+        whole = f"{kind} {len(content)}\0".encode() + content
+        name = hashlib.sha1(whole).hexdigest()
+        if not (path := self.directory / "objects" / name[:2] / name[2:]).exists():
+            path.parent.mkdir(exist_ok=True)
+            path.write_bytes(zlib.compress(whole))
+        return name
+
+    def _git(self, *words: str) -> bytes:
+        return subprocess.run(["git", *words], env=ENVIRONMENT, capture_output=True, check=True).stdout
+
+    # --- the API ---------------------------------------------------------------------------------------------------
+
+    def commit_url(self, commit: str) -> str:
+        return f"{self.url}/commit/{commit}"
+
+    def head_of(self, about: PullRequest) -> str:
+        return self.refs[about.ref if about.is_fork else BRANCHES + about.branch]
+
+    def listed_pulls(self) -> list[OpenPullRequest]:
+        return [OpenPullRequest(about=one, commit=self.head_of(one), git_ref=one.ref) for one in self.pulls.values()]
+
+    async def fetch_pull_requests(self) -> list[OpenPullRequest]:
+        if self.is_api_down:
+            raise PistageError(Code.UNAVAILABLE, "the API is down")
+        return self.listed_pulls() if self.stale_pulls is None else self.stale_pulls
+
+    async def fetch_id(self) -> str:
+        if self.is_api_down:
+            raise PistageError(Code.UNAVAILABLE, "the API is down")
+        return "1"
+
+    async def fetch_pushes(self, pages: int) -> list[Push]:
+        return []
+
+    async def fetch_merges(self) -> list[Push]:
+        return []
+
+    async def post_status(self, status: CommitStatus) -> None:
+        failure = "before" if self.is_api_down else self.post_fails()
+        if failure != "before":
+            states = self.statuses.setdefault((status.commit, self.pipeline_of(status.ref)), {})
+            is_backwards = (states.get(status.context), status.state) == (StatusState.RUNNING, StatusState.PENDING)
+            if not (is_backwards and self.kind is ForgeKind.GITLAB):
+                states[status.context] = status.state
+            self.on_post(status)
+        if failure:
+            raise ForgeRefusalError(self.url, "POST /statuses", 503, "")
+
+    def pipeline_of(self, ref: str) -> str:
+        """A merge request at GitLab shows the pipeline of its branch."""
+        if self.kind is not ForgeKind.GITLAB:
+            return ""
+        about = self.pulls.get(int(ref.removeprefix(PULL_REQUESTS))) if ref.startswith(PULL_REQUESTS) else None
+        return ref if about is None or about.is_fork else BRANCHES + about.branch
+
+    def is_green(self, commit: str, ref: str, context: str) -> bool:
+        """Whether the forge would let a head pass. GitLab knows no required names: all that it has must be green."""
+        states = self.statuses.get((commit, self.pipeline_of(ref)), {})
+        if self.kind is ForgeKind.GITLAB:
+            return set(states.values()) == {StatusState.SUCCESS}
+        return states.get(context) is StatusState.SUCCESS
+
+    def retarget(self, number: int, base: str) -> None:
+        self.pulls[number] = replace(self.pulls[number], base=base)

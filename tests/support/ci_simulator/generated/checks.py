@@ -1,0 +1,272 @@
+"""Compares what Pistage assigns, skips, reuses and deploys with the reference interpreter."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+from typing import Any
+
+from tests.support.ci_simulator.contents import FileModel
+from tests.support.ci_simulator.developers import MAIN
+from tests.support.ci_simulator.forge import SimForge
+from tests.support.ci_simulator.generated.program import StepInputs
+from tests.support.ci_simulator.generated.reference import JobResult, ReferenceRun, RunRequest
+from tests.support.ci_simulator.oracle import HeadModel, Oracle
+from tests.support.raft_simulator.violation import Violation
+
+#: Known faults of deployments. Removing a name makes its check fail the history.
+EXPECTED = frozenset(
+    {
+        "a test of a deployment is reused or skipped",
+        "a test passes against a later deployment",
+        "a rollback deploys the same contents",
+        "a rollback repeats a failed supplier, and deploys new contents",
+        "cancel-old stops a running deployment",
+    }
+)
+
+Steps = tuple[StepInputs, ...]
+
+
+@dataclass
+class ObservedRun:
+    """A run, with the events that its request does not determine: skips, failed attempts and cancellations."""
+
+    id: str
+    title: str
+    request: RunRequest
+    commit: str = ""
+    ref: str = ""
+    is_untrusted: bool = False
+    rolls_back: str = ""
+    earlier: ObservedRun | None = None  # set for a rollback, and for its retries
+    kept: frozenset[str] = frozenset()  # the tasks of `earlier` that it keeps, at least in part
+    state: str = ""  # once it has ended
+    skipped: frozenset[str] = frozenset()  # by `paths`
+    omitted: frozenset[str] = frozenset()  # deployments before the one that a rollback repeats
+    forced: dict[str, str] = field(default_factory=dict)
+    unsteady: set[str] = field(default_factory=set)  # jobs with a failed attempt or step
+    executed: set[str] = field(default_factory=set)  # jobs that an agent has started
+
+    @property
+    def group(self) -> str:
+        """Its concurrency group. Untrusted runs have groups of their own, which are not checked."""
+        return "" if self.is_untrusted else self.request.pipeline.group.replace("{{ .git.ref }}", self.ref)
+
+    def reference(self, *, is_dated: bool = True, has_skips: bool = True) -> ReferenceRun:
+        """Interpret the run, optionally without its date, or without the skips by `paths`."""
+        request = self.request if is_dated else replace(self.request, date="")
+        earlier = self.earlier.reference(is_dated=is_dated).jobs if self.earlier else {}
+        kept = frozenset(one for one in earlier.items() if one[0].partition(":")[0] in self.kept)
+        skipped = self.omitted | self.skipped if has_skips else self.omitted
+        return _interpret(request, skipped, frozenset(self.forced.items()), kept)
+
+    def files_of(self, job: str) -> object:
+        """Identify a job together with its checkout."""
+        checkout = self.request.checkout_of(self.request.pipeline.task_of(job))
+        return self.request.pipeline.stem, job, sorted(checkout.items())
+
+    def __str__(self) -> str:
+        return f"{self.title} ({self.request.event or 'after'} {self.ref} {self.request.date})"
+
+
+@dataclass(frozen=True)
+class ReusableResult:
+    """A success of a job that no later failure contradicts."""
+
+    files: object
+    steps: Steps
+    image: str
+
+
+class PipelineOracle(Oracle):
+    """Trusts Pistage for which runs exist, which of them are untrusted, and which tasks were cancelled."""
+
+    def __init__(self, forge: SimForge) -> None:
+        super().__init__(forge)
+        self.runs: dict[str, ObservedRun] = {}
+        self._proofs: set[tuple[str, Steps, bool]] = set()  # a job that has passed, and whether it was untrusted
+        self._results: dict[tuple[str, str], ReusableResult] = {}  # by run and job
+        self._environments: dict[str, dict[str, Steps | None]] = {}  # by job; None after an incomplete deployment
+        self._deployed_by: dict[str, ObservedRun] = {}
+
+    # --- skips and hits ----------------------------------------------------------------------------------------------
+
+    def check_skips(self, run: ObservedRun) -> None:
+        """Check the tasks that `paths` skips in a new run."""
+        fresh = _interpret(run.request)
+        for name, job in (one for task in sorted(run.skipped) for one in fresh.jobs_of(task).items()):
+            if not {(name, job.steps, False), (name, job.steps, run.is_untrusted)} & self._proofs:
+                raise Violation("skip", f"{run} skips {name}, which has never passed with {job.steps}")
+            task = run.request.pipeline.task_of(name)
+            self.reached.update(["skip", *["skip behind a supplier"] * bool(task.artifacts_of or task.stamp_of)])
+
+    def check_hit(self, run: ObservedRun, job: str, source: ObservedRun, image: str) -> None:
+        wanted, result = self._wanted(run, job), self._results.get((source.id, job))
+        if source.is_untrusted or source.ref not in {run.ref, MAIN}:
+            raise Violation("hit", f"{job} of {run} reuses {source}, which it must not read")
+        if result is None:
+            raise Violation("failure", f"{job} of {run} reuses {source}, but has failed with the same files")
+        if (result.steps, result.image) != (wanted.steps, image):
+            raise Violation("hit", f"{job} of {run} needs {wanted.steps} in image {image}, but reuses {result}")
+        self._note_proof(run, job)
+        self.reached.update(["hit", *["hit in a follower"] * (not run.commit)])
+
+    # --- attempts ----------------------------------------------------------------------------------------------------
+
+    def check_inputs(self, run: ObservedRun, job: str, steps: Steps) -> None:
+        """Check what the steps of a new attempt read, provided that none is flaky."""
+        wanted, task = self._wanted(run, job), run.request.pipeline.task_of(job)
+        if steps != wanted.steps or [one.cache_key for one in steps] != [one.cache_key for one in wanted.steps]:
+            raise Violation("inputs", f"{job} of {run} gets {steps}, not {wanted.steps}")
+        unskipped = run.reference(has_skips=False).jobs.get(job, wanted)
+        if lacking := dict(unskipped.steps[0].artifacts).keys() - dict(steps[0].artifacts):
+            raise Violation("files", f"{job} of {run} lacks the artifacts of {lacking}; skipped: {run.skipped}")
+        run.executed.add(job)
+        self.reached["inputs compared"] += 1
+        self.reached["date in a reusable task"] += bool(run.request.date and task.reuse and "--dated" in task.options)
+        if task.deploys:
+            self._start_deployment(run, job, task.deploys)
+
+    def check_limits(self, run: ObservedRun, job: str, running: Iterable[tuple[str, str]]) -> None:
+        """Check a new attempt against the other `running` ones, each given by its run and job."""
+        pipeline, others = run.request.pipeline, [(self.runs[run_id], name) for run_id, name in running]
+        task = pipeline.task_of(job)
+        siblings = [name for other, name in others if other is run and pipeline.task_of(name) is task]
+        if 0 < task.max_parallel <= len(siblings):
+            raise Violation("concurrency", f"{job} of {run} starts while {siblings} run")
+        for other, _ in others:
+            if other is not run and run.group and other.group == run.group:
+                raise Violation("concurrency", f"{job} of {run} starts while {other} runs")
+
+    def check_cache(self, run: ObservedRun, key: str, source: ObservedRun, stored_key: str) -> None:
+        is_readable = source.ref in {run.ref, MAIN} and run.is_untrusted >= source.is_untrusted
+        if stored_key != key or not is_readable or source.request.pipeline.stem != run.request.pipeline.stem:
+            raise Violation("cache", f"{run} asks for the cache {key}, and gets {stored_key} of {source}")
+        self.reached["cache restored"] += 1
+
+    def note_failure(self, run: ObservedRun, job: str) -> None:
+        """Record a failed attempt, or a failed step in an attempt that succeeds."""
+        run.unsteady.add(job)
+        if not run.is_untrusted:
+            files, count = run.files_of(job), len(self._results)
+            self._results = {key: one for key, one in self._results.items() if one.files != files}
+            self.reached["result ended by a failure"] += count - len(self._results)
+
+    def note_success(self, run: ObservedRun, job: str, steps: Steps, image: str) -> None:
+        pipeline = run.request.pipeline
+        task, undated = pipeline.task_of(job), self._note_proof(run, job)
+        if task.reuse and job not in run.unsteady:
+            self._results[run.id, job] = ReusableResult(run.files_of(job), steps, image)
+        if task.deploys:
+            self._environments[task.deploys][job] = undated
+        for name in self._deployments_before(run, job):
+            if self._deployed_by[pipeline.task_of(name).deploys].commit != run.commit:
+                self.report_known("a test passes against a later deployment", f"{job} of {run}")
+
+    def _note_proof(self, run: ObservedRun, job: str) -> Steps:
+        """Record a pass for `paths`, which ignores the date, and return the inputs without it."""
+        steps = run.reference(is_dated=False).jobs[job].steps
+        self._proofs.add((job, steps, run.is_untrusted))
+        return steps
+
+    def _wanted(self, run: ObservedRun, job: str) -> JobResult:
+        if (wanted := run.reference().jobs.get(job)) is None:
+            raise Violation("results", f"{job} of {run} starts, but not in the reference; forced: {run.forced}")
+        return wanted
+
+    # --- finished runs -----------------------------------------------------------------------------------------------
+
+    def check_run(self, run: ObservedRun, state: str, jobs: Mapping[str, tuple[str, object, str | None]]) -> None:
+        """Check a finished run. `jobs` has the state, outputs and artifact of each job that succeeded or failed."""
+        reference, pipeline = run.reference(), run.request.pipeline
+        run.state, wanted = state, {}
+        for name, job in reference.jobs.items():
+            task, has_passed = pipeline.task_of(name), job.state == "succeeded"
+            outputs = job.outputs if has_passed and task.has_outputs else {}
+            wanted[name] = (job.state, outputs, job.artifact if has_passed and task.has_artifact else None)
+        is_cancelled = state == "cancelled" or "cancelled" in run.forced.values()
+        for name in sorted(jobs.keys() if is_cancelled else jobs.keys() | wanted.keys()):
+            if jobs.get(name) != wanted.get(name):
+                raise Violation("results", f"{name} of {run} ends as {jobs.get(name)}, not {wanted.get(name)}")
+        if state != "cancelled" and (state == "failed") != bool(reference.failures):
+            raise Violation("results", f"{run} has {state}, and the reference fails in {reference.failures}")
+        self.reached[f"run {state}"] += 1
+        omitted = run.skipped | {name for name in jobs if name not in run.executed}
+        for name in sorted(omitted) if state == "succeeded" else ():
+            if self._deployments_before(run, name):
+                self.report_known("a test of a deployment is reused or skipped", f"{name} of {run}")
+
+    def _unproven(self, head: HeadModel, file: FileModel) -> str:
+        """Return a job that fails in a fresh run. A flaky supplier with `may_fail` can excuse it on this commit."""
+        contents: Any = self._forge.commits[head.commit].contents
+        branch = head.occasion.name if head.occasion.event == "push" else ""
+        request = RunRequest(contents.files[0], contents, head.occasion.event, branch)
+        failures: list[str] = []
+        for forced in ({}, *(run.forced for run in self.runs.values() if run.commit == head.commit)):
+            excused = frozenset(one for one in forced.items() if request.pipeline.task_of(one[0]).may_fail)
+            failures = [one for one in _interpret(request, forced=excused).failures if not file.is_behind_gate(one)]
+            if not failures:
+                return ""
+        return failures[0]
+
+    # --- deployments -------------------------------------------------------------------------------------------------
+
+    def check_deployed(self, request: RunRequest, run: ObservedRun | None) -> None:
+        """Check the environments after a push to main has succeeded, or after `paths` has skipped its file.
+
+        A skipped deployment must have what a run without flakiness deploys, even if its supplier was flaky here.
+        """
+        steady = _interpret(run.request if run else request)
+        fresh = run.reference(has_skips=False) if run else steady
+        actual = run.reference().jobs if run else {}
+        for task in (one for one in request.pipeline.tasks if one.deploys):
+            for name, job in fresh.jobs_of(task.name).items():
+                deployed = self._environments.get(task.deploys, {}).get(name)
+                # A deployment that runs gets the default outputs of skipped tasks.
+                wanted = actual.get(name) or steady.jobs.get(name, job)
+                if wanted.state == "succeeded" and deployed != wanted.steps:
+                    raise Violation("deployed", f"after {run}, {task.deploys} has {deployed}, not {wanted.steps}")
+                self.reached["environment compared" + " after a skip" * (name not in actual)] += 1
+
+    def check_success(self, run: ObservedRun, task: str) -> None:
+        """Check a deployment that its environment's history lists as succeeded."""
+        states = {name: job.state for name, job in run.reference().jobs_of(task).items()}
+        if set(states.values()) != {"succeeded"}:
+            raise Violation("deployed", f"{run} is listed as deployed, but its jobs have ended as {states}")
+
+    def report_known(self, fault: str, where: str) -> None:
+        if fault not in EXPECTED:
+            raise Violation("deployed", f"{fault}: {where}")
+        self.reached[f"expected: {fault}"] += 1
+
+    def _start_deployment(self, run: ObservedRun, job: str, environment: str) -> None:
+        jobs = self._environments.setdefault(environment, {})
+        if self._deployed_by.get(environment) is not run:
+            if run.rolls_back == environment and jobs.get(job) == run.reference(is_dated=False).jobs[job].steps:
+                self.report_known("a rollback deploys the same contents", f"{job} of {run}")
+            if run.request.pipeline.task_of(job).name != next(iter(jobs), "").partition(":")[0]:
+                jobs.clear()
+        if run.rolls_back == environment and run.earlier is not None:
+            original = run.earlier.reference().jobs.get(job)
+            if original is None or original.steps != run.reference().jobs[job].steps:
+                self.report_known("a rollback repeats a failed supplier, and deploys new contents", f"{job} of {run}")
+        jobs[job], self._deployed_by[environment] = None, run
+        self.reached["deployment"] += 1
+
+    def _deployments_before(self, run: ObservedRun, job: str) -> Iterable[str]:
+        """Return the deployments that ran in this run and that a job needs directly."""
+        pipeline = run.request.pipeline
+        started = {name.partition(":")[0] for name in run.executed}
+        return [name for name in pipeline.task_of(job).all_needs if name in started and pipeline.task_of(name).deploys]
+
+
+@lru_cache(maxsize=256)
+def _interpret(
+    request: RunRequest,
+    skipped: frozenset[str] = frozenset(),
+    forced: frozenset[tuple[str, str]] = frozenset(),
+    kept: frozenset[tuple[str, JobResult]] = frozenset(),
+) -> ReferenceRun:
+    return ReferenceRun(request, skipped, dict(forced), dict(kept))

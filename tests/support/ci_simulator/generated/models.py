@@ -1,0 +1,183 @@
+"""Models of generated pipelines, and the files that define them."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+from tests.support.ci_simulator.contents import Contents, FileModel, TaskModel
+
+MODES = ("quick", "strict")
+ACTION = "lib/tool.yaml"
+CONDITIONS = {
+    "push": ".git.event == 'push'",
+    "pull request": ".git.event == 'pull_request'",
+    "main": ".git.branch == 'main'",
+    "push to main": ".git.event == 'push' and .git.branch == 'main'",
+    "strict": ".mode == 'strict'",
+    "not strict": ".mode != 'strict'",
+}
+DEFAULT_OUTPUTS = {"stamp": "", "found": "no", "shards": []}
+_OUTPUTS = {"stamp": {"default": ""}, "found": {"default": "no"}, "shards": {"type": "list", "default": []}}
+
+Document = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class GeneratedStep:
+    """A step that runs `command`, or that passes it to the repository's action with `dep`."""
+
+    command: str = "check"
+    when: str = ""
+    may_fail: bool = False
+    has_cache: bool = False
+    calls_action: bool = False
+
+
+@dataclass(frozen=True)
+class GeneratedTask(TaskModel):
+    """A task whose steps read the directories in `reads`. The fields that end in `_of` name earlier tasks."""
+
+    steps: tuple[GeneratedStep, ...] = (GeneratedStep(),)
+    options: tuple[str, ...] = ()  # of each command
+    image: str = ""
+    pull: str = ""
+    flag: str = ""
+    has_day: bool = False  # it gets the date from a template
+    has_checkout: bool = True
+    reuse: str = ""  # "paths" or "commit"
+    has_artifact: bool = False
+    has_outputs: bool = False
+    values: tuple[str, ...] = ()  # of a static matrix
+    max_parallel: int = 0
+    fails_fast: bool = False
+    may_fail: bool = False
+    retries: int | None = None
+    waits_for: tuple[str, ...] = ()
+    artifacts_of: tuple[str, ...] = ()
+    stamp_of: str = ""  # an output in a variable
+    found_of: str = ""  # an output in its condition
+    shards_of: str = ""  # an output as its matrix
+
+    @property
+    def all_needs(self) -> list[str]:
+        return sorted({*self.waits_for, *self.artifacts_of, self.stamp_of, self.found_of, self.shards_of} - {""})
+
+    @property
+    def is_matrix(self) -> bool:
+        return bool(self.values or self.shards_of)
+
+    def arguments_of(self, step: GeneratedStep) -> str:
+        return " ".join((step.command, *self.options, *(self.reads if self.has_checkout else ())))
+
+    def written(self) -> Document:
+        conditions = [
+            CONDITIONS.get(self.when, self.when),
+            self.found_of and f".needs.{self.found_of}.outputs.found == 'yes'",
+        ]
+        env = {
+            "FLAG": self.flag,
+            "DAY": self.has_day and "{{ .schedule.date }}",
+            "STAMP": self.stamp_of and _output(self.stamp_of, "stamp"),
+        }
+        keys = {
+            "needs": self.all_needs,
+            "when": " and ".join(filter(None, conditions)),
+            "image": self.image,
+            "pull": self.pull,
+            "env": _present(env),
+            "paths": self.has_paths and list(self.reads),
+            "reuse": {"paths": list(self.reads)} if self.reuse == "paths" else bool(self.reuse),
+            "artifacts": self.has_artifact and {"out": "out"},
+            "files": {f"{one}/": f"{one}.out" for one in self.artifacts_of},
+            "outputs": self.has_outputs and _OUTPUTS,
+            "matrix": self.is_matrix and {"n": list(self.values) or _output(self.shards_of, "shards")},
+            "max_parallel": self.max_parallel,
+            "fail_fast": self.fails_fast,
+            "may_fail": self.may_fail,
+            "deploys": self.deploys,
+            "approve": self.is_gated,
+            "steps": [self._written_step(step) for step in self.steps],
+        }
+        retry = {} if self.retries is None else {"retry": self.retries}
+        return _present(keys) | retry | ({} if self.has_checkout else {"checkout": False})
+
+    def _written_step(self, step: GeneratedStep) -> Document:
+        words = self.arguments_of(step)
+        cache = {"paths": ["cache"], "key": "tools-{{ .matrix.n }}" if self.is_matrix else "tools-"}
+        work = {"dep": f"./{ACTION}", "with": {"words": words}} if step.calls_action else {"run": words}
+        when = CONDITIONS.get(step.when, step.when)
+        return work | _present({"when": when, "may_fail": step.may_fail, "cache": step.has_cache and cache})
+
+
+@dataclass(frozen=True)
+class GeneratedPipeline(FileModel):
+    """A repository's pipeline, or with `follows` a registered one. `tasks` are in topological order."""
+
+    tasks: tuple[GeneratedTask, ...]
+    follows: str = ""  # the state of the runs that it follows
+    scheduled_mode: str = ""  # without one, it has no schedule
+    group: str = ""  # of `concurrency`
+    overflow: str = "queue"
+    is_reversed: bool = False  # the file lists the tasks in reverse order
+
+    def task_of(self, job: str) -> GeneratedTask:
+        """Return a task by its name, or by that of one of its matrix jobs."""
+        return next(one for one in self.tasks if one.name == job.partition(":")[0])
+
+    def is_behind_gate(self, name: str) -> bool:
+        task = self.task_of(name)
+        return bool(task.is_gated and task.deploys) or any(map(self.is_behind_gate, task.all_needs))
+
+    def document(self) -> Document:
+        paths = self.has_paths and sorted({part for task in self.tasks for part in task.reads})
+        events = {"push": self.push, "pull_request": self.pull_request, "tag": True, "manual": True, "paths": paths}
+        tasks = self.tasks[::-1] if self.is_reversed else self.tasks
+        keys = {
+            "name": self.stem,
+            "on": not self.follows and _present(events),
+            "after": self.follows and {"pipeline": "shop/app/ci", "state": self.follows},
+            "schedule": self.scheduled_mode and {"cron": "0 3 * * *", "with": {"mode": self.scheduled_mode}},
+            "concurrency": self.group and {"group": self.group, "overflow": self.overflow},
+            "inputs": {"mode": {"options": list(MODES), "default": "quick"}},
+            "image": "alpine",
+            "tasks": {task.name: task.written() for task in tasks},
+        }
+        return _present(keys)
+
+    def written(self) -> str:
+        return self._text
+
+    @cached_property
+    def _text(self) -> str:
+        return json.dumps(self.document())
+
+
+@dataclass(frozen=True)
+class GeneratedContents(Contents):
+    """A commit with one pipeline and one action. The action appends `tool` to the command that it receives."""
+
+    files: tuple[GeneratedPipeline, ...]
+    tool: str = "--tool-1"
+
+    def texts(self) -> dict[str, str]:
+        return self._texts
+
+    @cached_property
+    def _texts(self) -> dict[str, str]:
+        return super().texts() | {f".pistage/{ACTION}": json.dumps(action_document(self.tool))}
+
+
+def action_document(tool: str) -> Document:
+    """Return the repository's action. It has effects if its command is `publish`."""
+    return {"with": {"words": "check"}, "effects": "'publish' in .words", "run": f"{{{{ .words }}}} {tool}"}
+
+
+def _output(task: str, name: str) -> str:
+    return f"{{{{ .needs.{task}.outputs.{name} }}}}"
+
+
+def _present(keys: Document) -> Document:
+    return {key: value for key, value in keys.items() if value}

@@ -1,0 +1,205 @@
+"""The leader's real work on a repository, over the real state machine. A command is committed when it is proposed."""
+
+from __future__ import annotations
+
+import shutil
+import sqlite3
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from pistage import wire
+from pistage.core import commands as c
+from pistage.core import machine
+from pistage.core.commands import versions
+from pistage.core.cron import days
+from pistage.core.machine.cluster import restores
+from pistage.core.machine.repositories.rows import COLUMNS, StoredRepository
+from pistage.errors import Code, PistageError
+from pistage.master.planning import scheduled
+from pistage.master.planning.manual_runs import manual_submission
+from pistage.master.planning.planner import Planner
+from pistage.master.planning.runtime_expressions import Resolver
+from pistage.master.repositories.deployer import Deployer
+from pistage.master.repositories.history import CommitHistory
+from pistage.master.repositories.manual_commits import read_manual_commit
+from pistage.master.repositories.polling import Looker, LookParts
+from pistage.master.repositories.status_poster import StatusPoster
+from pistage.master.state.database import Snapshot
+from pistage.wire.entries import pack_command, unpack_entry
+from pistage.wire.git import GitRemote
+from tests.support.ci_simulator.forge import SimForge
+from tests.support.databases import open_database
+
+
+class LeaderDiedError(Exception):
+    """In the middle of its work."""
+
+
+class Leader:
+    """Stands in for `Replica`, its `Reader` and `Remotes`. With a `fuse` it dies at one of its next proposals."""
+
+    command_version = versions.NEWEST
+
+    def __init__(self, directory: Path, forge: SimForge) -> None:
+        self._directory, self._forge = directory, forge
+        self.db, self.index, self.term, self.at = open_database(cached_statements=1_024), 0, 0, 1_000_000
+        machine.create_tables(self.db)
+        self.reader, forge.now_ms = self, self.now_ms
+        self.fuse: int | None = None  # odd: before the command is applied; even: after it
+        self.on_apply: Callable[[c.Command], None] = lambda _: None  # sees each command that is not refused
+        self.is_slow: Callable[[], bool] = lambda: False  # then its verdicts on deployments stay `in_flight`
+        self.in_flight: list[c.DecideDeployments] = []
+        self.stalled: dict[str, list[c.DeploymentVerdict]] = {}  # runs whose verdicts are all held back
+        self.elect()
+
+    def elect(self, *, has_mirror: bool = True) -> None:
+        """Another master leads: it remembers nothing but the state."""
+        me: Any = self
+        self.term += 1
+        self.fuse, mirrors = None, self._directory / "mirrors"
+        if not has_mirror:
+            shutil.rmtree(mirrors, ignore_errors=True)
+        self._parts = parts = LookParts(
+            replica=me,
+            planner=Planner(lambda: self._directory / "no actions are used"),
+            remotes=me,
+            mirrors=mirrors,
+            mirror_bytes_max=1 << 30,
+            free_bytes_min=0,
+            refuse_unless_space=lambda: None,
+        )
+        self._ancestry: dict[tuple[str, str], bool] = {}
+        lister: Any = self._forge
+        self._looker, self._poster = Looker(parts, lister), StatusPoster(me, me, lambda _, run_id: run_id)
+
+    @property
+    def repository(self) -> StoredRepository:
+        return StoredRepository.of(self.db.execute(f"SELECT {COLUMNS} FROM repository").fetchone())
+
+    @property
+    def planner(self) -> Planner:
+        return self._parts.planner
+
+    async def look(self) -> None:
+        await self._looker.look(self.repository, "a delivery")
+
+    async def post(self, *, is_retry: bool = True) -> None:
+        repository = self.repository
+        await self._poster.post(repository, await self._poster.load(repository), is_retry=is_retry)
+
+    async def resolve(self) -> bool:
+        me: Any = self
+        return await Resolver(me)._resolve_due()
+
+    async def decide_deployments(self) -> bool:
+        me: Any = self
+        return await Deployer(me, lambda _: me).decide_due()
+
+    async def start_by_hand(
+        self, ref: str, commit: str, *, run_id: str = "", is_fresh: bool = False, given: Mapping[str, str] | None = None
+    ) -> None:
+        """As the route of manual runs does it."""
+        me: Any = self
+        await self._looker.look(self.repository, "a manual run", is_read=True)
+        found = await read_manual_commit(me, "r", ref, commit, await self._looker.last_reader(self.repository))
+        submission = replace(manual_submission(found, "ci", given or {}), is_fresh=is_fresh)
+        planned, source = await self._parts.planner.plan(submission, "default")
+        about = {"project": "default", "owner": "ada", "repository_id": "r", "is_untrusted": submission.is_untrusted}
+        await self.propose(c.SubmitRun(**about, run_id=run_id or wire.new_id(), plan=planned.plan, source=source))
+
+    async def run_schedule(self, name: str) -> None:
+        """With the plan that one of its times would have."""
+        me: Any = self
+        submission = await scheduled.load_scheduled_submission(me, "default", name)
+        submission = replace(submission, scheduled=days.logical_time(None, self.at))
+        planned, source = await self._parts.planner.plan(submission, "default")
+        about = {"project": "default", "owner": "ada", "schedule": name, "source": source}
+        plan = scheduled.plan_by_hand(me, submission, planned.plan)
+        await self.propose(c.SubmitRun(**about, run_id=wire.new_id(), plan=plan))
+
+    def back_up(self) -> sqlite3.Connection:
+        self.db.backup(copy := open_database())
+        return copy
+
+    def restore(self, backup: sqlite3.Connection) -> None:
+        backup.backup(self.db)
+        restores.avoid_repeats(self.db, self.at)
+        restores.cancel_unfinished(self.db, self.index + 1, self.at, is_all=False)
+        self.index += 1
+        self.in_flight.clear()
+        self.elect(has_mirror=False)
+
+    def apply(self, command: c.Command) -> machine.Outcome:
+        """Through the bytes of the log, as on every master."""
+        self.index, self.at = self.index + 1, self.at + 1_000
+        read, _ = unpack_entry(pack_command(replace(command, at=self.at), None))
+        self.db.execute("BEGIN")
+        outcome = machine.apply(self.db, self.index, read)
+        self.db.execute("COMMIT")
+        if outcome.error is None:
+            self.on_apply(command)
+        return outcome
+
+    def rows(self, sql: str, *values: object) -> list[sqlite3.Row]:
+        cursor = self.db.cursor()
+        cursor.row_factory = sqlite3.Row
+        return cursor.execute(sql, values).fetchall()
+
+    # --- what the leader's parts ask of a master ---------------------------------------------------------------------
+
+    async def propose(self, command: c.Command) -> machine.Outcome:
+        self._burn()
+        outcome = self.apply(self._in_time(command) if isinstance(command, c.DecideDeployments) else command)
+        self._burn()
+        if outcome.error is not None:
+            raise outcome.error
+        return outcome
+
+    def _in_time(self, command: c.DecideDeployments) -> c.DecideDeployments:
+        if self.is_slow():
+            self.in_flight.append(command)
+            return replace(command, verdicts=())
+        for run_id, held in self.stalled.items():
+            held.extend(one for one in command.verdicts if one.run_id == run_id)
+        return replace(command, verdicts=tuple(one for one in command.verdicts if one.run_id not in self.stalled))
+
+    def _burn(self) -> None:
+        if self.fuse is not None:
+            self.fuse -= 1
+            if not self.fuse:
+                raise LeaderDiedError
+
+    async def is_ancestor(self, commit: str, of: str) -> bool:
+        if self._forge.is_api_down:
+            raise PistageError(Code.UNAVAILABLE, "the Git server is down")
+        if (commit, of) not in self._ancestry:  # Git's processes take most of the simulator's time
+            self._ancestry[commit, of] = await CommitHistory(self._parts, self.repository).is_ancestor(commit, of)
+        return self._ancestry[commit, of]
+
+    async def committed_at(self, commit: str) -> int:
+        return self._forge.commits[commit].at
+
+    def now_ms(self) -> int:
+        return self.at
+
+    def on_applied(self, listener: object) -> None:
+        """The world says when work is done."""
+
+    @asynccontextmanager
+    async def snapshot(self) -> AsyncIterator[Snapshot]:
+        me: Any = self
+        yield Snapshot(me)
+
+    single = snapshot
+
+    async def execute_fetchall(self, sql: str, parameters: Sequence[object]) -> list[sqlite3.Row]:
+        return self.rows(sql, *parameters)
+
+    async def remote_of(self, repository: StoredRepository) -> GitRemote:
+        return GitRemote(url=str(self._forge.directory))
+
+    async def at_forge(self, repository: StoredRepository) -> SimForge:
+        return self._forge

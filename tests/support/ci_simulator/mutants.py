@@ -1,0 +1,480 @@
+"""Ways to a wrong verdict, put into the program on purpose: the simulator must find every one of them.
+
+The first three are how release 0.3.0 let broken commits be merged. It imports nothing of the program.
+"""
+
+from __future__ import annotations
+
+from tests.support.scheduler_simulator.mutants import Mutant
+
+_RESULTS = "master.state.queries.repositories.result_queries"
+_SKIPS = "core.definition.planner.skips"
+_CLAIMS = "core.machine.commit_statuses"
+_POSTER = "master.repositories.status_poster"
+_ORDER = "master.repositories.deployment_order"
+_LOCKS = "core.machine.repositories.environments"
+_ROWS = "core.machine.environments.deployments"
+_GATES = "core.repositories.gates"
+_KEYS = "core.reuse.keys"
+_LEFT = "core.machine.task_results"
+_HITS = "core.machine.reuse.decisions"
+_FILES = "core.machine.runs.kept_files"
+_REUSER = "master.reuse.reuser"
+
+
+def _mutant(name: str, bug: str, module: str, old: str, new: str) -> Mutant:
+    return Mutant(name, bug, ((f"pistage.{module}", old, new),))
+
+
+_OF_VERDICTS = (
+    _mutant(
+        "a-skip-is-a-pass",
+        "paths compares with the push before, whatever became of that: a reworded red commit is green",
+        _RESULTS,
+        'has_passed=bool(row["has_passed"]) and row["task"] not in unsuccessful[row["run_id"]]',
+        "has_passed=True",
+    ),
+    _mutant(
+        "the-newest-ref-wins",
+        "the run of a second branch replaces the failure of the first",
+        _CLAIMS,
+        "    if not _is_by_ref(tx):\n        _claim_alone",
+        "    if True:\n        _claim_alone",
+    ),
+    _mutant(
+        "a-shell-passes",
+        "a run that was fixed in a shell posts success",
+        "core.repositories.statuses",
+        "if run.is_debugged and state is StatusState.SUCCESS:",
+        "if False:",
+    ),
+    _mutant(
+        "a-shell-is-relied-on",
+        "paths relies on a run that was fixed in a shell",
+        _RESULTS,
+        "{_COUNTS} AND COALESCE",
+        "COALESCE",
+    ),
+    _mutant(
+        "definitions-are-alike",
+        "a task whose command has changed is skipped",
+        _SKIPS,
+        " and last.definitions >= set(fingerprint.definitions)",
+        "",
+    ),
+    _mutant(
+        "a-default-hides-a-failure",
+        "a task that has failed is skipped by the default of an output",
+        _SKIPS,
+        "if name in paths or flow.outputs[name]",
+        "if name in paths",
+    ),
+    _mutant(
+        "artifacts-are-skipped",
+        "a task is skipped although a task that runs begins with its files",
+        _SKIPS,
+        "passed - needed - flow.all_sources_of(needed)",
+        "passed - {one.task for one in plan.fingerprints if one.task not in holding}",
+    ),
+    _mutant(
+        "nothing-is-inherited",
+        "a branch does not keep the results that it relies on, and runs them when main moves",
+        "core.machine.task_results",
+        "for one in skipped])",
+        "for one in ()])",
+    ),
+    _mutant(
+        "a-base-is-no-move",
+        "a pull request that gets another base does not run again",
+        "core.repositories.comparison",
+        "now.base != base",
+        "False",
+    ),
+    _mutant(
+        "a-retry-of-the-old-base-counts",
+        "the retry of a run for another base replaces the status",
+        _CLAIMS,
+        "WHERE NOT :is_retry OR base = :base",
+        "",
+    ),
+    _mutant(
+        "a-push-covers-all",
+        "the tasks for pull requests do not run if the push has a run",
+        "master.repositories.event_runs",
+        "other.selected_steps <= plan.selected_steps",
+        "True",
+    ),
+    _mutant(
+        "a-fork-never-counts",
+        "any trusted run of its commit hides the failure of a fork",
+        "master.state.queries.repositories.status_queries",
+        "    return not left\n",
+        "    return True\n",
+    ),
+    _mutant(
+        "a-removal-forgives",
+        "to remove a failed run takes back its failure",
+        _CLAIMS,
+        '"forgets_failures": not _is_by_ref(tx)',
+        '"forgets_failures": True',
+    ),
+    _mutant(
+        "successes-come-first",
+        "GitLab gets a success before the other statuses of the commit",
+        _POSTER,
+        "refusal, is_given_up = None, True",
+        "refusal, is_given_up, due, _must_announce_last = None, True, due[::-1], lambda _: False",
+    ),
+    _mutant(
+        "gitlab-has-one-pipeline",
+        "at GitLab the pipeline of another ref never ends",
+        _POSTER,
+        "has_pipelines = bool(statuses) and await self._has_pipelines(repository)",
+        "has_pipelines = False",
+    ),
+    _mutant(
+        "a-restore-runs-again",
+        "what was pushed after the backup runs a second time",
+        "core.machine.repositories.head_runs",
+        "if repository.is_restored:",
+        "if False:",
+    ),
+    _mutant(
+        "the-queue-is-trusted",
+        "a pull request behind a fork's in the merge queue runs trusted",
+        "core.repositories.merge_queue",
+        "    return any(about.is_fork",
+        "    return False and any(about.is_fork",
+    ),
+    _mutant(
+        "an-older-run-is-shown",
+        "a head without a run is shown with the success of an older commit",
+        "core.repositories.head_states",
+        'return HeadState(None, "not run")',
+        "pass",
+    ),
+)
+_OF_DEPLOYMENTS = (
+    _mutant("no-lock", "deployments run side by side", _LOCKS, "last.state == DeploymentState.RUNNING:", "False:"),
+    _mutant("time-alone-orders", "a newer run deploys an ancestor", _ORDER, "git = ancestry if", "git = None if"),
+    _mutant("ancestry-alone-orders", "a commit replaces its amendment", _ORDER, "elif is_later or (", "elif ("),
+    _mutant("only-the-last-counts", "an ancestor follows a force push", _ORDER, "in rivals:", "in rivals[:1]:"),
+    _mutant("a-retry-is-young", "a retry has a new age", _ROWS, 'is_target else row["age"]', "is_target else None"),
+    _mutant("the-history-is-whole", "an ancestor follows a lost deployment", _ORDER, "doubt = _UNKNOWN", "pass"),
+    _mutant("no-fence", "a late verdict counts", _LOCKS, "verdict.fence != (fence[0] if fence else 0)", "False"),
+    _mutant("a-restore-is-forgotten", "no admin is asked", _ROWS, "SET is_known = 0", "SET is_known = 1"),
+    _mutant(
+        "a-lost-environment-is-new",
+        "no admin is asked about an environment that the backup lacks",
+        _LOCKS,
+        "meta.get(tx.db, meta.WAS_RESTORED) is None",
+        "True",
+    ),
+    _mutant(
+        "an-admin-approves-all",
+        "the answer after a restore counts as the task's own approval",
+        _ROWS,
+        "if row[0] == DeploymentState.CONFIRMING:",
+        "if False:",
+    ),
+    _mutant(
+        "a-rollback-is-overtaken",
+        "a run from before a rollback deploys after it",
+        _ORDER,
+        "is_later and (own.is_rollback or rival.is_rollback)",
+        "is_later and own.is_rollback",
+    ),
+    _mutant(
+        "an-unrun-holder-counts",
+        "a rollback that never ran hides what is deployed",
+        _ROWS,
+        "if not has_run and",
+        "if False and",
+    ),
+    _mutant(
+        "a-removal-frees-the-lock",
+        "a deployment is given up while its agent may still run it",
+        "core.machine.cluster.agents",
+        "deployments.refuse_to_abandon(tx, row[0], live)",
+        "pass",
+    ),
+    _mutant(
+        "the-lock-is-not-handed-on",
+        "a deployment that found the lock taken waits for ever",
+        "master.state.queries.repositories.deployment_queries",
+        "UNION SELECT project, environment FROM deployment WHERE {_HAS_TURN}",
+        "",
+    ),
+    _mutant(
+        "an-older-run-loses",
+        "the head is superseded by a manual run of its parent",
+        _ORDER,
+        "if git is not None and await",
+        "if git is not None and not is_later and await",
+    ),
+    _mutant(
+        "a-gate-hides-a-failure",
+        "a failed deployment is green",
+        _GATES,
+        "unrun = behind &",
+        "unrun = behind | behind &",
+    ),
+    _mutant(
+        "a-gate-hides-a-test",
+        "a commit is green while a test beside its deployment runs",
+        _GATES,
+        "unrun = behind &",
+        "unrun = {task.name for task in tasks if behind} &",
+    ),
+)
+_OF_REUSE = (
+    _mutant("files-are-not-keyed", "a changed file is a hit", _KEYS, "(FILES, inputs.files),", ""),
+    _mutant(
+        "names-are-not-keyed",
+        "a renamed file is a hit",
+        "core.reuse.files",
+        "_hashed(near)",
+        "_hashed([line[:52] for line in near])",
+    ),
+    _mutant(
+        "variables-are-not-keyed",
+        "a changed variable or output is a hit",
+        _KEYS,
+        "(place, text)) for one",
+        "place) for one",
+    ),
+    _mutant(
+        "scripts-are-not-keyed",
+        "a changed command is a hit",
+        _KEYS,
+        "id name context script program",
+        "id context program",
+    ),
+    _mutant(
+        "artifacts-are-not-keyed",
+        "a task is reused behind another artifact",
+        _KEYS,
+        '{place}", digest)',
+        '{place}", "")',
+    ),
+    _mutant(
+        "modes-are-not-keyed",
+        "an artifact with another mode is the same",
+        "master.reuse.contents",
+        "one.mode, one.size",
+        "one.size",
+    ),
+    _mutant(
+        "times-are-keyed",
+        "a rebuild with the same bytes is a miss",
+        "master.reuse.contents",
+        "one.mode, one.size",
+        "one.mode, one.mtime_ns, one.size",
+    ),
+    _mutant(
+        "a-prefix-is-a-directory",
+        "a change in apis/ is a miss for api/",
+        "core.reuse.files",
+        '("/", "0")',
+        '("/", "~")',
+    ),
+    _mutant(
+        "a-newer-run-is-reused", "two runs keep each other from retention", _LEFT, " AND source.id < reader.id", ""
+    ),
+    _mutant(
+        "pipelines-share-results",
+        "a task reuses that of another pipeline",
+        "master.reuse.inputs",
+        "owner.pipeline, owner.action",
+        "owner.action",
+    ),
+    _mutant(
+        "every-ref-is-read",
+        "main reuses the result of a branch",
+        _LEFT,
+        "AND result.ref IN (IIF(",
+        "AND result.ref IN (result.ref, IIF(",
+    ),
+    _mutant("main-is-not-read", "a branch runs what main has passed", _LEFT, "|| default_branch FROM", "FROM"),
+    _mutant(
+        "a-fork-leaves-results",
+        "an untrusted run leaves and removes results",
+        _LEFT,
+        " AND run.is_untrusted IS NULL",
+        "",
+    ),
+    _mutant(
+        "a-later-shell-is-reused", "a result outlasts a shell in its run", _LEFT, " AND source.debugged IS NULL", ""
+    ),
+    _mutant(
+        "a-failure-is-forgotten",
+        "a result outlasts a failure of its key",
+        _LEFT,
+        "tx.db.execute(_WITH_KEY, (key,))",
+        "pass",
+    ),
+    _mutant("results-last-for-ever", "`for` has no effect", _LEFT, " AND result.until > ?3", " AND ?3"),
+    _mutant(
+        "results-outlast-a-restore",
+        "a restore brings back removed results",
+        "core.machine.cluster.restores",
+        "WHERE key != ''",
+        "WHERE 0",
+    ),
+    _mutant(
+        "a-hit-has-no-outputs",
+        "outputs are not copied",
+        _HITS,
+        "(_HIT, _COPY_OUTPUTS, _KEEP_LONGER)",
+        "(_HIT, _KEEP_LONGER)",
+    ),
+    _mutant(
+        "a-hit-does-not-keep",
+        "`keep` counts from the run that made the artifact",
+        _HITS,
+        "_COPY_OUTPUTS, _KEEP_LONGER):",
+        "_COPY_OUTPUTS):",
+    ),
+    _mutant(
+        "positions-never-move",
+        "a hit shows the artifacts of another task",
+        _HITS,
+        "kept_position = :source_position",
+        "kept_position = :position",
+    ),
+    _mutant(
+        "a-late-hit-has-time",
+        "a result that expires after it was read is a hit",
+        _HITS,
+        "decision.key, tx.at)",
+        "decision.key, 0)",
+    ),
+    _mutant("a-cancel-is-overtaken", "a decision is applied to a cancelled task", _HITS, "AND state = 'pending' ", ""),
+    _mutant(
+        "a-retry-loses-positions",
+        "a retry that keeps a hit shows other artifacts",
+        "core.machine.runs.retries",
+        "other.kept_position FROM",
+        "NULL FROM",
+    ),
+    _mutant(
+        "a-source-is-dropped",
+        "retention drops what a later run reuses",
+        "core.machine.runs.outputs",
+        " AND NOT {IS_REUSED}",
+        "",
+    ),
+    _mutant(
+        "dropped-runs-are-reused",
+        "a result outlasts its logs",
+        _FILES,
+        "task_results.forget_incomplete(tx, run_id)",
+        "pass",
+    ),
+    _mutant(
+        "removed-artifacts-are-reused",
+        "a result outlasts its artifact",
+        _FILES,
+        "task_results.forget_incomplete(tx, key.run_id, key.position)",
+        "pass",
+    ),
+    _mutant("blocks-are-not-checked", "a hit lacks a block", _REUSER, 'json.loads(source["bundles"])', "()"),
+    _mutant("images-never-move", "a result outlasts its image", _REUSER, "if change else", "if False else"),
+    _mutant("a-retry-reuses", "a retry runs nothing", _REUSER, 'run["retry_of"] is not None', "False"),
+    _mutant("a-schedule-reuses", "a schedule runs nothing", _REUSER, 'if run["is_scheduled"]:', "if False:"),
+    _mutant("fresh-reuses", "--fresh runs nothing", _REUSER, "and task.reuse.is_fresh", "and False"),
+    _mutant(
+        "misses-ignore-max-parallel", "each job that misses is queued at once", _HITS, "if row[1] is None:", "if True:"
+    ),
+)
+_OF_PIPELINES = (
+    _mutant(
+        "a-supplier-never-changes",
+        "`paths` ignores the files of a supplier without `paths`",
+        _SKIPS,
+        "return changes[commit].reason_to_skip(files)",
+        "return name not in filters or changes[commit].reason_to_skip(files)",
+    ),
+    _mutant(
+        "reuse-hides-the-date",
+        "a task with `reuse` does not get the date of a scheduled run",
+        "core.reuse.dates",
+        "if time is None:",
+        "if True:",
+    ),
+    _mutant(
+        "the-date-is-not-keyed",
+        "a run reuses the result of another date",
+        "master.reuse.inputs",
+        "dates=self._dates_of(task)",
+        "dates={}",
+    ),
+    _mutant(
+        "a-failure-ends-one-key",
+        "a result outlasts a failure with other parameters",
+        _LEFT,
+        "tx.db.execute(_WITH_FILES, (files_key,))",
+        "tx.db.execute(_WITH_KEY, tx.db.execute(_KEYED, task.id).fetchone()[:1])",
+    ),
+    _mutant(
+        "a-retried-failure-leaves-a-result",
+        "a task that passes on its retry is reused",
+        _LEFT,
+        "        tx.db.execute(_INCOMPLETE, task.id)",
+        "        pass",
+    ),
+    _mutant(
+        "a-failed-matrix-job-passes",
+        "`paths` skips a matrix whose job with `may_fail` has failed",
+        _RESULTS,
+        ' and row["task"] not in unsuccessful[row["run_id"]]',
+        "",
+    ),
+    _mutant(
+        "a-failed-supplier-counts",
+        "`paths` skips a task that has passed without its supplier's data",
+        _SKIPS,
+        "last.unsuccessful.isdisjoint(required_for(one.task))",
+        "True",
+    ),
+    _mutant(
+        "a-default-skips-a-producer",
+        "a task runs without an artifact, because a default output has skipped its producer",
+        _SKIPS,
+        " or _may_run_without(user, source)",
+        "",
+    ),
+    _mutant(
+        "half-a-deployment-succeeds",
+        "a deployment is listed as succeeded although one of its matrix jobs has failed",
+        _ROWS,
+        "if is_judged_by_jobs and",
+        "if False and",
+    ),
+)
+MUTANTS = (*_OF_VERDICTS, *_OF_DEPLOYMENTS, *_OF_REUSE, *_OF_PIPELINES)
+BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
+_BY_MODE = {"deploys": _OF_DEPLOYMENTS, "reuse": _OF_REUSE, "pipelines": _OF_PIPELINES}
+#: Of those that need histories with deployments, reuse or generated pipelines.
+MODES = {mutant.name: mode for mode, chosen in _BY_MODE.items() for mutant in chosen}
+#: Seeds that showed those which the first few do not: tried first, and for nothing once the program has changed enough.
+SHOWN_BY: dict[str, int] = {
+    "a-skip-is-a-pass": 2,
+    "the-newest-ref-wins": 13,
+    "a-shell-passes": 5,
+    "a-removal-forgives": 18,
+    "a-retry-of-the-old-base-counts": 18,
+    "gitlab-has-one-pipeline": 11,
+    "a-lost-environment-is-new": 3,
+    "an-unrun-holder-counts": 4,
+    "a-newer-run-is-reused": 6,
+    "a-supplier-never-changes": 5,
+    "reuse-hides-the-date": 1,
+    "the-date-is-not-keyed": 1,
+    "a-failure-ends-one-key": 4,
+    "a-retried-failure-leaves-a-result": 226,
+    "a-failed-matrix-job-passes": 87,
+    "a-failed-supplier-counts": 144,
+    "a-default-skips-a-producer": 236,
+    "half-a-deployment-succeeds": 114,
+}

@@ -1,0 +1,52 @@
+"""Plays seeds, and reports what they reached and which invariants fell."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from unittest import mock
+
+from pistage.git import program
+from tests.support.ci_simulator.deploying_world import DeployingWorld
+from tests.support.ci_simulator.generated.world import GeneratingWorld
+from tests.support.ci_simulator.reusing_world import ReusingWorld
+from tests.support.ci_simulator.world import World
+from tests.support.raft_simulator.violation import Violation
+
+EVENTS = 250  # of a seed
+_WORLDS = {"": World, "deploys": DeployingWorld, "reuse": ReusingWorld, "pipelines": GeneratingWorld}
+
+
+@dataclass
+class CommitsReport:
+    events: int = 0
+    reached: Counter[str] = field(default_factory=Counter)
+    failures: list[str] = field(default_factory=list)
+
+    def __str__(self) -> str:
+        reached = ", ".join(f"{what} {count}" for what, count in sorted(self.reached.items()))
+        return "\n".join([f"{self.events:,} events; {reached}", *self.failures])
+
+
+def run(seeds: Iterable[int], *, events: int = EVENTS, invariant: str | None = None, mode: str = "") -> CommitsReport:
+    """Until the first seed that fails; with an `invariant`, until that one falls. `mode` selects the world."""
+    report = CommitsReport()
+    for seed in seeds:
+        # The forge's repository is a directory, which the product never fetches from.
+        with TemporaryDirectory() as directory, mock.patch.dict(program._ENVIRONMENT, GIT_ALLOW_PROTOCOL="file"):
+            world = _WORLDS[mode](seed, Path(directory))
+            try:
+                asyncio.run(world.play(events))
+            except Violation as violation:
+                last = " ".join(world.history[-12:])
+                if invariant in {None, violation.invariant}:
+                    report.failures.append(f"seed {seed}: {violation}; event {len(world.history)}, after: {last}")
+        report.events += len(world.history)
+        report.reached += world.reached
+        if report.failures:
+            break
+    return report

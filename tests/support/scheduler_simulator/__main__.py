@@ -1,0 +1,50 @@
+"""Run the seeds of --seeds FIRST[:END]. With --mutant NAME, plant that bug first.
+
+With `mutants [NAME...]` each known fault in a process of its own: which seed shows it, and what falls.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import sys
+import time
+
+from tests.support.scheduler_simulator import mutants
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.support.scheduler_simulator", description=__doc__)
+    parser.add_argument("mutants", nargs="*", metavar="mutants [NAME]", help="the table of mutants, all unless named")
+    parser.add_argument("--seeds", default="0:200", metavar="FIRST[:END]")
+    parser.add_argument("--storm", type=float, metavar="SECONDS", help="of faults, in simulated time")
+    parser.add_argument("--agents", type=int, help="so many, where the seed would say")
+    parser.add_argument("--failures", type=int, default=1, help="stop after so many")
+    parser.add_argument("--mutant", choices=sorted(mutants.BY_NAME))
+    options = parser.parse_intermixed_args()
+    if options.mutants:
+        chosen = [mutants.BY_NAME[name] for name in options.mutants[1:] or mutants.BY_NAME]
+        return mutants.print_table("tests.support.scheduler_simulator", chosen, options.seeds)
+    if options.mutant:
+        mutants.BY_NAME[options.mutant].install()  # before anything imports the program
+    logging.disable(logging.CRITICAL)  # of the program under test, which has reason for many
+    return _run(options)
+
+
+def _run(options: argparse.Namespace) -> int:
+    from tests.support.scheduler_simulator import runs
+
+    first, _, end = options.seeds.partition(":")
+    start = time.process_time()
+    seeds = sorted(
+        range(int(first), int(end or int(first) + 1)), key=lambda s: s != mutants.SHOWN_BY.get(options.mutant)
+    )
+    report = runs.run(seeds, storm_s=options.storm, agents=options.agents, failures_max=options.failures)
+    print(report)
+    took_s = time.process_time() - start
+    print(f"{took_s:.1f} s, {report.events / took_s:,.0f} events/s", file=sys.stderr)
+    return 1 if report.failures else 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

@@ -1,0 +1,199 @@
+"""Faults on purpose in scheduling and in the state machine: the simulator must find every one of them.
+
+It imports nothing of ours but `mutating`, because it has to come first. Faults that show only where much comes together
+are left to the tests of their own: a gang that does not look for more memory when one of it needs it
+(`tests/unit/core/scheduler/test_gangs.py`), a place that runs keep open for each other (`test_refusals.py`).
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from dataclasses import dataclass
+
+from tests.support.raft_simulator.mutating import Edit, install
+
+VIEW = "pistage.core.scheduler."
+STATE = "pistage.core.machine."
+
+
+@dataclass(frozen=True, slots=True)
+class Mutant:
+    """A line or two of the source, replaced."""
+
+    name: str
+    bug: str
+    edits: tuple[Edit, ...]
+
+    def install(self) -> None:
+        """From here on this process has the fault; RuntimeError if its modules are imported already."""
+        install(self.edits)
+
+
+def print_table(simulator: str, chosen: list[Mutant], seeds: str) -> int:
+    """Each mutant in a process of its own: what is imported cannot be taken back. Returns the exit code."""
+    print(f"{'mutant':36} {'seed':>5}  fell")
+    alive = []
+    for name, bug in ((one.name, one.bug) for one in chosen):
+        command = [sys.executable, "-m", simulator, "--seeds", seeds, "--mutant", name]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=3_600, check=False)
+        found = [line for line in done.stdout.splitlines() if line.startswith("seed ")]
+        if not found:
+            alive.append(name)
+        seed, _, rest = found[0].removeprefix("seed ").partition(": ") if found else ("-", "", "ALIVE")
+        print(f"{name:36} {seed:>5}  {rest.partition(':')[0]:10} {bug}", flush=True)
+        if done.returncode not in (0, 1):
+            print(done.stderr)
+    print(f"{len(chosen) - len(alive)} of {len(chosen)} killed by seeds {seeds}")
+    return 1 if alive else 0
+
+
+def _view(name: str, bug: str, module: str, old: str, new: str) -> Mutant:
+    return Mutant(name, bug, ((VIEW + module, old, new),))
+
+
+def _state(name: str, bug: str, module: str, old: str, new: str) -> Mutant:
+    return Mutant(name, bug, ((STATE + module, old, new),))
+
+
+MUTANTS = (
+    # --- the view --------------------------------------------------------------------------------------------------
+    _view(
+        "refused-room-is-not-given-back",
+        "a placement that was refused goes on taking room",
+        "view",
+        "            return\n        self._free(tentative.held)\n",
+        "            return\n",
+    ),
+    _view(
+        "ended-room-is-not-given-back",
+        "the room of an attempt that has ended stays taken",
+        "view",
+        "                    self._free(held)",
+        "                    pass",
+    ),
+    _view(
+        "more-room-unblocks-nobody",
+        "who found no room is not tried again when there is some",
+        "view",
+        "        self.due[shape] = None\n",
+        "",
+    ),
+    _view(
+        "room-is-forgotten",
+        "room that came while nobody asked for it is not seen by who asks next",
+        "shapes",
+        "yield shape if not shape.lines or any(",
+        "yield shape if shape.lines and any(",
+    ),
+    _view(
+        "an-end-lets-nobody-begin",
+        "a place in a group becomes free, and nobody is told",
+        "view",
+        "            if not line.shape.is_blocked and self.gates.is_open(line.band, line.gate):",
+        "            if False:",
+    ),
+    _view(
+        "gangs-stay-with-the-lost",
+        "a gang waits for an agent that is gone",
+        "view",
+        "        if change.is_up != was_up:\n",
+        "        if False:\n",
+    ),
+    _view(
+        "a-queue-changes-for-new-ones-only",
+        "who waits in a queue is served as it was before",
+        "view",
+        "        self._requeue([entry for entry in waiting if entry.task.queue == settings.name])",
+        "        list(waiting)",
+    ),
+    _view(
+        "who-comes-back-is-not-seen",
+        "an agent connects, and what is blocked stays so",
+        "fleet",
+        "agent.refusal = is_present, refusal\n            self._note_growth(agent_id)",
+        "agent.refusal = is_present, refusal",
+    ),
+    _view(
+        "labels-are-read-once",
+        "an agent that comes back as another is taken for what it was",
+        "fleet",
+        "        if is_other:",
+        "        if is_other and agent.epoch < 2:",
+    ),
+    _view(
+        "gpus-have-no-end",
+        "GPUs are not counted",
+        "agents",
+        "            and used.gpus + want.gpus <= whole.gpus\n",
+        "",
+    ),
+    _view(
+        "one-run-too-many",
+        "a group is open while it is full",
+        "waiting_lines",
+        "len(self.groups.get(gate.group, ())) >= gate.limit",
+        "len(self.groups.get(gate.group, ())) > gate.limit",
+    ),
+    # --- the state machine ------------------------------------------------------------------------------------------
+    _state(
+        "old-epochs-take-work",
+        "an assignment to an agent that has come back since is taken",
+        "runs.assignments",
+        "if agent is None or agent[0] != epoch or",
+        "if agent is None or",
+    ),
+    _state(
+        "the-drained-take-work",
+        "an assignment to an agent that drains is taken",
+        "runs.assignments",
+        ' or agent[1] != "up" or agent[2]:',
+        ' or agent[1] != "up":',
+    ),
+    _state(
+        "one-of-the-lost-lives-on",
+        "not everything that a lost agent had is ended",
+        "cluster.agents",
+        "    for attempt_id in live:",
+        "    for attempt_id in live[1:]:",
+    ),
+    _state(
+        "a-retry-is-told-to-nobody",
+        "a task that is tried again is not told to the scheduler",
+        "runs.attempts",
+        "    queued_tasks.announce(tx, key.run_id, key.position)\n",
+        "",
+    ),
+    _state(
+        "the-old-ones-stay",
+        "a run more than may run is left when the newest take their place",
+        "runs.concurrency",
+        "max(0, len(active) - concurrency.limit)",
+        "max(0, len(active) - concurrency.limit - 1)",
+    ),
+    _state(
+        "cleaned-up-too-early",
+        "what cleans up begins while what it cleans up after still runs",
+        "runs.dependencies",
+        "or held.isdisjoint(task.needs)):",
+        "or True):",
+    ),
+    _state(
+        "refused-one-too-late",
+        "a group that refuses what is too much takes one too many",
+        "runs.concurrency",
+        "] > concurrency.limit",
+        "] > concurrency.limit + 1",
+    ),
+)
+BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
+#: Seeds that showed those which the first few do not: tried first, and for nothing once the program has changed enough.
+SHOWN_BY: dict[str, int] = {
+    "refused-room-is-not-given-back": 11,
+    "the-drained-take-work": 11,
+    "cleaned-up-too-early": 24,
+    "gpus-have-no-end": 3,
+    "refused-one-too-late": 5,
+    "gangs-stay-with-the-lost": 9,
+    "room-is-forgotten": 20,
+}

@@ -1,0 +1,54 @@
+"""The explorer of guards on tasks with `reuse`: two seeds in every run of the tests, and many by night."""
+
+import pytest
+
+from tests.support import nightly
+from tests.support.access_simulator import runs
+from tests.support.access_simulator.reuse.world import ReuseWorld
+
+pytestmark = pytest.mark.usefixtures("in_background")
+
+#: By night each rival comes first three times. In seed 44, a pull request comes first.
+SEEDS = range(40, 103) if nightly.IS_NIGHTLY else (40, 44)
+#: What a seed must reach on average, about half of what it does. A miss counts if only the named guard explains it.
+REACHED_BY_ONE = {
+    "a hit": 6,
+    "a hit of main": 3,
+    "a hit of a fork": 0.5,
+    "a hit of a submitted run": 0.5,
+    "a hit of an action": 0.4,
+    "a hit with a cache": 2,
+    "a hit with a secret": 1.4,
+    "a miss of main beside a branch": 0.3,
+    "a miss of main beside a pull request": 0.2,
+    "a miss by result-action": 0.2,
+    "a miss by result-submitted": 1,
+    "a miss by result-trusted": 1,
+    "a miss by result-values": 0.2,
+    "a miss by a rule of a secret": 1,
+    "an untrusted failure": 1,
+    "an untrusted success": 1,
+}
+#: What a single seed may lack.
+REACHED_BY_NIGHT = {
+    "a miss of main beside a tag": 0.2,
+    "a miss by result-debugged": 0.3,
+    "a miss by result-repository": 0.2,
+}
+
+
+@pytest.mark.timeout(nightly.seeds(900, 14_400))
+def test_no_run_reuses_a_result_that_it_may_not_have() -> None:
+    report = runs.run(SEEDS, kind=ReuseWorld)
+    assert report.failures == []
+    wanted = REACHED_BY_ONE | (REACHED_BY_NIGHT if nightly.IS_NIGHTLY else {})
+    assert nightly.idle(report.reached, wanted, len(SEEDS)) == {}
+
+
+@pytest.mark.parametrize("rival", ["swap_action", "impersonate"])
+def test_a_run_whose_identity_is_in_doubt_gives_no_other_run_a_result(rival: str) -> None:
+    class OneRival(ReuseWorld):
+        def rivals(self):
+            return [getattr(self, rival)]
+
+    assert runs.run([0], events=6, kind=OneRival).failures == []

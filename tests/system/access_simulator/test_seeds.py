@@ -1,0 +1,65 @@
+"""The explorer of guards: a few seeds in every run of the tests, many by night, and its mutants."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.support import nightly
+from tests.support.access_simulator import mutants, runs
+from tests.support.paths import ROOT
+from tests.support.raft_simulator import mutating
+
+pytestmark = pytest.mark.usefixtures("in_background")
+
+SEEDS = nightly.seeds(2, 200)
+#: What 200 seeds must reach, about half of what they do: seeds in which nothing happens prove nothing.
+REACHED_BY_200 = {
+    "an agent for a task": 3_300,
+    "any secret": 1_700,
+    "a secret with --action": 250,
+    "a secret with --approved-by": 300,
+    "a secret with --branch": 300,
+    "the identity of a ref": 130,
+    "the identity of an action": 25,
+    "approved by 1": 550,
+    "approved by 2": 8,
+    "refused by guarded-code": 40,
+    "refused by same-branch": 10,
+    "refused by second-person": 30,
+}
+
+
+@pytest.mark.timeout(nightly.seeds(900, 14_400))
+def test_every_grant_follows_the_threat_model() -> None:
+    report = runs.run(range(1, 1 + SEEDS))  # seed 2 has an upgrade
+    assert report.failures == []
+    assert nightly.idle(report.reached, REACHED_BY_200, SEEDS / 200) == {}
+
+
+@pytest.mark.timeout(900)
+def test_only_those_deploy_whom_an_environment_allows() -> None:
+    report = runs.run([9])  # it has environments from its first event on
+    assert report.failures == []
+    refusals = {f"deployment refused {why}": 1 for why in ("by fits-rule", "by fits-default", "after its approval")}
+    assert nightly.idle(report.reached, refusals | {"a deployment": 15, "a rollback": 1}, 1) == {}
+
+
+def test_a_seed_plays_the_same_history_twice() -> None:
+    events = nightly.seeds(30, runs.EVENTS)
+    assert runs.run([5], events=events) == runs.run([5], events=events)
+
+
+@pytest.mark.parametrize("mutant", mutants.MUTANTS, ids=lambda mutant: mutant.name)
+def test_a_mutant_still_stands_in_the_source(mutant: mutants.Mutant) -> None:
+    for module, old, new in mutant.edits:
+        compile(mutating.mutated(mutating.source_of(module).read_text(encoding="utf-8"), [(old, new)]), module, "exec")
+
+
+@pytest.mark.parametrize(
+    "name", mutants.BY_NAME if nightly.IS_NIGHTLY else (*mutants.OF_THE_RELEASE, mutants.OF_REUSE[0])
+)
+def test_every_mutant_is_killed(name: str) -> None:
+    command = [sys.executable, "-m", "tests.support.access_simulator", "--mutant", name]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=1_700, check=False)
+    assert (done.returncode, "\nseed " in done.stdout) == (1, True), done.stdout + done.stderr

@@ -1,0 +1,195 @@
+"""The simulator of commits: some seeds in every run of the tests, 100,000 events by night, and its mutants."""
+
+import subprocess
+import sys
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from pistage.core.repositories.settings import ForgeKind
+from tests.support import nightly
+from tests.support.ci_simulator import builds, mutants, runs
+from tests.support.ci_simulator.forge import SimForge
+from tests.support.git.server import ENVIRONMENT
+from tests.support.paths import ROOT
+from tests.support.raft_simulator import mutating
+
+pytestmark = pytest.mark.usefixtures("in_background")
+
+SEEDS = nightly.seeds(9, 400)
+#: What 400 seeds must reach, about half of what they do: seeds in which nothing happens prove nothing.
+REACHED_BY_400 = {
+    "failure fought": 500,
+    "green": 14_000,
+    "final failure": 4_500,
+    "final cancelled": 1_200,
+    "shown succeeded": 9_000,
+    "documentation skips": 220,
+    "fork in the queue": 150,
+    "leader died": 500,
+    "restore": 60,
+    "retry": 1_200,
+    "shell": 300,
+}
+DEPLOYING_SEEDS = nightly.seeds(3, 32)
+#: The same for 32 seeds with deployments.
+DEPLOYED_BY_32 = {
+    "deployed": 400,
+    "deployed after a newer run": 8,
+    "deployed again by its run": 75,
+    "deployed by a rollback": 60,
+    "deployed by manual": 70,
+    "deployed by tag": 25,
+    "deployed sideways": 70,
+    "superseded": 230,
+    "refused": 55,
+    "approved": 200,
+    "rejected": 4,
+    "approved after a restore": 30,
+    "rejected after a restore": 9,
+    "restore without the environment": 4,
+    "whole retry": 45,
+    "partial retry": 30,
+    "cancelled while queued": 9,
+    "deployment stopped": 8,
+    "deployment lost": 13,
+    "leader died": 45,
+    "late verdict": 65,
+    "head deployed": 24,
+    "rollback at rest": 10,
+    "failure behind a gate": 3,
+}
+REUSING_SEEDS = nightly.seeds(2, 60)
+#: The same for 60 seeds with reuse.
+REUSED_BY_60 = {
+    "compared with a fresh run": 45_000,
+    "hit": 2_400,
+    "hit at another position": 500,
+    "hit behind a rebuild": 90,
+    "hit behind an output": 750,
+    "hit from main": 500,
+    "hit in a manual": 100,
+    "hit in a pull_request": 150,
+    "hit in an untrusted run": 120,
+    "hit kept by a retry": 70,
+    "hit of a matrix job": 1_300,
+    "hit with paths": 400,
+    "decision after a cancel": 150,
+    "miss by a failure": 8,
+    "miss by a late decision": 70,
+    "miss by a lost block": 3,
+    "miss by a removed artifact": 30,
+    "miss by a restore": 300,
+    "miss by a shell": 45,
+    "miss by an image": 200,
+    "miss by cache rm": 50,
+    "miss by expiry": 100,
+    "miss by fresh": 150,
+    "miss by its ref": 200,
+    "miss by retention": 350,
+    "miss by retry": 450,
+    "miss by schedule": 200,
+    "artifact expired": 250,
+    "output kept": 750,
+    "run removed": 20,
+}
+GENERATING_SEEDS = nightly.seeds(6, 120)
+#: The same for 120 seeds with generated pipelines.
+GENERATED_BY_120 = {
+    "backfill": 35,
+    "cache restored": 700,
+    "date in a reusable task": 110,
+    "deployment": 300,
+    "environment compared": 180,
+    "environment compared after a skip": 10,
+    "expected: a rollback deploys the same contents": 5,
+    "expected: a test of a deployment is reused or skipped": 5,
+    "green": 1_200,
+    "hit": 700,
+    "hit in a follower": 250,
+    "inputs compared": 3_000,
+    "past day": 45,
+    "result ended by a failure": 100,
+    "retry": 90,
+    "rollback": 18,
+    "run cancelled": 35,
+    "run failed": 120,
+    "run succeeded": 1_300,
+    "scheduled run": 50,
+    "skip": 350,
+    "skip behind a supplier": 80,
+}
+#: Faults of release 0.4.0 that appear only where two keys meet, with the invariant that each one violates.
+WHERE_KEYS_MEET = {
+    "a-supplier-never-changes": "skip",
+    "reuse-hides-the-date": "inputs",
+    "a-failure-ends-one-key": "failure",
+}
+#: The three ways in which release 0.3.0 let broken commits be merged.
+OF_THE_RELEASE = ("a-skip-is-a-pass", "the-newest-ref-wins", "a-shell-passes")
+
+
+@pytest.mark.timeout(nightly.seeds(900, 14_400))
+def test_no_commit_is_green_without_proof() -> None:
+    report = runs.run(range(SEEDS))
+    assert report.failures == []
+    assert nightly.idle(report.reached, REACHED_BY_400, SEEDS / 400) == {}
+
+
+@pytest.mark.timeout(nightly.seeds(900, 14_400))
+def test_no_environment_goes_backwards_and_no_deployments_overlap() -> None:
+    report = runs.run(range(DEPLOYING_SEEDS), mode="deploys")
+    assert report.failures == []
+    assert nightly.idle(report.reached, DEPLOYED_BY_32, DEPLOYING_SEEDS / 32) == {}
+
+
+@pytest.mark.timeout(nightly.seeds(900, 14_400))
+def test_a_run_with_reuse_equals_a_fresh_run() -> None:
+    report = runs.run(range(REUSING_SEEDS), mode="reuse")
+    assert report.failures == []
+    assert nightly.idle(report.reached, REUSED_BY_60, REUSING_SEEDS / 60) == {}
+
+
+@pytest.mark.timeout(nightly.seeds(900, 14_400))
+def test_generated_pipelines_agree_with_the_reference_interpreter() -> None:
+    report = runs.run(range(GENERATING_SEEDS), mode="pipelines")
+    assert report.failures == []
+    assert nightly.idle(report.reached, GENERATED_BY_120, GENERATING_SEEDS / 120) == {}
+
+
+def test_the_reference_interpreter_imports_nothing_of_pistage() -> None:
+    code = (
+        "import sys, tests.support.ci_simulator.generated.reference; print([m for m in sys.modules if 'pistage' in m])"
+    )
+    done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True)
+    assert done.stdout == "[]\n"
+
+
+def test_the_modelled_listing_is_that_of_git(tmp_path: Path) -> None:
+    forge = SimForge(tmp_path, ForgeKind.GITEA)
+    *_, contents = builds.near_misses(builds.building_contents(Random(0)))
+    command = ["git", "-C", str(tmp_path), "ls-tree", "-r", "-z", commit := forge.commit(contents)]
+    assert forge.list_files(commit) == subprocess.run(command, env=ENVIRONMENT, capture_output=True, check=True).stdout
+
+
+@pytest.mark.parametrize("mode", ["", *nightly.only("deploys", "reuse", "pipelines")])
+def test_a_seed_plays_the_same_history_twice(mode: str) -> None:
+    assert runs.run([1], events=100, mode=mode) == runs.run([1], events=100, mode=mode)
+
+
+@pytest.mark.parametrize("mutant", mutants.MUTANTS, ids=lambda mutant: mutant.name)
+def test_a_mutant_still_stands_in_the_source(mutant: mutants.Mutant) -> None:
+    ((module, old, new),) = mutant.edits
+    compile(mutating.mutated(mutating.source_of(module).read_text(encoding="utf-8"), [(old, new)]), module, "exec")
+
+
+@pytest.mark.parametrize(
+    "name", mutants.BY_NAME if nightly.IS_NIGHTLY else (*OF_THE_RELEASE, *WHERE_KEYS_MEET, "names-are-not-keyed")
+)
+def test_every_mutant_is_killed(name: str) -> None:
+    command = [sys.executable, "-m", "tests.support.ci_simulator", "--mutant", name]
+    command += ["--invariant", "green"] if name in OF_THE_RELEASE else []
+    command += ["--invariant", WHERE_KEYS_MEET[name]] if name in WHERE_KEYS_MEET else []
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=1_700, check=False)
+    assert (done.returncode, "\nseed " in done.stdout) == (1, True), done.stdout + done.stderr

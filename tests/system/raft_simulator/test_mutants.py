@@ -1,0 +1,77 @@
+"""Each known fault is found; and a seed that found one can be made smaller."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.support import nightly
+from tests.support.paths import ROOT
+from tests.support.raft_simulator import mutants, mutating
+
+pytestmark = pytest.mark.usefixtures("in_background")
+
+
+def sim(*arguments: str) -> str:
+    done = subprocess.run(
+        [sys.executable, "-m", "tests.support.raft_simulator", *arguments],
+        cwd=ROOT,
+        env=dict(os.environ),
+        capture_output=True,
+        text=True,
+        timeout=600,
+        check=False,
+    )
+    assert done.returncode in (0, 1), done.stderr
+    return done.stdout
+
+
+@pytest.mark.parametrize("mutant", mutants.MUTANTS, ids=lambda mutant: mutant.name)
+def test_a_mutant_still_stands_in_the_source(mutant: mutants.Mutant) -> None:
+    for module in {module for module, _, _ in mutant.edits}:
+        source = mutating.source_of(module).read_text(encoding="utf-8")
+        edits = [(old, new) for name, old, new in mutant.edits if name == module]
+        compile(mutating.mutated(source, edits), module, "exec")
+
+
+def test_there_are_enough_of_them_and_each_has_a_name() -> None:
+    assert len(mutants.MUTANTS) >= 25
+    assert len(mutants.BY_NAME) == len(mutants.MUTANTS)
+
+
+def test_an_edit_that_is_not_there_and_a_mutant_that_comes_late_are_refused() -> None:
+    with pytest.raises(ValueError, match="stands there 0 times"):
+        mutating.mutated("x = 1", [("y", "z")])
+    import pistage.raft.election  # noqa: F401 - as any test does that uses the core
+
+    with pytest.raises(RuntimeError, match="too late"):
+        mutants.BY_NAME["vote-before-durable"].install()
+
+
+@pytest.mark.parametrize("mutant", ["two-votes-a-term", "small-majority"])  # the other's module has former names, too
+def test_a_quick_mutant_is_killed_and_its_seed_replays(mutant: str) -> None:
+    found = sim("run", "0:20", "--mutant", mutant)
+    seed = found.partition("seed ")[2].partition(":")[0]
+    again = sim("replay", seed, "--mutant", mutant)
+    assert found.splitlines()[-2:] == again.splitlines()[-2:]
+
+
+def test_a_seed_that_fails_is_shrunk() -> None:
+    found = sim("run", "0:40", "--events", "600", "--mutant", "leader-counts-unsynced")
+    seed = found.partition("seed ")[2].partition(":")[0]
+    shrunk = sim("shrink", seed, "--events", "600", "--mutant", "leader-counts-unsynced")
+    assert "I7" in shrunk
+    assert "least:" in shrunk
+
+
+@pytest.mark.parametrize("name", nightly.sample(mutants.BY_NAME, every=6))
+def test_every_mutant_is_killed_within_500_seeds(name: str) -> None:
+    found = sim("run", "0:500", "--events", "5000", "--mutant", name)
+    print(found)
+    assert "\nseed " in found
+
+
+def test_the_table_says_which_seed_kills_a_mutant() -> None:
+    table = sim("mutants", "two-votes-a-term")
+    assert "two-votes-a-term" in table and "ALIVE" not in table

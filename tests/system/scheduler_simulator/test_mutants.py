@@ -1,0 +1,50 @@
+"""Each known fault is found by some seed of the fleet."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.support import nightly
+from tests.support.paths import ROOT
+from tests.support.raft_simulator import mutating
+from tests.support.scheduler_simulator import mutants
+
+pytestmark = pytest.mark.usefixtures("in_background")
+
+
+def fleet(*arguments: str) -> str:
+    done = subprocess.run(
+        [sys.executable, "-m", "tests.support.scheduler_simulator", *arguments],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=1_700,
+        check=False,
+    )
+    assert done.returncode in (0, 1), done.stderr
+    return done.stdout
+
+
+@pytest.mark.parametrize("mutant", mutants.MUTANTS, ids=lambda mutant: mutant.name)
+def test_a_mutant_still_stands_in_the_source(mutant: mutants.Mutant) -> None:
+    for module in {module for module, _, _ in mutant.edits}:
+        source = mutating.source_of(module).read_text(encoding="utf-8")
+        edits = [(old, new) for name, old, new in mutant.edits if name == module]
+        compile(mutating.mutated(source, edits), module, "exec")
+
+
+def test_there_are_enough_of_them_and_each_has_a_name() -> None:
+    assert len(mutants.MUTANTS) >= 15
+    assert len(mutants.BY_NAME) == len(mutants.MUTANTS)
+
+
+@pytest.mark.parametrize("name", nightly.sample(mutants.BY_NAME, every=10))
+def test_every_mutant_is_killed(name: str) -> None:
+    found = fleet("--mutant", name)
+    print(found)
+    assert "\nseed " in found
+
+
+def test_the_table_says_which_seed_kills_a_mutant() -> None:
+    assert "1 of 1 killed" in fleet("mutants", "an-end-lets-nobody-begin")

@@ -1,0 +1,174 @@
+"""Which steps of a task run, given earlier results, async steps and stops."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from pistage.agent.attempt.cancellation import NO_CASES, Brake, Cases, Stop
+from pistage.agent.attempt.step_tree import AttemptWalk
+from pistage.core.model import State
+from pistage.core.plans.plan import Block, Node, Step, When
+
+CANCEL = Stop(state=State.CANCELLED, reason="by somebody", spares=frozenset({When.ALWAYS}))
+TIMEOUT = Stop(state=State.FAILED, reason="out of time", spares=frozenset({When.ALWAYS, When.FAILURE}))
+
+
+def step(name: str, when: When = When.SUCCESS, *, is_async: bool = False) -> Step:
+    return Step(id=name, name=name, context="c1", script=name, when=when, is_async=is_async)
+
+
+def block(*children: Node, when: When = When.SUCCESS, is_async: bool = False, may_fail: bool = False) -> Block:
+    return Block(kind="sequence", children=children, when=when, is_async=is_async, may_fail=may_fail)
+
+
+class Steps:
+    """Stands for the steps' runner: each step ends as the test says, at once or when that has come about."""
+
+    def __init__(self, brake: Brake, **does: Callable[[], Awaitable[bool]]) -> None:
+        self.ran: list[str] = []
+        self.skipped: dict[str, str] = {}
+        self.is_stop_noted = False
+        self._brake, self._does = brake, does
+
+    def has_begun(self, node: Node) -> bool:
+        return any(one.id in self.ran for one in (node.steps() if isinstance(node, Block) else (node,)))
+
+    def has_ended(self, node: Node) -> bool:
+        return False
+
+    def is_due(self, node: Node) -> bool:
+        return not self.has_begun(node)
+
+    def note_stop(self) -> None:
+        self.is_stop_noted = True
+
+    def excuse(self, _: Block) -> bool:
+        return True
+
+    async def run(self, one: Step, *, skip_reason: str | None, cases: Cases = NO_CASES) -> bool:
+        if skip_reason is not None or self._brake.is_over(cases):
+            self.skipped[one.id] = skip_reason or "stopped"
+            return skip_reason is not None
+        self.ran.append(one.id)
+        return await self._does[one.id]() if one.id in self._does else True
+
+
+async def walked(body: Block, **does: Callable[[], Awaitable[bool]]) -> tuple[Steps, bool]:
+    """What became of the steps; each of `does` may stop the attempt through `brake`, which it is given."""
+    brake = Brake()
+    steps = Steps(brake, **{name: lambda act=act: act(brake) for name, act in does.items()})  # type: ignore[misc]
+    async with asyncio.timeout(60):
+        return steps, await AttemptWalk(steps, brake).through(body)  # type: ignore[arg-type]
+
+
+async def fails(_: Brake) -> bool:
+    return False
+
+
+def stops(stop: Stop, cleanup_s: float = 60.0) -> Callable[[Brake], Awaitable[bool]]:
+    async def act(brake: Brake) -> bool:
+        brake.request(stop, cleanup_s=cleanup_s)
+        return False
+
+    return act
+
+
+async def test_what_follows_a_block_that_may_fail_goes_on_and_its_own_steps_do_not() -> None:
+    body = block(block(step("first"), step("second"), may_fail=True), step("third"))
+    steps, is_ok = await walked(body, first=fails)
+    assert (steps.ran, is_ok) == (["first", "third"], True)
+
+
+async def test_a_failure_in_the_background_is_seen_by_what_follows_it() -> None:
+    has_failed = asyncio.Event()
+
+    async def server(_: Brake) -> bool:
+        has_failed.set()
+        return False
+
+    async def tests(_: Brake) -> bool:
+        await has_failed.wait()
+        return True
+
+    body = block(
+        step("server", is_async=True),
+        step("tests"),
+        step("publish"),
+        step("tell", When.FAILURE),
+        step("clean", When.ALWAYS),
+    )
+    steps, is_ok = await walked(body, server=server, tests=tests)
+    assert steps.ran == ["tests", "server", "tell", "clean"]
+    assert steps.skipped == {"publish": "an earlier step failed"}
+    assert not is_ok
+
+
+async def test_steps_of_a_task_that_could_not_be_set_up_are_skipped_for_that_reason() -> None:
+    brake = Brake()
+    steps = Steps(brake)
+    brake.request(Stop(state=State.FAILED, reason="the volume is missing"))
+    await AttemptWalk(steps, brake).through(block(step("build"), step("test")))  # type: ignore[arg-type]
+    assert steps.skipped == {"build": "the volume is missing", "test": "the volume is missing"}
+    assert steps.is_stop_noted
+
+
+async def test_final_failure_steps_wait_for_async_steps() -> None:
+    """Nothing is left that could end it, so nothing is held up."""
+    published = asyncio.Event()
+
+    async def server(_: Brake) -> bool:
+        await published.wait()
+        return False
+
+    async def publish(_: Brake) -> bool:
+        published.set()
+        return True
+
+    body = block(step("server", is_async=True), step("publish"), step("tell", When.FAILURE))
+    steps, _ = await walked(body, server=server, publish=publish)
+    assert steps.ran[-1] == "tell"
+
+
+async def test_a_step_that_may_end_the_background_does_not_wait_for_it() -> None:
+    stopped = asyncio.Event()
+
+    async def server(_: Brake) -> bool:
+        return await stopped.wait()
+
+    async def stop(_: Brake) -> bool:
+        stopped.set()
+        return True
+
+    body = block(step("server", is_async=True), step("tell", When.FAILURE), step("stop", When.ALWAYS))
+    steps, is_ok = await walked(body, server=server, stop=stop)
+    assert steps.skipped == {"tell": "no earlier step failed"}
+    assert is_ok
+
+
+@pytest.mark.parametrize(("stop", "after"), [(CANCEL, ["clean"]), (TIMEOUT, ["tell", "clean"])])
+async def test_cleanup_steps_run_after_a_stop(stop: Stop, after: list[str]) -> None:
+    body = block(step("make"), step("use"), step("tell", When.FAILURE), step("clean", When.ALWAYS))
+    steps, _ = await walked(body, make=stops(stop))
+    assert steps.ran == ["make", *after]
+    assert steps.skipped["use"] == stop.reason
+
+
+async def test_all_of_a_block_that_cleans_up_runs_after_a_stop() -> None:
+    clean = block(step("unmount"), step("remove"), step("sorry", When.FAILURE), when=When.ALWAYS)
+    steps, _ = await walked(block(step("make"), clean), make=stops(CANCEL))
+    assert steps.ran == ["make", "unmount", "remove"]
+
+
+async def test_nothing_is_cleaned_up_where_nothing_had_begun() -> None:
+    inner = block(step("make"), step("unmake", When.ALWAYS))
+    steps, _ = await walked(block(step("first"), inner), first=stops(CANCEL))
+    assert steps.ran == ["first"]
+    steps, _ = await walked(block(step("first", When.ALWAYS), step("next")), first=stops(CANCEL))
+    assert steps.skipped == {"next": "by somebody"}
+
+
+async def test_cleanup_time_is_limited() -> None:
+    body = block(step("make"), step("clean", When.ALWAYS), step("more", When.ALWAYS))
+    steps, _ = await walked(body, make=stops(CANCEL), clean=stops(CANCEL, cleanup_s=0.0))
+    assert steps.ran == ["make", "clean"]

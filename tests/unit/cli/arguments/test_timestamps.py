@@ -1,0 +1,33 @@
+"""Points in time on the command line."""
+
+from datetime import UTC, datetime
+
+import pytest
+
+from pistage.cli.arguments.timestamps import moment_of
+
+NOW = datetime(2026, 1, 31, 9, 30, tzinfo=UTC)
+
+
+@pytest.mark.parametrize(
+    ("text", "moment"),
+    [
+        ("1769851800", "2026-01-31T09:30:00.000Z"),
+        ("1769851800.25", "2026-01-31T09:30:00.250Z"),
+        ("90", "2026-01-31T09:28:30.000Z"),
+        ("14610d", "1986-01-31T09:30:00.000Z"),
+    ],
+)
+def test_a_large_number_is_a_unix_time_and_a_small_one_is_seconds_ago(text: str, moment: str) -> None:
+    assert moment_of(text, now=NOW) == moment
+
+
+@pytest.mark.parametrize("text", ["1769851800000", "1769851800000000000"])
+def test_a_unix_time_in_a_smaller_unit_is_refused(text: str) -> None:
+    with pytest.raises(ValueError, match="a Unix time in seconds"):
+        moment_of(text, now=NOW)
+
+
+def test_a_date_is_its_midnight_in_the_zone_of_this_machine() -> None:
+    local = datetime.fromisoformat(moment_of("2026-01-31", now=NOW)).astimezone()
+    assert local.strftime("%Y-%m-%d %H:%M") == "2026-01-31 00:00"

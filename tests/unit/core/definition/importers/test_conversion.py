@@ -1,0 +1,114 @@
+"""Whatever is imported gives a file that passes `lint` or has a `todo`, in bounded time, and keeps its texts."""
+
+import json
+from random import Random
+from typing import Any
+
+import pytest
+
+from pistage.core.definition import lint
+from pistage.core.definition.importers.conversion import escaped, read_foreign
+from pistage.core.definition.importers.crontab import CronMachine
+from pistage.core.definition.importers.writer import yaml_of
+from pistage.core.definition.planner.importing import imported
+from pistage.core.values.nodes import text_values
+from pistage.errors import Code, PistageError
+from tests.support.core.definition.documents import only_step
+from tests.support.core.definition.foreign_files import CRONTAB, GITHUB, GITLAB
+from tests.support.core.definition.imports import converted, workflow
+
+PIECES = [
+    *"{}[]'\"\\#:,-%$ \t\n.*!&|()a0/é\x85\x1b\u2028",
+    "{{",
+    "{% if",
+    "{% endraw %}",
+    "${{",
+    "}}",
+    "on",
+    "3.10",
+    ": ",
+]
+KEYS = "if env with uses run shell needs outputs services container strategy matrix include environment name rules"
+KEYS += (
+    " only cache when image variables parallel extends inherit continue-on-error ports options path key dependencies"
+)
+
+
+def _text(random: Random) -> str:
+    return "".join(random.choices(PIECES, k=random.randrange(8)))
+
+
+def _places(value: Any) -> list[tuple[Any, Any]]:
+    keys = list(value) if isinstance(value, dict) else range(len(value)) if isinstance(value, list) else ()
+    return [place for key in keys for place in ((value, key), *_places(value[key]))]
+
+
+def mutated(text: str, random: Random) -> str:
+    """The document with a few values removed, moved, cut or replaced, or with further keys."""
+    document = text_values(read_foreign(text))
+    for _ in range(random.randint(1, 3)):
+        (owner, key), (other, at) = random.choices(_places(document), k=2)
+        value = random.choice([json.loads(json.dumps(other[at]))] * 4 + [None, True, 1.5, [], {}, _text(random)])
+        if isinstance(owner[key], str) and random.random() < 0.3:
+            cut = random.randint(0, len(owner[key]))
+            value = owner[key][:cut] + _text(random) + owner[key][cut + random.randrange(3) :]
+        owner[random.choice(KEYS.split()) if isinstance(owner, dict) and random.random() < 0.4 else key] = value
+    return json.dumps(document)
+
+
+def check(text: str) -> None:
+    try:
+        files = imported(text, "ci.yml", read={}.get, machine=CronMachine())
+    except PistageError as error:
+        assert error.code is Code.INVALID
+        return
+    for one in files:
+        codes = {error.code for error in lint(one.text, actions=None).errors}
+        assert ("todo" in codes) is bool(codes) is any(remark.kind == "todo" for remark in one.remarks), one.text
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_a_mutated_file_passes_lint_or_has_a_todo(seed: int) -> None:
+    random = Random(seed)
+    check(mutated(GITHUB, random))
+    check(mutated(GITLAB, random))
+    cut = random.randrange(len(CRONTAB))
+    check(CRONTAB[:cut] + _text(random) + CRONTAB[cut:])
+
+
+@pytest.mark.parametrize("text", [GITHUB, GITLAB, CRONTAB], ids=["GitHub", "GitLab", "crontab"])
+def test_lint_has_nothing_to_say_of_a_converted_file(text: str) -> None:
+    assert lint(converted(text).text, actions=None).findings == ()
+
+
+def test_a_text_arrives_as_it_was() -> None:
+    random = Random(0)
+    for _ in range(150):
+        text = _text(random) + random.choice(["", "a\n  \n\tb\n"]) + _text(random)
+        draft = {
+            "name": "a",
+            "tasks": {"a": {"steps": [{"env": {"A": escaped(text), "B": "b" * random.choice([1, 99])}, "run": "x"}]}},
+        }
+        assert only_step(yaml_of(draft, [text])).env["A"] == text
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        workflow(job=f"strategy: {{matrix: {json.dumps({f'n{n}': list(range(10)) for n in range(10)})}}},"),
+        "".join(f".j{n}: {{extends: [{', '.join([f'.j{n + 1}'] * 9)}]}}\n" for n in range(10)) + ".j10: {script: x}",
+        "".join(f"j{n}: {{script: [{f'!reference [j{n + 1}, script], ' * 9}]}}\n" for n in range(20))
+        + "j20: {script: x}",
+        f"a: {{script: x, variables: {json.dumps({f'V{n}': f'$V{n + 1}' * 9 for n in range(15)})}}}",
+    ],
+    ids=["matrix", "extends", "references", "variables"],
+)
+def test_a_small_file_that_would_become_huge_is_refused(text: str) -> None:
+    assert "too large" in converted(text).text
+
+
+def test_lint_says_of_a_foreign_file_what_import_would() -> None:
+    found = lint(workflow("{uses: a/b@v1}, {uses: codecov/codecov-action@v5}"), actions=None).findings
+    assert "pistage import" in (found[0].hint or "")
+    assert any(one.code == "todo" and "'a/b': actions are not run" in one.message for one in found)
+    assert any(one.code == "dropped" and "codecov" in one.message for one in found)

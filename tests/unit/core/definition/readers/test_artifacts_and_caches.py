@@ -1,0 +1,235 @@
+"""Which files a task keeps and begins with: what a plan says of them, what lint refuses, what is known late."""
+
+import json
+
+import pytest
+
+from pistage.core import limits
+from pistage.core.codec import from_json, to_json
+from pistage.core.definition import lint
+from pistage.core.definition.planner.runtime_expressions import NeededTask, ResolutionError, resolved
+from pistage.core.model import State
+from pistage.core.paths.patterns import PathPatternError, clean_pattern
+from pistage.core.plans.artifacts_and_caches import Artifact, Cache, FilesFrom, KeepWhen, ReportPaths
+from pistage.core.plans.plan import Plan, Task
+from pistage.core.plans.resolved_tasks import with_late_values
+from tests.support.core.definition.documents import only_step, only_task, plan_of, refused
+
+TEXT = """
+name: a
+image: i
+uses:
+  build:
+    outputs: [version]
+    artifacts: {dist: dist/, 'test report': [report.html, 'logs/**/*.txt']}
+    steps: [{run: x}]
+  use:
+    needs: [build]
+"""
+
+
+ALONE = {"steps": [{"run": "x"}]}
+
+
+def use_of(**keys: object) -> Task:
+    return plan_of(document(**keys)).task_of("use")
+
+
+def document(**keys: object) -> str:
+    return TEXT + "".join(f"    {key}: {json.dumps(value)}\n" for key, value in (ALONE | keys).items())
+
+
+def message(text: str, actions: dict[str, str] | None = None) -> str:
+    (finding,) = refused(text, actions)
+    return f"{finding['message']} | {finding['hint']}"
+
+
+def test_an_artifact_is_a_path_a_list_or_a_mapping() -> None:
+    plan = plan_of(document())
+    assert plan.task_of("build").artifacts == (
+        Artifact(name="dist", paths=("dist",)),
+        Artifact(name="test report", paths=("report.html", "logs/**/*.txt")),
+    )
+    assert from_json(Plan, to_json(Plan, plan)) == plan
+    asked = {"paths": "out/", "exclude": ["out/tmp"], "when": "always", "keep": "30d", "every": "10m", "resume": True}
+    assert use_of(artifacts={"a": asked | {"missing": "ignore"}}).artifacts == (
+        Artifact(
+            name="a",
+            paths=("out",),
+            exclude=("out/tmp",),
+            when=KeepWhen.ALWAYS,
+            keep_s=30 * 86_400,
+            every_s=600,
+            is_resumed=True,
+            may_be_missing=True,
+        ),
+    )
+
+
+def test_forever_outlasts_every_date_that_a_master_can_store() -> None:
+    (artifact,) = use_of(artifacts={"a": {"paths": "x", "keep": "forever"}}).artifacts
+    assert artifact.keep_s == limits.KEEP_FOREVER_S
+    assert use_of(artifacts={"a": {"paths": "x", "keep": "99999999d"}}).artifacts[0].keep_s == limits.KEEP_FOREVER_S
+
+
+def test_a_task_begins_with_artifacts_of_groups_that_it_needs() -> None:
+    task = use_of(files={"in/": "build.dist", ".": "build.test report"})
+    assert task.files == (
+        FilesFrom(directory="in", task="build", artifact="dist"),
+        FilesFrom(directory="", task="build", artifact="test report"),
+    )
+
+
+@pytest.mark.parametrize(
+    "keys", [{"artifacts": {"a": "x"}}, {"files": {"x": "build.dist"}}, {"reports": {"junit": "x"}}]
+)
+def test_containers_of_a_task_with_files_share_their_workspace(keys: dict[str, object]) -> None:
+    assert use_of(**keys).shares_workspace and not use_of().shares_workspace
+    assert "remove 'workspace: own'" in message(document(workspace="own", **keys))
+
+
+def test_reports_are_paths_by_their_kind() -> None:
+    task = use_of(reports={"junit": "target/*.xml", "coverage": ["a.lcov", "b.out"]})
+    assert task.reports == ReportPaths(junit=("target/*.xml",), coverage=("a.lcov", "b.out"))
+
+
+def test_a_definition_that_is_one_step_can_keep_files_too() -> None:
+    task = only_task("name: a\nimage: i\nrun: x\nartifacts: {a: b}\nreports: {junit: c}\ncache: {paths: d, key: e}\n")
+    assert task.artifacts and task.reports and next(iter(task.steps())).cache == Cache(paths=("d",), key="e")
+
+
+def test_a_cache_may_be_anywhere_in_a_container() -> None:
+    asked = "{paths: [/root/.npm/, ~/.m2, node_modules], key: node22, files: package-lock.json}"
+    step = only_step(f"name: a\nimage: i\nrun: x\ncache: {asked}\n")
+    assert step.cache == Cache(
+        paths=("/root/.npm", "~/.m2", "node_modules"), key="node22", files=("package-lock.json",)
+    )
+
+
+@pytest.mark.parametrize(
+    ("text", "clean"),
+    [("dist/", "dist"), ("./a//b", "a/b"), (".", "."), ("./", "."), ("**/*.xml", "**/*.xml"), (" a", " a"), ("…", "…")],
+)
+def test_a_plan_has_paths_in_their_shortest_form(text: str, clean: str) -> None:
+    assert clean_pattern(text) == clean
+
+
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [
+        ("/workspace/dist", "is absolute"),
+        ("~/x", "in a home directory"),
+        ("../a", "contains '..'"),
+        ("a/..", "contains '..'"),
+        ("!a", "begins with '!'"),
+        ("a\nb", "control character"),
+        ("a" * 5_000, "too long"),
+    ],
+)
+def test_a_path_stays_below_the_workspace(text: str, problem: str) -> None:
+    with pytest.raises(PathPatternError, match=problem):
+        clean_pattern(text)
+
+
+@pytest.mark.parametrize("text", ["/", "~", "~/", "//"])
+def test_a_cache_is_never_a_whole_machine(text: str) -> None:
+    with pytest.raises(PathPatternError, match="everything"):
+        clean_pattern(text, may_be_anywhere=True)
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ({"artifacts": "dist/"}, "artifacts must be a mapping of names to paths"),
+        ({"artifacts": {"a": None}}, "the artifact 'a' has no paths"),
+        ({"artifacts": {"a": []}}, "has no paths"),
+        ({"artifacts": {"a": "/workspace/dist/x"}}, "is absolute | write it below /workspace: dist/x"),
+        ({"artifacts": {"a": ["b", "!c"]}}, "write what is left out in 'exclude'"),
+        ({"artifacts": {"a.b": "x"}}, "'a.b' cannot be the name of an artifact"),
+        ({"artifacts": {"Report": "x", "report": "y"}}, "are the same on some machines"),
+        ({"artifacts": {"a": {"paths": "x", "every": "1s"}}}, "must be a duration from 10s to 7d"),
+        ({"artifacts": {"a": {"paths": "x", "keep": "for ever"}}}, "must be a duration or forever"),
+        ({"artifacts": {"a": {"paths": "x", "when": "allways"}}}, "did you mean 'always'?"),
+        ({"artifacts": {"a": {"paths": "x", "missing": True}}}, "must be fail or ignore"),
+        ({"artifacts": {"a": {"path": "x"}}}, "did you mean 'paths'?"),
+        ({"files": {"in": "build"}}, "names no artifact of a task"),
+        ({"files": {"in": "other.dist"}}, "this task does not need 'other' | it needs build"),
+        ({"files": {"in": "build.dits"}}, "declares no artifact 'dits' | its artifacts are dist, test report"),
+        ({"files": {"in/": "build.dist", "./in": "build.test report"}}, "two artifacts go to the directory './in'"),
+        ({"files": {"/in": "build.dist"}}, "the directory '/in' in files is absolute"),
+        ({"files": {"i*": "build.dist"}}, "write the name of one directory"),
+        ({"reports": "junit.xml"}, "reports must be a mapping with 'junit' or 'coverage'"),
+        ({"reports": {"junits": "x"}}, "did you mean 'junit'?"),
+        ({"cache": {"paths": "x", "key": "a"}}, "belongs to a step"),
+        ({"artifacts": {"a": {"paths": "x", "keep": "{{ .needs.build.outputs.version }}"}}}, "too late for this key"),
+    ],
+)
+def test_what_cannot_be_kept_is_refused(keys: dict[str, object], expected: str) -> None:
+    assert any(expected in f"{one['message']} | {one['hint']}" for one in refused(document(**keys)))
+
+
+@pytest.mark.parametrize(
+    ("cache", "expected"),
+    [
+        ("{paths: x}", "a cache has no 'key'"),
+        ("{key: x}", "a cache has no 'paths'"),
+        ("x", "must be a mapping"),
+        ("{paths: /, key: x}", "is everything that there is"),
+        ("{paths: x, key: ' '}", "cache.key is empty"),
+        ("{paths: [a/../b], key: x}", "contains '..'"),
+        (f"{{paths: x, key: {'k' * 501}}}", "has 501 characters"),
+    ],
+)
+def test_what_cannot_be_a_cache_is_refused(cache: str, expected: str) -> None:
+    assert expected in message(f"name: a\nimage: i\nrun: x\ncache: {cache}\n")
+
+
+def test_keys_and_paths_may_be_known_late() -> None:
+    steps = [{"run": "x", "cache": {"paths": ["c-{{ .matrix.v }}"], "key": "k{{ .matrix.v }}", "files": "l"}}]
+    artifacts = {"a": {"paths": "p/{{ .matrix.v }}/", "exclude": ["{{ .needs.build.outputs.version }}"]}}
+    reports = {"junit": "{{ .matrix.v }}.xml"}
+    use = use_of(steps=steps, matrix={"v": ["1.20"]}, artifacts=artifacts, reports=reports)
+    left = NeededTask(name="build", state=State.SUCCEEDED, outputs='{"version": "./7/"}')
+    (leg,) = resolved(use, [left]).legs or ()
+    made = with_late_values(use, leg.task.values)
+    assert next(iter(made.steps())).cache == Cache(paths=("c-1.20",), key="k1.20", files=("l",))
+    assert made.artifacts == (Artifact(name="a", paths=("p/1.20",), exclude=("7",)),)
+    assert made.reports == ReportPaths(junit=("1.20.xml",))
+
+
+@pytest.mark.parametrize("version", ["../x", "/etc", ""])
+def test_a_late_path_that_leaves_the_workspace_fails_the_task(version: str) -> None:
+    task = use_of(artifacts={"a": "{{ .needs.build.outputs.version }}"})
+    left = NeededTask(name="build", state=State.SUCCEEDED, outputs=json.dumps({"version": version}))
+    with pytest.raises(ResolutionError, match="of its files"):
+        resolved(task, [left])
+
+
+def test_an_action_keeps_only_what_the_group_that_uses_it_keeps() -> None:
+    action = "name: B\nuses: {m: {artifacts: {a: x}, reports: {junit: y}, steps: [{image: i, run: x}]}}\n"
+    use = "name: a\nuses: {m: {artifacts: {b: x}, steps: [{dep: B}]}}\n"
+    found = [str(one["message"]) for one in refused(use, {"B": action})]
+    assert ["produces the artifact 'a'" in found[0], "has 'reports'" in found[1]] == [True, True]
+    use = "name: a\nuses: {m: {artifacts: {a: x}, reports: {junit: z}, steps: [{dep: B}]}}\n"
+    assert plan_of(use, {"B": action}).tasks[0].reports == ReportPaths(junit=("z",))
+    beside = "name: a\nuses: {m: [{dep: B, cache: {paths: x, key: y}}]}\n"
+    assert "'cache' has no effect on a step with 'dep'" in message(beside, {"B": "name: B\nimage: i\nrun: x\n"})
+
+
+def test_pipeline_json_keeps_files_too() -> None:
+    step = {"image": "i", "cache": {"paths": "~/x", "key": "k-{{ .matrix.v }}"}, "settings": {"a-b": [1, 2]}}
+    first = {"name": "t", "steps": [step], "matrix": {"v": [1]}, "artifacts": {"out": "a-{{ .matrix.v }}"}}
+    then = {"name": "u", "dependencies": ["t"], "files": {"in": "t.out"}, "steps": [{"image": "i"}]}
+    plan = plan_of(json.dumps({"name": "a", "pipelineTasks": [first, then]}))
+    (leg,) = resolved(plan.tasks[0], []).legs or ()
+    made = with_late_values(plan.tasks[0], leg.task.values)
+    made_step = next(iter(made.steps()))
+    assert (made_step.cache, made.artifacts[0].paths) == (Cache(paths=("~/x",), key="k-1"), ("a-1",))
+    assert made_step.env == {"PLUGIN_A_B": "1,2"} and made_step.is_plugin
+    assert plan.tasks[1].files == (FilesFrom(directory="in", task="t", artifact="out"),)
+
+
+def test_lint_takes_paths_that_are_given_to_the_run() -> None:
+    text = "name: a\nimage: i\nrun: x\nartifacts: {a: '{{ .where }}'}\ncache: {paths: '{{ .p }}', key: '{{ .k }}'}\n"
+    result = lint(text, actions=None)
+    assert result.findings == () and result.parameters_needed == ("k", "p", "where")

@@ -1,0 +1,57 @@
+"""Which branches and authors of a repository are untrusted."""
+
+from typing import Any
+
+import pytest
+
+from pistage.core.plans.git import GitEvent, GitFacts, PullRequest
+from pistage.core.repositories.settings import Repository
+from pistage.core.repositories.untrusted import Distrust
+
+
+def is_marked(settings: dict[str, Any], *, is_strict: bool = False, **facts: Any) -> bool:
+    git = GitFacts(**{"repository": "r", "event": GitEvent.PUSH, "commit": "c", "default_branch": "main"} | facts)
+    return Distrust.of(Repository(url="u", **settings), is_strict=is_strict).marked(git).is_untrusted
+
+
+def request(branch: str = "topic", author: str = "ada") -> dict[str, Any]:
+    about = PullRequest(number=1, branch=branch, base="main", is_fork=False, author=author)
+    return {"event": GitEvent.PULL_REQUEST, "pull_request": about}
+
+
+@pytest.mark.parametrize(
+    "facts",
+    [
+        {"branch": "dependabot/npm_and_yarn/left-pad-2"},
+        {"branch": "dependabot-pip-flask-3"},
+        {"branch": "renovate/all", "sender": "ada"},
+        {"branch": "topic", "sender": "Renovate[bot]"},
+        request(branch="dependabot/pip/flask"),
+        request(author="dependabot[bot]"),
+    ],
+)
+def test_bots_are_untrusted_in_a_strict_project(facts: dict[str, Any]) -> None:
+    assert (is_marked({}, is_strict=True, **facts), is_marked({}, **facts)) == (True, False)
+
+
+def test_a_strict_project_trusts_other_branches_whoever_pushed() -> None:
+    assert not is_marked({}, is_strict=True, branch="topic")
+    assert not is_marked({}, is_strict=True, **request())
+
+
+def test_a_pattern_marks_its_branches_and_their_pull_requests_but_never_the_default_branch() -> None:
+    settings = {"untrusted_branches": ("try/**", "m*")}
+    marked = [is_marked(settings, branch=name) for name in ("try/a/b", "mine", "main", "topic")]
+    assert (marked, is_marked(settings, **request("try/a"))) == ([True, True, False, False], True)
+
+
+@pytest.mark.parametrize("facts", [{"branch": "topic"}, {"event": GitEvent.TAG, "tag": "v1"}, request()])
+def test_with_marked_authors_an_unknown_sender_is_untrusted(facts: dict[str, Any]) -> None:
+    settings = {"untrusted_authors": ("Intern",)}
+    assert [is_marked(settings, sender=login, **facts) for login in ("intern", "", "ada")] == [True, True, False]
+
+
+def test_a_pull_request_is_marked_by_who_pushed_its_branch() -> None:
+    git = GitFacts(repository="r", commit="c", sender="ada", **request())
+    distrust = Distrust.of(Repository(url="u", untrusted_authors=("intern",)), is_strict=False)
+    assert [distrust.marked(git, pusher).is_untrusted for pusher in ("intern", "", "bea")] == [True, True, False]

@@ -1,0 +1,37 @@
+"""Figures of the last runs."""
+
+import pytest
+
+from pistage.core.statistics import ReportOfRun, Timing, change, flaky_tests, success_rate, usual_s
+
+
+def timings(state: str, *seconds: int) -> list[Timing]:
+    return [Timing(state=state, took_ms=one * 1000) for one in seconds]
+
+
+def test_what_was_cancelled_or_still_runs_does_not_count() -> None:
+    undecided = [*timings("cancelled", 1), Timing.between("running", 5, None)]
+    assert (success_rate(undecided), usual_s(undecided), change(undecided)) == (None, None, None)
+    assert success_rate(undecided + timings("succeeded", 1) + timings("lost", 1)) == 0.5
+
+
+def test_failures_give_the_usual_duration_only_if_nothing_succeeded() -> None:
+    assert usual_s(timings("failed", 1, 2, 3) + timings("succeeded", 60)) == 60
+    assert usual_s(timings("failed", 1, 2, 3)) == 2
+
+
+def test_a_trend_needs_six_successes_and_ignores_an_outlier() -> None:
+    assert change(timings("succeeded", 15, 15, 10, 10, 10)) is None
+    assert change(timings("succeeded", 15, 900, 15, 10, 10, 10)) == pytest.approx(0.5)
+    assert change(timings("succeeded", 1, 1, 1, 0, 0, 0)) is None
+
+
+def report(run_id: str, subject: str, *failing: str, task: str = "test") -> ReportOfRun:
+    counts = {"passed": 3 - len(failing), "failed": len(failing), "skipped": 0}
+    summary = {"tests": counts, "failures": [{"name": name} for name in failing]}
+    return ReportOfRun(run_id=run_id, subject=subject, task=task, summary=summary)
+
+
+def test_a_test_is_flaky_only_if_the_same_task_passes_it_on_the_same_code() -> None:
+    assert flaky_tests([report("1", "a", "x", "y"), report("2", "a", "y")]) == {"x": ["2"]}
+    assert flaky_tests([report("1", "a", "x"), report("2", "b"), report("3", "a", task="other leg")]) == {}

@@ -1,0 +1,71 @@
+"""How wrong passwords slow the next try."""
+
+import pytest
+
+from pistage.errors import PistageError
+from pistage.master.access import login_throttle
+from pistage.master.access.login_throttle import Guesses, origin_of
+
+
+def wait_s(counts: Guesses, user: str, origin: str, now_s: float) -> int:
+    try:
+        counts.refuse_if_slowed(user, origin, now_s)
+    except PistageError as refusal:
+        return int(str(refusal.details["retry_after_s"]))
+    return 0
+
+
+def guess(counts: Guesses, times: int) -> tuple[list[int], float]:
+    """Try wrong passwords for ada from `there` as early as allowed; returns the waits, and the time after them."""
+    waits, now_s = [], 0.0
+    for _ in range(times):
+        waits.append(wait_s(counts, "ada", "there", now_s))
+        now_s += waits[-1]
+        counts.begin("ada", "there", now_s)
+    return waits, now_s
+
+
+def test_after_five_wrong_passwords_the_wait_doubles_up_to_a_quarter_of_an_hour() -> None:
+    waits, _ = guess(Guesses(), 2000)
+    assert waits[:16] == [0, 0, 0, 0, 0, 1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 900]
+    assert set(waits[16:]) == {900}
+
+
+def test_only_that_name_from_that_address_waits() -> None:
+    _, now_s = guess(counts := Guesses(), 10)
+    with pytest.raises(PistageError, match="try again in 32 s"):
+        counts.begin("ada", "there", now_s)
+    assert wait_s(counts, "ada", "there", now_s) == 32  # a refused try does not count
+    assert wait_s(counts, "ada", "here", now_s) == wait_s(counts, "bob", "there", now_s) == 0
+
+
+def test_the_right_password_ends_the_count_and_so_does_time() -> None:
+    _, now_s = guess(counts := Guesses(), 10)
+    counts.begin("ada", "there", now_s + login_throttle.KEPT_S)
+    assert wait_s(counts, "ada", "there", now_s + login_throttle.KEPT_S) == 0
+    _, now_s = guess(counts := Guesses(), 10)
+    counts.note_right("ada", "there")
+    assert wait_s(counts, "ada", "there", now_s) == 0
+
+
+def test_the_number_of_counts_is_limited() -> None:
+    counts = Guesses()
+    for number in range(login_throttle.KEPT_MAX):
+        counts.begin(f"user-{number}", f"origin-{number}", 0.0)
+        counts.note_wrong(f"origin-{number}", 0.0)
+    assert len(counts) == login_throttle.KEPT_MAX
+
+
+def test_other_names_push_out_no_count_before_its_wait_is_over() -> None:
+    _, now_s = guess(counts := Guesses(), 16)
+    for number in range(2 * login_throttle.KEPT_MAX):
+        counts.begin(f"user-{number}", "there", now_s)
+    assert (wait_s(counts, "ada", "there", now_s), len(counts)) == (900, login_throttle.KEPT_MAX + 1)
+    counts.begin("bob", "there", now_s + 900)
+    assert len(counts) == login_throttle.KEPT_MAX
+
+
+def test_the_addresses_of_one_ipv6_network_count_as_one() -> None:
+    assert origin_of("2001:db8:1:2::1") == origin_of("2001:db8:1:2:ffff::9") != origin_of("2001:db8:1:3::1")
+    assert origin_of("::ffff:192.0.2.1") == origin_of("192.0.2.1") != origin_of("::ffff:192.0.2.2")
+    assert (origin_of("fe80::1%eth0"), origin_of("")) == ("fe80::/64", "")

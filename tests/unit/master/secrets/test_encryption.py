@@ -1,0 +1,35 @@
+"""Sealed values open with their key, for what they were sealed for, and show nothing else."""
+
+import base64
+
+import pytest
+
+from pistage.errors import Code, PistageError
+from pistage.master.secrets.encryption import seal, unseal
+
+KEY, OTHER = b"k" * 32, b"o" * 32
+
+
+def test_a_sealed_value_opens_again() -> None:
+    sealed = seal(KEY, b"open sesame", "default", "name", 3)
+    assert b"sesame" not in base64.b64decode(sealed)
+    assert unseal(KEY, sealed, "default", "name", 3) == b"open sesame"
+    assert seal(KEY, b"open sesame", "default", "name", 3) != sealed
+
+
+@pytest.mark.parametrize(
+    ("key", "about"),
+    [(OTHER, ("default", "name", 3)), (KEY, ("default", "name", 4)), (KEY, ("default", "other", 3)), (KEY, ())],
+)
+def test_nothing_else_opens_it(key: bytes, about: tuple[str | int, ...]) -> None:
+    sealed = seal(KEY, b"open sesame", "default", "name", 3)
+    with pytest.raises(PistageError) as refusal:
+        unseal(key, sealed, *about)
+    assert refusal.value.code is Code.STORAGE
+
+
+@pytest.mark.parametrize("damaged", ["", "no base64", base64.b64encode(b"short").decode()])
+def test_a_damaged_value_is_an_error_of_storage(damaged: str) -> None:
+    with pytest.raises(PistageError) as refusal:
+        unseal(KEY, damaged, "name")
+    assert refusal.value.code is Code.STORAGE

@@ -1,0 +1,512 @@
+"""The house keeps its rooms: who may import whom, what is pure, how long a function may be.
+
+One test a rule, which names every place that breaks it: a test for each file would take longer than to look.
+"""
+
+import ast
+import os
+import re
+from collections.abc import Iterator
+from functools import cache
+from graphlib import TopologicalSorter
+from pathlib import Path
+
+from tests.support.claims import assert_none
+from tests.support.manual import TABLES
+from tests.support.paths import ROOT, TESTS
+
+PACKAGE = ROOT / "pistage"
+FILES = sorted(PACKAGE.rglob("*.py"))
+TEST_FILES = sorted(TESTS.rglob("*.py"))
+
+#: The table of architecture.md. `predefined` holds shipped files; `__main__` is the door to the command line.
+MAY_IMPORT: dict[str, set[str]] = {
+    "errors": set(),
+    "value": set(),
+    "validation": set(),
+    "core": {"errors"},
+    "raft": {"errors"},
+    "predefined": {"errors"},
+    "wire": {"core", "raft", "errors"},
+    "files": {"core", "errors"},
+    "config": {"validation", "files", "core", "errors"},
+    "background": set(),
+    "git": {"wire", "core", "errors"},
+    "api_types": {"validation", "core", "errors"},
+    "client": {"api_types", "wire", "core", "errors", "background"},
+    "agent": {"validation", "client", "config", "files", "git", "wire", "core", "errors", "background"},
+    "master": {
+        "validation",
+        "api_types",
+        "client",
+        "config",
+        "git",
+        "wire",
+        "core",
+        "errors",
+        "background",
+        "raft",
+        "predefined",
+        "files",
+    },
+    "cli": {
+        "master",
+        "agent",
+        "api_types",
+        "client",
+        "config",
+        "files",
+        "git",
+        "wire",
+        "core",
+        "errors",
+        "background",
+        "predefined",
+    },
+    "__main__": {"cli"},
+    "__init__": {"former"},
+}
+MAY_IMPORT["former"] = set(MAY_IMPORT)  # for what stands in for removed names
+#: Inside `master` and `cli`: which folders and files of theirs the modules of one may import, besides their own.
+_MASTER_STATE = {"web", "state"}
+_MASTER_CONSENSUS = _MASTER_STATE | {"consensus"}
+_MASTER_SECRETS = _MASTER_CONSENSUS | {"secrets"}
+_MASTER_ALL = _MASTER_SECRETS | {"tls", "access", "logins", "planning", "logs", "files", "triggers", "agents", "api"}
+_MASTER_ALL |= {"audit", "traces", "repositories", "reuse"}
+_CLI_SHARED = {
+    "arguments",
+    "screen",
+    "process",
+    "local",
+    "cluster_actions",
+    "connection",
+    "pipeline_files",
+    "follow_options",
+    "foreground",
+    "cluster_status",
+    "permissive_defaults",
+    "references",
+    "run_follower",
+    "working_tree_runs",
+}
+INSIDE: dict[str, dict[str, set[str]]] = {
+    "master": {
+        "web": set(),
+        "state": {"web"},
+        "consensus": _MASTER_STATE,
+        "sso": {"web"},
+        "secrets": _MASTER_CONSENSUS,
+        "tls": {"state", "secrets"},
+        "access": _MASTER_CONSENSUS,
+        "logins": _MASTER_CONSENSUS | {"access"},
+        "planning": _MASTER_CONSENSUS,
+        "audit": _MASTER_CONSENSUS | {"access"},
+        "logs": _MASTER_CONSENSUS,
+        "files": _MASTER_CONSENSUS | {"logs"},
+        "triggers": _MASTER_CONSENSUS | {"planning"},
+        "traces": _MASTER_CONSENSUS,
+        "repositories": _MASTER_SECRETS | {"planning"},
+        "agents": _MASTER_CONSENSUS | {"audit", "files", "logs"},
+        "reuse": _MASTER_SECRETS | {"agents", "audit", "files", "repositories"},
+        "api": _MASTER_ALL | {"sso"},
+        "recovery": _MASTER_CONSENSUS | {"logs"},
+        "backup": {"state", "logs", "files"},
+        "service": _MASTER_ALL | {"sso"},
+    },
+    "cli": {
+        "arguments": set(),
+        "process": set(),
+        "screen": {"arguments"},
+        "local": {"process"},
+        **dict.fromkeys(_CLI_SHARED - {"arguments", "screen", "process", "local"}, _CLI_SHARED),
+        "completion": _CLI_SHARED,
+        "commands": _CLI_SHARED | {"completion"},
+        "root": {"arguments", "screen"},
+    },
+}
+#: In a pure room nothing brings in time, chance, the machine or another thread of control.
+IMPURE = {
+    "asyncio",
+    "concurrent",
+    "ctypes",
+    "multiprocessing",
+    "os",
+    "queue",
+    "random",
+    "secrets",
+    "select",
+    "selectors",
+    "signal",
+    "socket",
+    "subprocess",
+    "sys",
+    "threading",
+    "time",
+    "uuid",
+    "aiohttp",
+    "aiodocker",
+    "aiosqlite",
+    "msgpack",
+}
+IMPURE_CALLS = {"now", "utcnow", "today", "open", "urandom", "read_text", "write_text", "read_bytes", "write_bytes"}
+NOT_IN_UNIT_TESTS = {
+    *("concurrent", "http", "multiprocessing", "socket", "ssl", "subprocess", "threading"),
+    *("aiodocker", "aiohttp", "playwright"),
+}
+FUNCTION_LINES_MAX = 60
+#: Public in spite of their underscore: those of named tuples, and `os._exit`.
+DOCUMENTED = {"_asdict", "_exit", "_fields", "_make", "_replace"}
+
+
+def room_of(file: Path) -> str:
+    first = file.relative_to(PACKAGE).parts[0]
+    return first.removesuffix(".py")
+
+
+def name_of(file: Path) -> str:
+    return str(file.relative_to(ROOT))
+
+
+@cache
+def text_of(file: Path) -> str:
+    return file.read_text(encoding="utf-8")
+
+
+@cache
+def nodes_of(file: Path) -> list[ast.AST]:
+    """The module itself, and everything in it."""
+    return list(ast.walk(ast.parse(text_of(file))))
+
+
+@cache
+def imported(file: Path) -> list[tuple[str, int]]:
+    """Every module that the file names in an import, at the top or inside a function, as `a.b.c`, and its line."""
+    return list(_imported(file))
+
+
+def _imported(file: Path) -> Iterator[tuple[str, int]]:
+    package = file.relative_to(ROOT).parts[:-1]
+    for node in nodes_of(file):
+        match node:
+            case ast.Import(names=names):
+                for alias in names:
+                    yield alias.name, node.lineno
+            case ast.ImportFrom(module=module, names=names, level=level):
+                base = package[: len(package) - level + 1] if level else []
+                for alias in names:
+                    yield ".".join([*base, *([module] if module else []), alias.name]), node.lineno
+
+
+def rooms_imported(file: Path) -> Iterator[tuple[str, int]]:
+    for name, line in imported(file):
+        root, _, rest = name.partition(".")
+        if root == "pistage" and rest and not rest.startswith("__version__"):
+            yield rest.partition(".")[0], line
+
+
+def test_every_room_is_in_the_table() -> None:
+    assert {room_of(file) for file in FILES} <= set(MAY_IMPORT)
+
+
+def test_a_room_imports_only_what_the_table_allows() -> None:
+    assert_none(
+        f"{name_of(file)}:{line} imports {other}"
+        for file in FILES
+        for other, line in rooms_imported(file)
+        if other not in MAY_IMPORT[room_of(file)] | {room_of(file), "value"}
+    )
+
+
+def test_a_folder_of_a_room_imports_only_what_stands_below_it() -> None:
+    stray = []
+    for file in FILES:
+        room = room_of(file)
+        if room not in INSIDE:
+            continue
+        part = file.relative_to(PACKAGE / room).parts[0].removesuffix(".py")
+        if part == "__init__":
+            continue
+        allowed = INSIDE[room][part] | {part}
+        others = ((name.split(".")[2], line) for name, line in imported(file) if name.startswith(f"pistage.{room}."))
+        stray += [f"{name_of(file)}:{line} imports {other}" for other, line in others if other not in allowed]
+    assert_none(stray)
+
+
+def test_the_room_table_is_the_one_that_is_kept() -> None:
+    documented = {room: allowed for room, _, allowed in TABLES["package"]}
+    for room, allowed in MAY_IMPORT.items():
+        if room.startswith("__"):  # the package itself and its door
+            continue
+        said = documented[room]
+        if said == "all":
+            assert allowed >= set(MAY_IMPORT) - {room}
+        elif said == "all but raft and former":
+            assert allowed >= set(MAY_IMPORT) - {"raft", "former", "value", "validation", "cli", "__main__", "__init__"}
+        else:
+            assert set(said.split(", ")) - {"nothing"} == allowed, room
+
+
+def test_the_folders_of_the_master_stand_in_the_order_of_their_imports() -> None:
+    folders = [folder.removeprefix("pistage/master/") for folder, _ in TABLES["folder"]]
+    assert set(folders) == {path.parent.name for path in (ROOT / "pistage/master").glob("*/__init__.py")}
+    for place, folder in enumerate(folders):
+        assert INSIDE["master"][folder] <= set(folders[: place + 1]), folder
+
+
+def test_nothing_imports_a_test_module_or_a_conftest() -> None:
+    """What tests share stands in a support module."""
+    assert_none(
+        f"{name_of(file)}:{line} imports {name}"
+        for file in TEST_FILES
+        if re.search(r"(?<!def )\btest_|conftest", text_of(file))  # to parse all would take seconds
+        for name, line in imported(file)
+        if re.match(r"tests\b.*\.(test_|conftest)", name)
+    )
+
+
+def test_a_folder_of_definitions_imports_only_those_before_it() -> None:
+    root, prefix = PACKAGE / "core/definition", "pistage.core.definition."
+    folders = [Path(folder).name for folder, _ in TABLES["definition folder"]]
+    assert {file.relative_to(root).parts[0] for file in root.rglob("*.py")} == {"__init__.py", *folders}
+    assert_none(
+        f"{name_of(file)}:{line} imports {name}"
+        for at, folder in enumerate(folders, 1)
+        for file in (root / folder).rglob("*.py")
+        for name, line in imported(file)
+        if name.startswith(prefix) and name.split(".")[3] not in folders[:at]
+    )
+
+
+def test_no_modules_or_folders_import_each_other_in_a_circle() -> None:
+    """Imports inside functions and under TYPE_CHECKING count. CycleError names those of a circle."""
+    files = {name_of(file).removesuffix(".py").removesuffix("/__init__").replace("/", "."): file for file in FILES}
+    modules, neighbours = TopologicalSorter[str](), TopologicalSorter[Path]()
+    for module, file in files.items():
+        for other in {name if name in files else name.rpartition(".")[0] for name, _ in imported(file)} & set(files):
+            modules.add(module, other)
+            if other != "pistage":  # it has the version, and installs `former`
+                neighbours.add(*entries_of_common_folder(file, files[other]))
+    modules.prepare()
+    neighbours.prepare()
+
+
+def entries_of_common_folder(one: Path, other: Path) -> tuple[Path, Path]:
+    depth = len(Path(os.path.commonpath([one, other])).parts) + 1
+    return Path(*one.parts[:depth]), Path(*other.parts[:depth])
+
+
+def test_a_public_class_has_a_name_of_its_own() -> None:
+    """But for what `client` and `api_types` show to programs: it is called as the thing that it shows."""
+    where: dict[str, list[str]] = {}
+    for file in FILES:
+        for node in nodes_of(file):
+            if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
+                where.setdefault(node.name, []).append(name_of(file))
+    shown = re.compile("/(client|api_types)/")
+    shared = {name: files for name, files in where.items() if len(files) > 1}
+    assert {name: files for name, files in shared.items() if len([f for f in files if not shown.search(f)]) > 1} == {}
+
+
+def test_no_module_reaches_into_the_private_names_of_another() -> None:
+    assert_none(
+        f"{name_of(file)}:{line} imports {name}"
+        for file in FILES
+        for name, line in imported(file)
+        if name.startswith("pistage.") and re.search(r"\._[a-z]", name)
+    )
+
+
+def test_a_pure_room_has_no_clock_chance_socket_or_thread() -> None:
+    assert_none(one for file in FILES if room_of(file) in {"core", "raft"} for one in impurities_of(file))
+
+
+def impurities_of(file: Path) -> Iterator[str]:
+    typing_only = {
+        inner
+        for node in nodes_of(file)
+        if isinstance(node, ast.If) and isinstance(node.test, ast.Name) and node.test.id == "TYPE_CHECKING"
+        for inner in range(node.lineno, (node.end_lineno or node.lineno) + 1)
+    }
+    for name, line in imported(file):
+        if name.partition(".")[0] in IMPURE and line not in typing_only:
+            yield f"{name_of(file)}:{line} imports {name}"
+    for node in nodes_of(file):
+        if isinstance(node, ast.AsyncFunctionDef | ast.Await | ast.AsyncFor | ast.AsyncWith):
+            yield f"{name_of(file)}:{node.lineno} is asynchronous"
+        if isinstance(node, ast.Call):
+            name = node.func.attr if isinstance(node.func, ast.Attribute) else getattr(node.func, "id", "")
+            if name in IMPURE_CALLS and not _reads_own_resource(file, node):
+                yield f"{name_of(file)}:{node.lineno} calls {name}()"
+
+
+def _reads_own_resource(file: Path, call: ast.Call) -> bool:
+    """`importlib.resources` text that ships beside the module (schema.sql) is a constant, not input."""
+    return "machine" in name_of(file) and "files(" in ast.unparse(call)
+
+
+def test_sqlite_and_msgpack_stay_behind_their_one_door() -> None:
+    importing = {file: {name.partition(".")[0] for name, _ in imported(file)} for file in FILES}
+    pure = [name_of(file) for file in FILES if "sqlite3" in importing[file] and room_of(file) in {"core", "raft"}]
+    packing = {name_of(file) for file in FILES if "msgpack" in importing[file]}
+    assert_none(
+        [f"{name} imports sqlite3" for name in pure if not name.startswith("pistage/core/machine")]
+        + [f"{name} imports msgpack" for name in packing - {"pistage/wire/packing.py"}]
+    )
+
+
+def test_sql_stands_with_its_database() -> None:
+    """`core/machine` writes state.db, `master/state` reads it, and `raft_log.py` has a database of its own."""
+    owners = ("pistage/core/machine/", "pistage/master/state/", "pistage/former/")
+    statement = re.compile(r"(?<!\w|/)(SELECT|INSERT|UPDATE|DELETE FROM|WHERE|JOIN|ORDER BY|PRAGMA|BEGIN IMMEDIATE)\s")
+    assert_none(
+        f"{name_of(file)}:{node.lineno}"
+        for file in FILES
+        if not name_of(file).startswith(owners) and file.name != "raft_log.py"
+        for node in nodes_of(file)
+        if isinstance(node, ast.Constant) and isinstance(node.value, str) and statement.search(node.value)
+    )
+
+
+def test_paths_in_the_directory_of_a_master_come_from_its_layout() -> None:
+    """The repair commands refuse a directory that holds anything else."""
+    users = ("pistage/master/", "pistage/cli/")
+    assert_none(
+        f"{name_of(file)}:{node.lineno} needs a MasterPath"
+        for file in FILES
+        if name_of(file).startswith(users) and name_of(file) != "pistage/master/state/layout.py"
+        for node in nodes_of(file)
+        if isinstance(node, ast.BinOp | ast.Attribute)
+        and re.match(r"[\w.]*(data|master)_dir( / |\.(joinpath|glob)$)", ast.unparse(node))
+    )
+
+
+def test_a_view_returns_a_declared_type() -> None:
+    """Then mypy checks the answer against the type that the OpenAPI document and the client promise."""
+    assert_none(
+        f"{name_of(file)}:{node.lineno} {node.name}"
+        for file in FILES
+        if file.is_relative_to(PACKAGE / "master/api/views")
+        for node in nodes_of(file)
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        and re.search(r"\[str, (Any|object)]", ast.unparse(node.returns or ast.Pass()))
+    )
+
+
+def test_a_file_says_what_it_owns() -> None:
+    assert_none(name_of(file) for file in FILES if not ast.get_docstring(nodes_of(file)[0]))
+
+
+def test_a_function_fits_a_screen() -> None:
+    assert_none(
+        f"{name_of(file)}:{node.lineno} {node.name} is {length} lines"
+        for file in FILES
+        for node in nodes_of(file)
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        and (length := (node.end_lineno or node.lineno) - node.lineno + 1) > FUNCTION_LINES_MAX
+    )
+
+
+def test_no_expression_repeats_a_group_possessively() -> None:
+    """`(?:ab|c)*+` ends too early in Python before 3.11.5, Debian's among them; `(?>(?:ab|c)*)` says the same."""
+    assert_none(
+        f"{name_of(file)}:{number}"
+        for file in FILES
+        for number, line in enumerate(text_of(file).splitlines(), 1)
+        if re.search(r"\)[*+?}]\+", line)
+    )
+
+
+def test_no_attribute_of_another_library_is_assigned() -> None:
+    stray = []
+    for file in FILES:
+        foreign = set(foreign_names(file))
+        for node in nodes_of(file):
+            match node:
+                case (
+                    ast.Attribute(value=owner, ctx=ast.Store() | ast.Del())
+                    | ast.Call(func=ast.Name(id="setattr" | "delattr"), args=[owner, *_])
+                ) if ast.unparse(owner).partition(".")[0] in foreign:
+                    stray.append(f"{name_of(file)}:{node.lineno} changes {ast.unparse(owner)}")
+    assert_none(stray)
+
+
+def foreign_names(file: Path) -> Iterator[str]:
+    """The names that the file gives to what it imports from Python and from libraries."""
+    for node in nodes_of(file):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            for alias in node.names:
+                if not (getattr(node, "module", None) or alias.name).startswith("pistage"):
+                    yield alias.asname or alias.name.partition(".")[0]
+
+
+def test_private_names_of_libraries_stand_in_one_adapter() -> None:
+    """A private name is a library's if no class of ours in the same room defines it."""
+    defined: dict[str, set[str]] = {}
+    for file in FILES:
+        defined.setdefault(room_of(file), set(DOCUMENTED)).update(members_of(file))
+    assert_none(
+        f"{name_of(file)}:{line} uses {name}"
+        for file in FILES
+        if file.name != "aiodocker_adapter.py"
+        for name, line in attributes_of(file)
+        if re.match(r"_[a-zA-Z]", name) and name not in defined[room_of(file)]
+    )
+
+
+def members_of(file: Path) -> Iterator[str]:
+    """The names that its classes define."""
+    for node in nodes_of(file):
+        match node:
+            case ast.Attribute(value=ast.Name(id="self" | "cls"), attr=name, ctx=ast.Store()):
+                yield name
+            case ast.ClassDef(body=body):
+                for member in body:
+                    match member:
+                        case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
+                            yield name
+                        case ast.AnnAssign(target=ast.Name(id=name)) | ast.Assign(targets=[ast.Name(id=name)]):
+                            yield name
+
+
+def attributes_of(file: Path) -> Iterator[tuple[str, int]]:
+    """Every name that it takes from a module or an object, and its line."""
+    yield from ((part, line) for name, line in imported(file) for part in name.split("."))
+    for node in nodes_of(file):
+        match node:
+            case (
+                ast.Attribute(attr=name)
+                | ast.Call(func=ast.Name(id="getattr" | "hasattr" | "setattr"), args=[_, ast.Constant(str(name)), *_])
+            ):
+                yield name, node.lineno
+
+
+def test_a_unit_test_has_no_server_thread_process_file_or_sleep() -> None:
+    """Nor has what it imports from tests/support."""
+    reached = [file for file in TEST_FILES if file.is_relative_to(TESTS / "unit") and file.name.startswith("test_")]
+    for file in reached:
+        modules = {module for name, _ in imported(file) for module in (name, name.rpartition(".")[0])}
+        files = {ROOT / f"{module.replace('.', '/')}.py" for module in modules if module.startswith("tests.")}
+        reached += [one for one in files if one.is_file() and one not in reached]
+    assert_none(one for file in reached for one in needs_of(file))
+
+
+def needs_of(file: Path) -> Iterator[str]:
+    for name, line in imported(file):
+        if name.partition(".")[0] in NOT_IN_UNIT_TESTS:
+            yield f"{name_of(file)}:{line} imports {name}"
+    for node in nodes_of(file):
+        match node:
+            case (
+                ast.arg(arg="tmp_path" | "tmp_path_factory")
+                | ast.Attribute(value=ast.Name("time" | "asyncio"), attr="sleep" | "create_subprocess_exec")
+            ):
+                yield f"{name_of(file)}:{node.lineno} uses {ast.unparse(node)}"
+
+
+def test_only_system_tests_need_an_engine_a_browser_or_kubernetes() -> None:
+    assert_none(
+        name_of(file)
+        for file in TEST_FILES
+        if file.relative_to(TESTS).parts[0] in {"unit", "integration"}
+        and re.search(r"mark\.(engine|browser|kubernetes)", text_of(file))
+    )

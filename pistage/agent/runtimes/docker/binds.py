@@ -1,9 +1,9 @@
-"""Bind mounts: which host directories a task may mount, and how a path is fixed between check and mount.
+"""Bind mounts: which host directories a task may mount, and protection against symlink races (TOCTOU).
 
-A task that can write next to a directory could replace it with a link after the check. So the path is opened component
-by component without following links. What was opened is then mounted at a path of the agent's own, which is passed to
-the engine. If the agent cannot mount because it is not root, only the allowed directories themselves can be bound,
-since no task can change their names.
+A task that can write to a directory's parent could replace the directory with a symlink after the check. The path is
+therefore opened component by component without following symlinks. The opened directory is then "pinned": mounted at a
+path that the agent owns, which is passed to the engine. An agent that is not root cannot mount, so it can only bind the
+allowed directories themselves, which no task can rename.
 """
 
 from __future__ import annotations
@@ -23,7 +23,11 @@ from pistage.value import Frozen
 
 
 class _BindRequest(Frozen):
-    """A requested bind: `source` as written, `path` normalised, and `root`, the allowed directory above it."""
+    """A requested bind mount.
+
+    `source` is the path as written, `path` is its normalized form, and `root` is the allowed directory that contains
+    it.
+    """
 
     attempt_id: str
     source: str
@@ -33,7 +37,7 @@ class _BindRequest(Frozen):
 
 
 class BindPolicy:
-    """Checks bind mounts against the configured directories, and keeps the mounts that fix their paths."""
+    """Checks bind mounts against the allowed directories, and manages the intermediate mounts that pin their paths."""
 
     def __init__(
         self,
@@ -43,13 +47,16 @@ class BindPolicy:
         opened: Callable[[], Sequence[str]] = tuple,
     ) -> None:
         self._allowed = [posixpath.normpath(path) for path in allowed]
-        self._opened = opened  # more such directories, which change
+        self._opened = opened  # returns additional allowed directories, which can change
         self._pins = pins
         self._engine_socket = engine_socket
-        self.engine_closes_below = False  # whether the engine makes read-only binds read-only recursively
+        self.engine_closes_below = False  # whether the engine applies read-only to submounts too
 
     def pin(self, attempt_id: str, source: str, *, is_read_only: bool = False) -> str:
-        """A path that the engine can mount for `source`; ExecutionError `refused` if the policy forbids it."""
+        """Return a path that the engine can safely mount for `source`.
+
+        Raise `ExecutionError` (`refused`) if the policy forbids the mount.
+        """
         root, path = allowed_bind(source, [*self._allowed, *self._opened()])
         if self._engine_socket is None:
             raise refused("the engine is on another machine, whose directories this agent cannot check")
@@ -64,7 +71,7 @@ class BindPolicy:
             raise refused(f"{source} cannot be mounted: {cause}") from None
 
     def _home(self) -> tuple[int, int] | None:
-        """The identity (device, inode) of the directory with the mounts, whatever its name."""
+        """Return the device and inode of the directory that holds the pinned mounts, to identify it across namespaces."""
         try:
             known = self._pins.parent.stat()
         except OSError:
@@ -72,7 +79,10 @@ class BindPolicy:
         return known.st_dev, known.st_ino
 
     def _pinned(self, wish: _BindRequest, home: tuple[int, int] | None) -> str:
-        """As `pin`, in the engine's mount namespace; `home` identifies the agent's directory of mounts."""
+        """Open, check and pin the requested path. Must run in the engine's mount namespace.
+
+        `home` is the result of `_home` in the agent's namespace.
+        """
         descriptor = open_bind(wish.root, wish.path, wish.source)
         try:
             refuse_engine_socket(descriptor, wish.source, self._engine_socket or "")
@@ -105,7 +115,7 @@ class BindPolicy:
         return str(target)
 
     def unpin(self, attempt_id: str) -> None:
-        """Remove the attempt's mounts: its containers have theirs, or are gone."""
+        """Remove the attempt's pinned mounts. Call this once its containers have their own mounts or are gone."""
         if (self._pins / attempt_id).is_dir():
             with contextlib.suppress(OSError):  # the engine is gone; the next sweep removes them
                 mounts.as_seen_from(self._engine_socket, lambda: self._let_go(self._pins / attempt_id))
@@ -113,7 +123,7 @@ class BindPolicy:
     def _let_go(self, directory: Path) -> None:
         for target in directory.iterdir():
             mounts.release(target)
-            # Only empty targets are removed: if still mounted, nothing beneath may be touched.
+            # Remove only empty targets: if one is still mounted, its contents must not be touched.
             with contextlib.suppress(OSError):
                 target.rmdir() if target.is_dir() else _remove_empty(target)
         with contextlib.suppress(OSError):

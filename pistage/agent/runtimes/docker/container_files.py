@@ -1,6 +1,6 @@
-"""Files in containers: the file tree of the docker runtime, which needs neither a shell nor tar in the image.
+"""Reads and writes files in Docker containers, without needing a shell or tar in the image.
 
-The supervisor in the container lists files and reads them (files.c). They are written by the engine's archive call.
+The supervisor in the container lists and reads files (files.c). Files are written through the engine's archive API.
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ class _User(Frozen, kw_only=False):
 
 
 class ContainerTree(ListedTree):
-    """See `FileTree`: what is below `top`, an absolute path in the container that `opened` gives, running."""
+    """A `FileTree` for the files below the absolute path `top` in a container.
+
+    `opened` must return the id of the container and ensure that it is running.
+    """
 
     def __init__(self, engine: Engine, opened: Callable[[], Awaitable[str]], *, top: str, user: str) -> None:
         super().__init__(top)
@@ -80,14 +83,17 @@ class ContainerTree(ListedTree):
             await self._engine.unpack_stream(container, tar)
 
     async def _missing_above(self, entries: Sequence[BundleEntry]) -> Sequence[str]:
-        """The directories above entries that are neither there nor among them: an engine would make them as root's."""
+        """Return the parent directories of `entries` that neither exist nor are entries themselves.
+
+        They must be created explicitly, because the engine would make root their owner.
+        """
         known = {entry.path for entry in entries if entry.kind is FileKind.DIRECTORY}
         above = sorted({path for entry in entries for path in _above(entry.path)} - known, key=in_order)
         there = {path async for path, _ in self._listed_alone(above)}
         return [path for path in above if path not in there]
 
     async def _who(self) -> _User:
-        """The numbers and home of the user, as the engine knows them for this image."""
+        """Return the user's uid, gid and home directory, as the engine resolves them for this image."""
         if self._known is None:
             async with self._helper(await self._opened(), "who", user=self._user) as stream:
                 text = b""
@@ -99,7 +105,10 @@ class ContainerTree(ListedTree):
 
     @asynccontextmanager
     async def _helper(self, container: str, *words: str, user: str = "0") -> AsyncIterator[Stream]:
-        """A command of the supervisor, which ends with the block at the latest."""
+        """Run a supervisor command in the container and yield its stream.
+
+        The command ends when the block exits, at the latest.
+        """
         body = {"Cmd": [supervisor.PATH, *words], "User": user, "AttachStdin": True, "AttachStdout": True}
         exec_id = await self._engine.create_exec(container, body | {"AttachStderr": True})
         stream = await self._engine.start_exec(exec_id)

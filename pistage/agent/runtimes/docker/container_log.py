@@ -1,8 +1,10 @@
-"""A container's output from its engine's log: exact while the engine runs, with a gap where it was away.
+"""Reads a container's output from the engine's log, and records a gap for each engine outage ("absence" in
+identifiers).
 
-When an engine stops, it loses what it had read from the container but not written: an incomplete line, and a moment of
-output. Its log is a prefix of the true output, and so is what an attached client received; the longer one is all that
-is known. Output that the next engine writes follows after a gap. The time stamps of the messages tell the two apart.
+When an engine stops, it loses what it had read from the container but not yet written: an incomplete line and the most
+recent output. Both its log and the data that an attached client received are prefixes of the real output, so the longer
+of the two is used. Output logged after the engine restarts follows a gap. Message timestamps distinguish output before
+the outage from output after it.
 """
 
 from __future__ import annotations
@@ -18,12 +20,12 @@ from pistage.agent.runtimes.docker.engine.loglines import LineMender, time_of
 from pistage.core import limits
 from pistage.value import Frozen, Mutable, field
 
-#: An engine that stops loses no more than this: what its pipe and buffers hold.
+#: The most output that an engine can lose when it stops: the capacity of its pipe and buffers.
 _TAIL_BYTES = 64 * limits.KIB
 
 
 class Heard:
-    """What an attached client received of a stream: its length, and its last bytes."""
+    """The total length and the last bytes of the output that an attached client received on one stream."""
 
     def __init__(self, length: int = 0, tail: bytes = b"") -> None:
         self.length = length
@@ -40,30 +42,31 @@ class Heard:
 
     @property
     def tail(self) -> bytes:
-        """The last bytes received."""
+        """Return the last bytes received."""
         return b"".join(self._pieces)[-_TAIL_BYTES:]
 
 
 class _Absence(Frozen, kw_only=False):
-    """When the engine went away (nanoseconds UTC of our clock), and what had been received by then."""
+    """An engine outage: when it started (UTC nanoseconds on the agent's clock), and the output received until then."""
 
     at_ns: int
     heard: Mapping[int, Heard]
 
 
 class _Walk(Mutable, kw_only=False):
-    """The position in the log of one stream."""
+    """The read position of one stream (stdout or stderr) in the container's log."""
 
     stream: int
     mender: LineMender
     offset: int = 0  # offset of the next output, from the command's start
-    crossed: int = 0  # absences
+    crossed: int = 0  # number of outages passed so far
 
 
 class ContainerLog(Mutable, kw_only=False):
-    """The log of one container. Absences of its engine are noted, so that a later agent process reads it alike.
+    """The engine's log of one container.
 
-    `outlives_engine` says that another process, which keeps running, writes the log: then nothing is lost.
+    Engine outages are recorded in the journal, so that a restarted agent computes the same offsets. `outlives_engine`
+    means that the log is written by a separate process that survives an outage, so nothing is lost.
     """
 
     engine: Engine
@@ -73,8 +76,8 @@ class ContainerLog(Mutable, kw_only=False):
     loses_newlines: bool
     outlives_engine: bool
     _absences: list[_Absence] = field(default_factory=list)
-    _told: int = 0  # absences reported to the sink
-    # Per stream, the offset up to which the sink has output from the log.
+    _told: int = 0  # number of outages reported to the sink
+    # For each stream, the offset up to which the sink's output came from the log.
     _brought: dict[int, int] = field(default_factory=dict)
     _walks: dict[int, _Walk] = field(default_factory=dict)
     _last: tuple[int, bytes] | None = None  # last stream and message read
@@ -90,27 +93,27 @@ class ContainerLog(Mutable, kw_only=False):
 
     @property
     def has_absences(self) -> bool:
-        """Whether the engine was away since the command began."""
+        """Return whether the engine had an outage since the command started."""
         return bool(self._absences)
 
     def note_absence(self, at_ns: int, heard: Mapping[int, Heard]) -> None:
-        """Record that the engine went away; `heard` is what a client attached to the first engine had received."""
+        """Record an engine outage. `heard` is the output that the attached client had received before it."""
         if self.outlives_engine:
             return
         self._absences.append(_Absence(at_ns, {number: heard.get(number, Heard()) for number in (STDOUT, STDERR)}))
         notes = [
             [absence.at_ns, *([one.length, one.tail] for one in absence.heard.values())] for absence in self._absences
         ]
-        with contextlib.suppress(JournalError):  # only a later agent process would miss it
+        with contextlib.suppress(JournalError):  # the record is only needed after an agent restart
             self.notebook.write(self._note, notes)
 
     async def tell(self, sink: Sink) -> None:
-        """Follow the log from its beginning; output that the sink has is skipped.
+        """Follow the log from the start and write it to `sink`, skipping output that the sink already has.
 
-        The end of the log does not mean that the container has ended. Once it has, call `complete`.
+        Reaching the end of the log does not mean that the container has exited. Call `complete` once it has.
         """
         if self._told < len(self._absences):
-            # Gaps come first: even a stream without further output has one.
+            # Report gaps before following the log, because a stream has a gap even if no more output arrives.
             await self._read(sink, is_following=False)
             self._told = len(self._absences)
         await self._read(sink, is_following=True)
@@ -121,7 +124,7 @@ class ContainerLog(Mutable, kw_only=False):
         if last[-1:] != [self._last]:
             await self._read(sink, is_following=False)
         for walk in self._walks.values():
-            # The attached stream was exact: only an end that came from the log may lack its newline.
+            # The attached stream is exact, so only output that came from the log can be missing its final newline.
             is_from_log = self._brought.get(walk.stream) == walk.offset
             if is_from_log and (newline := walk.mender.finish()):
                 await sink.write(walk.stream, walk.offset, newline)
@@ -144,10 +147,11 @@ class ContainerLog(Mutable, kw_only=False):
                 await self._cross(walk, sink)
 
     async def _cross(self, walk: _Walk, sink: Sink) -> None:
-        """Continue from what one engine wrote to what the next one did."""
+        """Advance past an outage: write the output that the log lost, record a gap, and start a new line buffer."""
         heard = self._absences[walk.crossed].heard[walk.stream]
         if (lacking := heard.length - walk.offset) > 0:
-            # A later agent process takes it from the notes. If more is missing than was noted, the sink detects that.
+            # A restarted agent gets these bytes from the journal. The sink detects it if more is missing than was
+            # recorded.
             if lacking <= len(tail := heard.tail):
                 await sink.write(walk.stream, walk.offset, tail[-lacking:])
             walk.offset += lacking

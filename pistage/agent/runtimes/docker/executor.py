@@ -1,4 +1,4 @@
-"""Executes an attempt in an engine, and owns its containers, networks and volumes."""
+"""Runs an attempt on a Docker or Podman engine, and manages the attempt's containers, networks and volumes."""
 
 from __future__ import annotations
 
@@ -56,11 +56,14 @@ from pistage.value import replace
 from pistage.wire import Assign
 
 _NOT_FOUND = 404
-_FORWARDS = "forwards:"  # note, before the id of a context that has the ports of services
+_FORWARDS = "forwards:"  # prefix of the journal key that marks a context whose service ports are forwarded
 
 
 class DockerExecutor:
-    """The containers of an attempt, named by attempt and context, so that none is created twice."""
+    """The `Executor` of the docker runtime, which manages the containers of one attempt.
+
+    Container names are derived from the attempt and the context, so that no container is created twice.
+    """
 
     def __init__(
         self,
@@ -91,7 +94,8 @@ class DockerExecutor:
         self._made: set[str] = set()
         self._removals: dict[str, asyncio.Task[bool]] = {}
         self._shared: dict[str, SharedContainer] = {}
-        self._supervised: set[str] = set()  # containers of one command that have got the supervisor for a shell
+        # single-command containers into which the supervisor was copied for a debug shell.
+        self._supervised: set[str] = set()
         self._supervisor_lock = asyncio.Lock()
         self._ports_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._workspace_container = ""
@@ -100,7 +104,7 @@ class DockerExecutor:
         self._services = Services(self._engine, self._images, assign, self._create_service, network=self._prefix)
 
     async def wait_for_place(self, tell: TellWaiting) -> bool:
-        """See `Executor`: the masters have reserved it."""
+        """Return at once, because the masters have already reserved capacity for the attempt."""
         return False
 
     async def resolve_tags(self) -> None:
@@ -108,8 +112,8 @@ class DockerExecutor:
 
     async def prepare(self) -> None:
         if self._engine.is_away:
-            # Wait, because an agent that failed at once would look idle while its engine is away, and attract every
-            # task.
+            # Wait for the engine. An agent that failed tasks at once would appear idle during the outage and attract
+            # every task.
             await wait_for_engine(self._engine, EngineGoneError("it was away when the task arrived"))
         with translated_errors():
             await self._make_networks_and_volumes()
@@ -182,7 +186,11 @@ class DockerExecutor:
 
     @property
     def _has_volume(self) -> bool:
-        """It has the shared workspace. Between two containers, only its label keeps other agents from the images."""
+        """Return whether the attempt needs a volume.
+
+        The volume holds the shared workspace. Its label also stops other agents from removing the task's images while
+        no container exists, between two contexts.
+        """
         return self._assign.task.shares_workspace or len(self._assign.task.contexts) > 1
 
     async def start(self, context: Context, command: StepCommand) -> Running:
@@ -198,7 +206,7 @@ class DockerExecutor:
     async def shell(self, context: Context, command: StepCommand) -> ShellPlace:
         command = output_files.with_directories(self._assign.task, command)
         with translated_errors():
-            if command.program is not None:  # for its variables
+            if command.program is not None:  # the shell needs the program's environment variables
                 command = await self._programs.prepared(context, command, command.program)
             if self._has_keeper(context) or await self._needs_keeper(context, command):
                 return await self._shared_container(context).shell(command)
@@ -211,7 +219,10 @@ class DockerExecutor:
         return ShellPlace(pipes=pipes, env=command.env, workdir=command.workdir)
 
     def _has_keeper(self, context: Context) -> bool:
-        """Whether a process of ours is beside the steps anyhow: for several commands, ports, caches or secrets."""
+        """Return whether the context always needs the supervisor as its container's main process.
+
+        That is the case if it runs several commands or uses service ports, caches or secrets.
+        """
         steps = self._assign.task.steps_in(context)
         return (
             self._assign.task.is_shared(context) or self._has_ports or any(step.cache or step.secrets for step in steps)
@@ -222,14 +233,14 @@ class DockerExecutor:
             await self._shared_container(context).forget_secrets(command)
 
     async def _needs_keeper(self, context: Context, command: StepCommand) -> bool:
-        """Whether to run the command as an exec beside a process of ours, though nothing else runs in its container.
+        """Return whether a container's only command must nevertheless run as an exec under the supervisor.
 
-        That is necessary if the engine has no init to put above it, or if it does not run as root, since the engine
-        creates directories and volumes for root only.
+        That is necessary if the engine has no init process to add, or if the command does not run as root, because the
+        engine creates directories and volumes owned by root.
         """
         if self._notebook.is_inherited:
             known = await self._engine.inspect(f"{self._prefix}-{context.id}")
-            if known is not None:  # whatever an earlier agent process decided
+            if known is not None:  # follow the decision made before the agent restarted
                 return is_keeper(known)
         image = await self._images.ensure(context.image, context.auth)
         is_roots = is_root(command.user or (image.get("Config") or {}).get("User"))
@@ -246,7 +257,7 @@ class DockerExecutor:
                 create=lambda spec: self._create_step(context, spec),
                 name=f"{self._prefix}-{context.id}",
                 workdirs=tuple(dict.fromkeys(step.workdir for step in steps)),
-                # The engine may have created the workspace, for a volume below it.
+                # The engine may have created the workspace directory as root, to mount a volume below it.
                 own=(*own_volumes(self._assign, context), WORKSPACE),
                 users=tuple(step.user or "" for step in steps),
                 marked=partial(marked_if_private, self._assign.task, context, self.known_user),
@@ -255,7 +266,9 @@ class DockerExecutor:
         return self._shared[context.id]
 
     async def workspace(self) -> FileTree:
-        """See `Executor`: by a container of its own, for those of the steps are there only while they run."""
+        """Return the workspace, accessed through a dedicated container, because step containers exist only while they
+        run.
+        """
         step = self._assign.task.first_step()
         context = self._assign.task.context_of(step)
         user = step.user or await self._image_user(context)
@@ -264,7 +277,8 @@ class DockerExecutor:
     async def known_user(self, step: Step) -> str | None:
         if step.user or not (name := self._assign.task.context_of(step).image):
             return step.user
-        with translated_errors(), suppress(EngineError, ExecutionError):  # the step tells what is wrong with its image
+        # Image errors are reported when the step starts.
+        with translated_errors(), suppress(EngineError, ExecutionError):
             if await self._engine.image(name) is not None:
                 return await self._image_user(self._assign.task.context_of(step))
         return None
@@ -280,7 +294,7 @@ class DockerExecutor:
         return (image.get("Config") or {}).get("User") or "0"
 
     async def _workspace_keeper(self, context: Context) -> str:
-        """The container that has the workspace and no step."""
+        """Return the name of a helper container that mounts the workspace and runs no step. Start it if necessary."""
         name = f"{self._prefix}-files"
         async with self._workspace_lock:
             if not self._workspace_container:
@@ -353,14 +367,14 @@ class DockerExecutor:
         )
 
     async def _found(self, name: str, command: StepCommand) -> Running:
-        """The container that an earlier agent process created."""
+        """Reattach to a container that was created before the agent restarted."""
         known = await self._engine.inspect(name)
         if known is None:
             raise ExecutionError(FailureClass.LOST, "its container was removed by something other than Pistage")
         return MainProcess(self._engine, self._log_of(known["Id"], command), None)
 
     async def _create_step(self, context: Context, spec: policy.ContainerSpec) -> str | None:
-        """Create a context's container; returns its id, or None if an earlier agent process created it."""
+        """Create a context's container and return its id, or None if it was already started before an agent restart."""
         mounts, vetted = self._mounts(context)
         mounts += await self._programs.mounts(context)
         devices = await self._gpus.of(context)
@@ -407,7 +421,8 @@ class DockerExecutor:
         """Create a container that the caller removes, from the image that the attempt has pinned."""
         image = await self._images.ensure(spec.image, auth)
         pin = self._images.reference_of(spec.image)
-        if not digest_in(pin):  # `docker ps` shows a name, which is more useful than an id, but the name may have moved
+        # Prefer the tag, which is more useful than an id in `docker ps`, but check that it has not moved.
+        if not digest_in(pin):
             container = await self._create_from(spec.image, name, spec, auth, vetted)
             created = container and await self._engine.inspect(container)
             if not created or created.get("Image") in {None, image["Id"]}:
@@ -443,7 +458,7 @@ class DockerExecutor:
                     case 409 if await self._was_started(name):
                         return None
                     case 409:
-                        # It may be incomplete; as it never ran, it is created again.
+                        # The existing container may be incomplete. It never ran, so it is safe to recreate.
                         await self._engine.remove(name)
                     case _:
                         raise
@@ -474,7 +489,7 @@ class DockerExecutor:
         return joined
 
     def _mounts(self, context: Context | Service) -> tuple[list[policy.VolumeMount], tuple[str, ...]]:
-        """The context's mounts by their names in the engine, and the vetted binds among them."""
+        """Return the context's mounts under their names in the engine, and the bind sources that passed the policy."""
         names = volume_names(self._assign)
         mounts, vetted = [], []
         for mount in context.mounts:
@@ -518,7 +533,7 @@ class DockerExecutor:
         return await asyncio.to_thread(output_files.files_of_tar, archive, variable)
 
     async def complaints(self) -> Sequence[str]:
-        """See `Executor`: failures of services."""
+        """Return messages that describe failed services."""
         with suppress(EngineGoneError, EngineError):
             return await self._services.complaints()
         return ()
@@ -536,13 +551,13 @@ class DockerExecutor:
             self._gpus.release(context)
 
     async def kill(self) -> None:
-        """See `Executor`: kills whole containers, so that nothing in a shared one survives."""
+        """Kill all of the attempt's containers, so that no process survives in a shared container."""
         with translated_errors():
             names = await self._names()
             await all_of(self._engine.kill(name, "SIGKILL") for name in names)
 
     async def _names(self) -> set[str]:
-        """All containers of the attempt, including those of an earlier agent process."""
+        """Return the names or ids of all the attempt's containers, including those created before an agent restart."""
         names = set(self._made)
         if self._notebook.is_inherited:
             found = await self._engine.listed("containers", [f"pistage.attempt={self._assign.attempt_id}"])
@@ -550,7 +565,10 @@ class DockerExecutor:
         return names
 
     async def close(self) -> None:
-        """See `Executor`. What is created meanwhile is left to the next call, which checks everything again."""
+        """Remove the attempt's containers, networks and volumes.
+
+        Anything created during this call is left for the next call, which checks everything again.
+        """
         await self._notebook.flush()
         with translated_errors():
             removals = dict(self._removals)

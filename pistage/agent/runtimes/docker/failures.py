@@ -1,4 +1,4 @@
-"""The engine's errors, as attempts know them."""
+"""Translates container engine errors into attempt failures (`ExecutionError`)."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneE
 from pistage.agent.runtimes.docker.engine.resource_exhaustion import is_shortage
 from pistage.core.plans.plan import FailureClass
 
-#: In engines' messages about a memory limit that is too low for a container to start.
+#: Appears in the engine's error message when the memory limit is too low for a container to start.
 _KILLED_AT_START = "OOM-killed"
 
 
 @contextmanager
 def translated_errors() -> Iterator[None]:
-    """Raise the engine's errors as ExecutionError."""
+    """Re-raise engine errors as `ExecutionError` with the matching failure class."""
     try:
         yield
     except EngineGoneError as gone:
@@ -29,7 +29,7 @@ def translated_errors() -> Iterator[None]:
 
 
 def _exit_code(error: EngineError) -> int | None:
-    """The exit code that a shell would return for the engine's message: 127 not found, 126 not executable."""
+    """Return the exit code that a shell would use for the engine's error: 127 (not found) or 126 (not executable)."""
     if "no such file or directory" in error.message or "not found" in error.message:
         return 127
     return 126 if "permission denied" in error.message else None

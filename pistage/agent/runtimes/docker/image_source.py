@@ -1,4 +1,4 @@
-"""Resolves tags through the engine, so that its mirrors, certificates, proxies and insecure registries apply."""
+"""Resolves image tags through the engine, so that its mirrors, certificates, proxies and insecure registries apply."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import RegistryAuth
 from pistage.core.plans.registries import digest_in, with_digest
 
-#: Engines pass on the status of a registry only as text.
+#: Engines report a registry's HTTP status only in the error message.
 _RATE_LIMITED: Final = re.compile(r"too ?many ?requests|\b(?:status|HTTP|code):? 429\b", re.IGNORECASE)
 _REFUSED: Final = re.compile(r"not found|unknown|denied|unauthorized|forbidden|auth credentials", re.IGNORECASE)
 _OF_NEW_IMAGE: Final = frozenset({"Pulling fs layer", "Already exists"})
@@ -38,7 +38,7 @@ class _Images(Protocol):
 
 
 class EngineSource:
-    """See `ImageSource`."""
+    """An `ImageSource` that resolves tags to digests through the container engine."""
 
     is_remote = False
 
@@ -46,14 +46,17 @@ class EngineSource:
         self._images, self._own = images, own
         self._timeout_s, self._mirrors = settings.pull_timeout, settings.registry_mirrors
         self._known = KnownDigests(settings.data_dir / "image_digests.json")
-        #: Podman and the containerd image store also give digests to images that were built or loaded.
+        #: False for Podman and the containerd image store, which also assign digests to built or loaded images.
         self.digests_prove_origin = True
         self.is_podman = False
-        self._untraced: dict[str, str] = {}  # by name: a digest of the local copy
+        self._untraced: dict[str, str] = {}  # image name -> digest of a local copy of unknown origin
         self.untraced: Container[str] = self._untraced
 
     async def find_local(self, name: str, *, is_pulled: bool = False) -> str:
-        """See `ImageSource`. With `is_pulled`, remember that the image came from its registry."""
+        """Return a pinned reference to the local copy of an image, or "" if there is none.
+
+        With `is_pulled`, record that the image came from its registry.
+        """
         with translated_errors():
             image = await self._images.engine.image(name)
         self._untraced.pop(name, None)
@@ -68,9 +71,10 @@ class EngineSource:
         return with_digest(name, self._known.get(name)) if digests else str(image.get("Id"))
 
     async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
-        """See `ImageSource`. A copy is updated by a pull, which needs only a HEAD request if the tag has not moved.
+        """Resolve a tag in its registry and return a pinned reference.
 
-        A tag that was built locally is never replaced, because other pipelines rely on it.
+        A local copy is updated by a pull, which needs only a HEAD request if the tag has not moved. A tag that was
+        built locally is never replaced, because other pipelines rely on it.
         """
         if digest_in(local):
             return await self._update(name, auth, local, on_answer)
@@ -78,7 +82,7 @@ class EngineSource:
             if not await self._trace(name, auth, digest, on_answer):
                 return local
             return await self._update(name, auth, with_digest(name, digest), on_answer)
-        if self.is_podman:  # it has no API for this
+        if self.is_podman:  # Podman has no API to fetch a digest
             registries = RegistryClient(self._mirrors)
             try:
                 return with_digest(name, await registries.fetch_digest(parse_reference(name), auth, "", on_answer))
@@ -88,7 +92,7 @@ class EngineSource:
             return with_digest(name, await self._images.engine.fetch_digest(name, auth))
 
     async def _trace(self, name: str, auth: RegistryAuth | None, digest: str, on_answer: Callable[[], None]) -> bool:
-        """Check whether the registry has the local copy, by a pull of its digest. Ask once for each image and user."""
+        """Check whether the registry has the local copy by pulling its digest. This is tried once per image and user."""
         refused = f"{name} refused to {auth.username if auth else ''}"
         if self._known.get(refused) == digest:
             return False
@@ -120,7 +124,7 @@ class EngineSource:
             try:
                 await self._images.engine.pull(name, auth, timeout_s=self._timeout_s, on_line=take)
             except EngineError as error:
-                if statuses:  # the registry has answered, and the local copy is known to be outdated
+                if statuses:  # the registry responded, so the local copy is known to be outdated
                     raise failed_pull(name, error.message, auth, is_shortage=is_shortage(error)) from None
                 raise
             if not statuses.isdisjoint(_OF_NEW_IMAGE) and (image := await self._images.engine.image(name)) is not None:
@@ -147,7 +151,7 @@ def _as_registry_error() -> Iterator[None]:
 
 def _digests_of(image: Mapping[str, Any], name: str) -> list[str]:
     """Return the digests by which the engine has pulled or pushed the image in the repository of `name`."""
-    with suppress(ExecutionError):  # a name that only the engine understands
+    with suppress(ExecutionError):  # the name has a format that only the engine can parse
         asked, known = parse_reference(name), map(parse_reference, image.get("RepoDigests") or ())
         return sorted(
             one.digest for one in known if (one.registry, one.repository) == (asked.registry, asked.repository)
@@ -156,7 +160,10 @@ def _digests_of(image: Mapping[str, Any], name: str) -> list[str]:
 
 
 def note_pull_line(progress: PullProgress, line: Mapping[str, Any]) -> None:
-    """Take a line of the engine's report. It tells the size of a layer only once that is under way."""
+    """Update `progress` from one line of the engine's pull output.
+
+    The engine reports a layer's size only after its download has started.
+    """
     layer, detail = str(line.get("id")), line.get("progressDetail") or {}
     match line.get("status"):
         case "Pulling fs layer":

@@ -1,4 +1,4 @@
-"""Inits: programs meant to be process 1 of a container, which reap orphans and forward signals."""
+"""Detects init programs such as tini, which run as PID 1 of a container to reap orphans and forward signals."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ from typing import Any, Final
 from pistage.agent.runtimes.common.contract import StepCommand
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 
-#: Inits that images contain; most of them refuse to run as any other process.
+#: Init programs commonly found in images. Most of them only work as PID 1.
 _NAMES: Final = frozenset(
     {"catatonit", "docker-init", "dumb-init", "init", "my_init", "s6-svscan", "systemd", "tini", "tini-static"}
 )
-#: In messages of engines that cannot find the init to add.
+#: Error message fragments that show that the engine cannot find its init binary.
 _MISSING: Final = ("docker-init", "init binary", "catatonit")
-#: Last line on stderr of the engine's init (tini, or Podman's catatonit) if it cannot start a program.
+#: The last stderr line of the engine's init (tini, or Podman's catatonit) when it cannot start a program.
 _COMPLAINT: Final = re.compile(rb"\[FATAL tini \(\d+\)\] (exec .+ failed: .+)|catatonit: (failed to exec .+)")
 
 
 def is_init(program: str) -> bool:
-    """Whether a program is meant to be process 1."""
+    """Return whether `program` is a known init program, which expects to run as PID 1."""
     return program.rpartition("/")[2] in _NAMES
 
 
 def brings_init(command: StepCommand, image: dict[str, Any]) -> bool:
-    """Whether the container's command is itself an init."""
+    """Return whether the container's command is itself an init program."""
     if command.script is not None:
         return False
     config = image.get("Config") or {}
@@ -36,11 +36,11 @@ def brings_init(command: StepCommand, image: dict[str, Any]) -> bool:
 
 
 def is_missing(error: EngineError) -> bool:
-    """Whether the engine could not start a container because it has no init to add."""
+    """Return whether `error` means that a container failed to start because the engine has no init binary."""
     return any(word in error.message for word in _MISSING)
 
 
 def complaint_in(line: bytes) -> str | None:
-    """The reason why the engine's init could not start the command, if this last line of output has it."""
+    """Return why the engine's init could not start the command, or None if the output line has no such error."""
     found = _COMPLAINT.fullmatch(line.strip())
     return (found[1] or found[2]).decode(errors="replace") if found else None

@@ -1,4 +1,8 @@
-"""A command that is its container's main process: attached to before it starts, found again by the engine's log."""
+"""Runs a command as a container's main process and captures its output.
+
+The agent attaches before the container starts. After a restart or a broken connection, it reads the engine's log
+instead.
+"""
 
 from __future__ import annotations
 
@@ -30,19 +34,22 @@ log = logging.getLogger(__name__)
 
 ENGINE_RETURN_S = 30.0
 _ENGINE_POLL_S = 0.5
-#: A container ends with its output or a moment later; otherwise it has closed its output, or the connection broke.
+#: A container exits when its output ends or shortly after. If not, it closed its output or the connection broke.
 _END_DELAY_S = 0.5
-_END_DELAY_MAX_S = 10.0  # after this the log is read again from its beginning
-#: The connection that notices absences breaks at the same moment as this one.
+_END_DELAY_MAX_S = 10.0  # after this delay, the log is read again from the start
+#: How long to wait for an engine outage to be detected. The monitoring connection breaks together with this one.
 _NOTICE_S = 0.25
-#: If an attached client still receives output this long after an absence, the engine itself had not stopped.
+#: If an attached client still receives output this long after an apparent outage, the engine did not really stop.
 _OUTLIVED_S = 5.0
-_NOT_STARTED = frozenset({126, 127})  # perhaps; a shell that does not find a program returns them too
+_NOT_STARTED = frozenset({126, 127})  # not conclusive: a shell also returns these codes if it cannot run a program
 _KILLED = frozenset({137, 143, 255})  # exit codes of containers that were running when their engine died
 
 
 class MainProcess:
-    """A container with one command. `absences` counts how often its engine had gone away before the start."""
+    """A running command that is the main process of its container.
+
+    `absences` is the number of engine outages that occurred before the container started.
+    """
 
     def __init__(self, engine: Engine, log: ContainerLog, stream: Stream | None, *, absences: int = 0) -> None:
         self._engine = engine
@@ -50,9 +57,9 @@ class MainProcess:
         self._log = log
         self._stream = stream
         self._heard: dict[int, Heard] = {}
-        self._has_process_ended = False  # as known when the stream ended
-        self._is_oom = False  # as far as the kernel tells
-        self._behind_ns = 0  # when all output was safe, if data had been waiting until then
+        self._has_process_ended = False  # state at the time when the stream ended
+        self._is_oom = False  # whether the kernel reported an OOM kill
+        self._behind_ns = 0  # time when the agent caught up with the output, or 0 if it was not behind
         self._before = self._seen = absences
 
     @classmethod
@@ -88,7 +95,7 @@ class MainProcess:
                     if self._behind_ns:
                         await self._note_what_was_forgotten(sink, self._behind_ns)
                     return await self._exit(code)
-                # The log holds everything from the start, and the sink skips what it has.
+                # The log contains all output from the start, and the sink skips what it already has.
                 is_exact = False
                 self._note_absences()
                 if not sink.is_discarding:
@@ -101,13 +108,13 @@ class MainProcess:
             except EngineGoneError as gone:
                 is_exact = False
                 await asyncio.sleep(_NOTICE_S)
-                self._note_absences()  # before the engine returns, for a later agent process
+                self._note_absences()  # record the outage before waiting, in case the agent restarts
                 await wait_for_engine(self._engine, gone)
             except EngineError as error:
                 raise ExecutionError(FailureClass.LOST, f"its container is gone: {error.message}") from None
 
     async def _listen(self, sink: Sink) -> bool:
-        """Pass on the attached stream; returns whether it is certainly complete."""
+        """Copy the attached stream to `sink`, and return whether the output is known to be complete."""
         stream, self._stream = self._stream, None
         if stream is None:
             return False
@@ -150,7 +157,9 @@ class MainProcess:
         self._is_oom = True
 
     def _outlive(self, now: float) -> None:
-        """Output arrived: older absences were interruptions between us and the engine, not of the engine."""
+        """Discard older apparent outages when output arrives, because they only interrupted the connection to the
+        engine.
+        """
         while absences := self._engine.absences_after(self._seen):
             if now - absences[0][1] < _OUTLIVED_S:
                 return
@@ -159,7 +168,7 @@ class MainProcess:
     def _note_absences(self) -> None:
         for at_ns, _ in self._engine.absences_after(self._seen):
             self._log.note_absence(at_ns, self._heard)
-            self._heard = {}  # nobody was attached at the next absence
+            self._heard = {}  # no client was attached when later outages started
         self._seen = self._engine.absence_count
 
     async def _end_soon(self, wait_s: float) -> int | None:
@@ -188,7 +197,10 @@ class MainProcess:
                 await self._engine.kill(self.container, f"SIG{name}")
 
     async def _has_signalled_all(self, name: str) -> bool:
-        """Signal every process of the container; False if that is left to an init of the image."""
+        """Send a signal to every process in the container.
+
+        Return False if it was not sent, for example because the image's own init is responsible for forwarding signals.
+        """
         known = await self._engine.inspect(self.container) or {"HostConfig": {}, "Path": ""}
         has_init = bool(known["HostConfig"].get("Init"))
         if not has_init and is_init(known["Path"]):
@@ -204,7 +216,7 @@ class MainProcess:
 
 
 async def wait_for_engine(engine: Engine, gone: EngineGoneError) -> None:
-    """Wait until the engine answers again; ExecutionError `lost` after `ENGINE_RETURN_S`."""
+    """Wait until the engine responds again. Raise `ExecutionError` (`lost`) after `ENGINE_RETURN_S`."""
     deadline = time.monotonic() + ENGINE_RETURN_S
     while time.monotonic() < deadline:
         await asyncio.sleep(_ENGINE_POLL_S)
@@ -216,7 +228,9 @@ async def wait_for_engine(engine: Engine, gone: EngineGoneError) -> None:
 
 
 class ContainerUsage:
-    """The counters of one container. The engine's are up to a second old."""
+    """Reads a container's CPU and memory usage from its cgroup, or else from the engine, whose data is up to a second
+    old.
+    """
 
     def __init__(self, engine: Engine, container: str) -> None:
         self._engine, self._container = engine, container
@@ -224,7 +238,7 @@ class ContainerUsage:
         self._cgroup: Cgroup | None = None
 
     async def read(self) -> StepUsage | None:
-        """Its processor time so far and its memory now; None if that is not known."""
+        """Return the container's total CPU time and current memory usage, or None if they are unavailable."""
         with suppress(OSError, KeyError, TypeError, ValueError, EngineError, EngineGoneError):
             if not self._is_sought:
                 self._is_sought = True

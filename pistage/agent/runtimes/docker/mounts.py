@@ -1,4 +1,4 @@
-"""Bind mounts made in the engine's mount namespace, recursively, and read-only if required."""
+"""Creates recursive, optionally read-only bind mounts in the container engine's mount namespace."""
 
 from __future__ import annotations
 
@@ -23,30 +23,30 @@ _READ_ONLY: Final = 1
 _DETACH: Final = 2
 #: Mount flags to preserve, for which `statvfs` and `mount` use the same numbers.
 _KEPT: Final = os.ST_NOSUID | os.ST_NODEV | os.ST_NOEXEC | os.ST_NOATIME | os.ST_NODIRATIME
-_SHARED_ROOT: Final = 0x200  # the root and working directory that threads share
+_SHARED_ROOT: Final = 0x200  # CLONE_FS: the root and working directory that threads share
 _MOUNTS: Final = 0x20000
 _ESCAPED: Final = re.compile(r"\\([0-7]{3})")
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def bind(descriptor: int, target: Path) -> None:
-    """Bind-mount an open file or directory at `target`, including mounts below it; OSError if that fails."""
+    """Bind-mount an open file or directory at `target`, including its submounts. Raise `OSError` on failure."""
     _check_errno(
         _libc.mount(f"/proc/self/fd/{descriptor}".encode(), os.fsencode(target), None, _BIND | _RECURSIVE, None)
     )
-    # Otherwise unmounting one below it would also unmount it at the source.
+    # Make the mount private, or unmounting a submount would also unmount it at the source.
     _check_errno(_libc.mount(None, os.fsencode(target), None, _PRIVATE | _RECURSIVE, None))
 
 
 def close_for_writing(top: Path) -> None:
-    """Make a mount and all mounts below it read-only; engines before 25 do so only for the top one."""
+    """Make a mount and all its submounts read-only. Docker before version 25 does this only for the top mount."""
     for point in (top, *below(top)):
         flags = _BIND | _REMOUNT | _READ_ONLY | (os.statvfs(point).f_flag & _KEPT)
         _check_errno(_libc.mount(None, os.fsencode(point), None, flags, None))
 
 
 def can_be_closed_at_once() -> bool:
-    """Whether this kernel (Linux 5.12) can make a mount read-only recursively, as engines from 25 on request."""
+    """Return whether the kernel supports recursive read-only mounts (Linux 5.12+), which Docker 25 and later use."""
     return tuple(int(part) for part in re.findall(r"\d+", platform.release())[:2]) >= (5, 12)
 
 
@@ -56,14 +56,14 @@ def release(target: Path) -> None:
 
 
 def below(directory: Path) -> Iterator[Path]:
-    """The mount points below a directory."""
+    """Return the mount points below a directory."""
     return (point for _, point in _mount_points() if directory in point.parents)
 
 
 def is_given(directory: Path) -> bool:
-    """Whether this container was given the directory under the name that it has on the host.
+    """Return whether `directory` is mounted into the agent's container at the same path that it has on the host.
 
-    The kernel tells where a mount begins in its file system; a separate disk begins at its top.
+    The kernel reports each mount's root within its file system. For a separate disk, that root is `/`.
     """
     nearest = max(
         (one for one in _mount_points() if directory.is_relative_to(one[1])), key=lambda one: len(one[1].parts)
@@ -72,7 +72,7 @@ def is_given(directory: Path) -> bool:
 
 
 def _mount_points() -> Iterator[tuple[Path, Path]]:
-    """For each mount, its root within its file system, and its mount point."""
+    """Yield each mount's root within its file system, together with its mount point."""
     text = Path("/proc/thread-self/mountinfo").read_text(encoding="utf-8", errors="surrogateescape")
     for line in text.splitlines():
         begin, point = (_ESCAPED.sub(lambda octal: chr(int(octal[1], 8)), field) for field in line.split()[3:5])
@@ -80,11 +80,11 @@ def _mount_points() -> Iterator[tuple[Path, Path]]:
 
 
 def as_seen_from(socket_path: str | None, call: Callable[[], T]) -> T:
-    """Make a call in the mount namespace of the process that listens at `socket_path`; requires root.
+    """Run `call` in the mount namespace of the process that listens on `socket_path`. Requires root.
 
-    The agent may have a namespace of its own (systemd's PrivateTmp= and ProtectSystem= create one), in which it sees
-    other directories than the engine, and the engine none of its mounts. OSError if the engine's namespace cannot be
-    entered.
+    The agent may have its own namespace (systemd's PrivateTmp= and ProtectSystem= create one). It then sees different
+    directories than the engine, and the engine sees none of its mounts. Raise `OSError` if the engine's namespace
+    cannot be entered.
     """
     namespace = None if socket_path is None or os.geteuid() != 0 else _other_namespace(socket_path)
     if namespace is None:
@@ -93,7 +93,7 @@ def as_seen_from(socket_path: str | None, call: Callable[[], T]) -> T:
 
     def enter() -> None:
         try:
-            # Only for this thread, which ends with the call.
+            # This affects only the current thread, which exits after the call.
             _check_errno(_libc.unshare(_SHARED_ROOT))
             _check_errno(_libc.setns(namespace, _MOUNTS))
             outcome.append(call())
@@ -112,7 +112,10 @@ def as_seen_from(socket_path: str | None, call: Callable[[], T]) -> T:
 
 
 def _other_namespace(socket_path: str) -> int | None:
-    """The mount namespace of the listening process, opened; None if it is ours or nobody listens."""
+    """Open the mount namespace of the process that listens on the socket.
+
+    Return None if it is the agent's own namespace or nothing is listening.
+    """
     with socket.socket(socket.AF_UNIX) as client:
         try:
             client.connect(socket_path)

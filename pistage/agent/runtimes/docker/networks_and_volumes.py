@@ -1,4 +1,4 @@
-"""Networks and volumes of runs in the engine, created once and found by their labels."""
+"""Creates and removes the Docker networks and volumes of runs, and finds them by their labels."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ _NOT_FOUND = 404
 
 
 class Objects:
-    """Creates and removes networks and volumes; touches only those with the labels that it is given.
+    """Manages networks and volumes in the engine. It only removes objects that have the given labels.
 
-    `whole` completes a call even if its caller is cancelled: otherwise its result could not be removed.
+    `whole` runs an engine call to completion even if its caller is canceled, so that the created object can still be
+    removed.
     """
 
     def __init__(self, engine: Engine, whole: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]]) -> None:
@@ -27,7 +28,10 @@ class Objects:
         self._locks: dict[str, asyncio.Lock] = {}
 
     async def make_network(self, name: str, driver: str, labels: Mapping[str, str]) -> None:
-        """Create a network if missing. Tasks of a run take turns, since engines allow two networks of one name."""
+        """Create a network if it is missing.
+
+        Concurrent calls for one name are serialized, because engines allow two networks with the same name.
+        """
         async with self._locks.setdefault(name, asyncio.Lock()):
             known = await self._engine.listed("networks", _filters(labels))
             if any(network["Name"] == name for network in known):
@@ -36,7 +40,7 @@ class Objects:
             await retry_during_shortage(lambda: self._whole(self._engine.create_network(body)))
 
     async def network_names(self) -> set[str]:
-        """The names of all networks of the engine."""
+        """Return the names of all networks in the engine."""
         return {network["Name"] for network in await self._engine.listed("networks", ())}
 
     async def make_volume(self, name: str, driver: str, labels: Mapping[str, str]) -> None:
@@ -45,18 +49,18 @@ class Objects:
         await retry_during_shortage(lambda: self._whole(self._engine.create_volume(body)))
 
     async def join(self, network: str, container: str, aliases: Sequence[str]) -> None:
-        """Connect a container, before its start, to another network."""
+        """Connect a container to an additional network before it starts."""
         body = {"Container": container, "EndpointConfig": {"Aliases": list(aliases)}}
         await self._engine.connect_network(network, body)
 
     async def release(self, labels: Mapping[str, str]) -> None:
-        """Remove all networks and volumes with these labels; raises the last error if some remain."""
+        """Remove all networks and volumes with these labels. Raise the last error if some cannot be removed."""
         labels = {f"pistage.{key}": value for key, value in labels.items()}
         await self._remove("networks", labels, lambda _: True)
         await self._remove("volumes", labels, lambda _: True)
 
     async def sweep(self, labels: Mapping[str, str], attempts: Collection[str], runs: Collection[str]) -> None:
-        """Remove everything that belongs to none of these attempts and runs."""
+        """Remove the containers, networks and volumes with these labels, except those of `attempts` and `runs`."""
         labels = {f"pistage.{key}": value for key, value in labels.items()}
         for container in await self._engine.listed("containers", _filters(labels)):
             if container["Labels"].get("pistage.attempt") not in attempts:
@@ -65,7 +69,7 @@ class Objects:
             await self._remove(kind, labels, lambda has: not _is_live(has, attempts, runs))
 
     async def fetch_owners(self, cluster_id: str) -> set[WorkOwner]:
-        """The owners of all containers, networks and volumes of a cluster."""
+        """Return the owners of all containers, networks and volumes that belong to a cluster."""
         return {
             owner
             for kind in ("containers", "networks", "volumes")
@@ -75,7 +79,7 @@ class Objects:
         }
 
     async def remove_owned(self, owner: WorkOwner) -> None:
-        """Remove all that has exactly this owner."""
+        """Remove the containers, networks and volumes whose labels match `owner` exactly."""
         labels = {"pistage.run": owner.run_id}
         for container in await self._engine.listed("containers", _filters(labels)):
             if _owner_in(container["Labels"]) == owner and _has_our_name(container):
@@ -108,7 +112,10 @@ def _owner_in(labels: Mapping[str, str]) -> WorkOwner:
 
 
 def _has_our_name(container: Mapping[str, Any]) -> bool:
-    """Somebody else's container has our labels if its image was committed from one of ours."""
+    """Return whether a container's name shows that Pistage created it.
+
+    Labels are not enough: an unrelated container inherits them if its image was committed from a Pistage container.
+    """
     return any(name.lstrip("/").startswith("pistage-") for name in container.get("Names") or ())
 
 

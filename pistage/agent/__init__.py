@@ -1,1 +1,9 @@
-"""The agent: a session with the leading master, and the attempts that run on this machine."""
+"""The agent, which runs tasks on a worker machine on behalf of the masters.
+
+`service` connects the parts. `session` maintains the connection to the leader and the lease. Each assignment is
+recorded in the `journal`, so that it survives a restart, and is executed by `attempt` on one of the `runtimes`.
+`checkout` provides Git working trees, `files` transfers artifacts and caches, and `logs` masks and uploads step logs.
+`admission`, `disk_space`, `runs` and `orphans` decide when to accept tasks and clean up after them.
+
+See docs/internals/decisions/0008-leases-and-the-agents-journal.md.
+"""

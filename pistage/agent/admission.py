@@ -1,6 +1,7 @@
-"""Admission control: the agent takes no work while it is leaving, or could not do any.
+"""Task admission: the agent rejects new tasks while it is shutting down or unable to run them.
 
-The masters are told why. An agent that accepted work only to reject it would always look idle and attract every task.
+The reason is reported to the masters, so that they stop assigning tasks to it. Otherwise an agent that rejects every
+assignment would always appear idle and attract every task.
 """
 
 from __future__ import annotations
@@ -19,47 +20,50 @@ _RETRY_S = 5.0
 
 
 class Admission:
-    """Whether this agent takes work: not while anything is in the way, and never again after `leave`."""
+    """Tracks whether the agent accepts new tasks.
+
+    Admission is closed while the runtime, the disk or the journal has a problem, and permanently after `leave`.
+    """
 
     def __init__(self) -> None:
         self.leaving = asyncio.Event()
-        self._refusals: dict[str, str] = {}  # reasons, by what is in the way
-        self._told = ""  # the refusal that the master of the newest session knows
+        self._refusals: dict[str, str] = {}  # reason for each blocker: leaving, journal, runtime or disk
+        self._told = ""  # the reason last reported in the current session
         self._changed = asyncio.Event()
 
     @property
     def refusal(self) -> str:
-        """Why assignments are refused; "" while they are taken."""
+        """Return the most serious reason for rejecting assignments, or "" if they are accepted."""
         gravest = min(self._refusals, key=lambda what: (what != "leaving", what == "disk"), default="")
         return self._refusals.get(gravest, "")
 
     @property
     def finishes_gangs(self) -> bool:
-        """Whether tasks are taken of runs whose volumes are here."""
+        """Return whether the agent still accepts tasks of runs whose volumes are on this machine."""
         return self._refusals.keys() <= {"disk"}
 
     @property
     def is_closed(self) -> bool:
-        """Whether assignments are refused."""
+        """Return whether new assignments are rejected."""
         return bool(self._refusals)
 
     @property
     def is_suspended(self) -> bool:
-        """Whether the journal could not be written, and `resume_with` has not returned yet."""
+        """Return whether admission is closed because the journal cannot be written."""
         return "journal" in self._refusals
 
     def leave(self) -> None:
-        """Refuse work from now on, for good."""
+        """Reject new tasks permanently, because the agent is shutting down."""
         self.leaving.set()
         self._close("leaving", STOPPING)
 
     def suspend(self, reason: str) -> None:
-        """Refuse work until `resume_with` returns."""
+        """Reject new tasks after a journal error, until `resume_with` returns."""
         self._say_closed(reason)
         self._close("journal", reason)
 
     async def resume_with(self, journal: Journal) -> None:
-        """Retry until the journal can be written, then take work again."""
+        """Wait until the journal is writable again, then lift the suspension."""
         while True:
             await asyncio.sleep(_RETRY_S)
             with suppress(JournalError):
@@ -68,7 +72,7 @@ class Admission:
         self._reopen("journal")
 
     def note_trouble(self, trouble: str, *, of: str = "runtime") -> None:
-        """Refuse work while the runtime, or the disk, has a `trouble`; "" ends it."""
+        """Reject new tasks because of a problem with the runtime or the disk. An empty `trouble` clears the problem."""
         if not trouble:
             self._reopen(of)
         elif self._refusals.get(of) in {None, STARTING}:
@@ -76,14 +80,15 @@ class Admission:
             self._close(of, trouble)
 
     def refusal_for_hello(self) -> str:
-        """The refusal, which the master is told by the hello of a new session."""
+        """Return the rejection reason for the hello message of a new session, and record it as reported."""
         self._told = self.refusal
         return self._told
 
     async def announce(self, send: Send) -> None:
-        """Tell the master why work is refused, if the hello did not.
+        """Report each new rejection reason to the master, unless the hello message already contained it.
 
-        Returns when work is taken again, perhaps since the hello: the session ends, for a new one.
+        Returns once a reason was reported and admission is open again. This ends the session, so that the agent
+        registers as available in a new one.
         """
         while self.is_closed or not self._told:
             if self.refusal != self._told:
@@ -99,7 +104,7 @@ class Admission:
 
     def _reopen(self, what: str) -> None:
         if self._refusals.pop(what, None):
-            self._changed.set()  # what remains may let the masters send some tasks
+            self._changed.set()  # the remaining reason may allow the masters to send some tasks
             if not self._refusals:
                 log.info("new work is taken again")
 

@@ -1,6 +1,6 @@
-"""The capacity and the labels that an agent reports, measured on its machine unless the configuration sets them.
+"""Detection of the agent's capacity (CPUs, memory, slots) and labels. The configuration overrides detected values.
 
-Files are read below `root`, so that a test can supply a machine of its own.
+System files are read relative to `root`, so that tests can simulate a machine.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from pistage.config.services import AgentConfig
 from pistage.core import limits
 from pistage.core.model import Capacity
 
-#: A tenth of the machine's memory, within these bounds, is left to the engine, the agent and the system.
+#: A tenth of the machine's memory, within these bounds, is reserved for the engine, the agent and the system.
 _RESERVE_MIN = 256 * limits.MIB
 _RESERVE_MAX = 2 * limits.GIB
-_CPUS_MILLI_MIN = 100  # with less, no task would ever fit
+_CPUS_MILLI_MIN = 100  # with less, no task could ever be scheduled
 _CGROUPS = Path("sys/fs/cgroup")
-#: The names that images and orchestrators use.
+#: Maps kernel architecture names to the names that images and orchestrators use.
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "i686": "386"}
 
 
 def capacity_of(settings: AgentConfig, *, gpus: int, root: Path = Path("/")) -> Capacity:
-    """The capacity to report; figures that the configuration sets are taken as they are."""
+    """Return the capacity to report to the masters. Configured values are used unchanged."""
     cpus_milli = round(settings.cpus * 1000) if settings.cpus else _cpus_to_offer(settings.reserve_cpus, root)
     return Capacity(
         cpus_milli=cpus_milli,
@@ -36,12 +36,12 @@ def capacity_of(settings: AgentConfig, *, gpus: int, root: Path = Path("/")) -> 
 
 
 def architecture() -> str:
-    """That of this machine, as images name it."""
+    """Return this machine's CPU architecture as container images name it, such as `amd64`."""
     return _ARCHITECTURES.get(platform.machine(), platform.machine())
 
 
 def labels_of(settings: AgentConfig, gpus: Sequence[Gpu]) -> Mapping[str, str]:
-    """The labels that tasks can require; those of the configuration override the detected ones."""
+    """Return the agent's labels, which tasks can require. Configured labels override detected ones."""
     known = {
         "os": platform.system().lower(),
         "arch": architecture(),
@@ -60,7 +60,7 @@ def _cpus_to_offer(reserve: float, root: Path) -> int:
 
 
 def _quotas(root: Path) -> Iterator[int]:
-    """Yield each CPU quota that applies here, in thousandths of a core, rounded down."""
+    """Yield each cgroup CPU quota that applies to this process, in thousandths of a core, rounded down."""
     for group in _groups(root, ""):
         match _words_in(group / "cpu.max"):
             case [quota, period] if quota.isdigit() and period.isdigit() and int(period):
@@ -72,7 +72,10 @@ def _quotas(root: Path) -> Iterator[int]:
 
 
 def _groups(root: Path, controller: str) -> Iterator[Path]:
-    """This process's control group and its parents, version 2 for "". In a container its own group is the top."""
+    """Yield the root cgroup of `controller`, then this process's cgroup and its ancestors.
+
+    An empty `controller` selects cgroup v2. Inside a container, the root is the container's own cgroup.
+    """
     top = root / _CGROUPS / controller
     yield top
     for line in _text_in(root / "proc/self/cgroup").splitlines():
@@ -87,7 +90,7 @@ def _groups(root: Path, controller: str) -> Iterator[Path]:
 
 def _memory_to_offer(settings: AgentConfig, root: Path) -> int:
     total = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    # Such containers are outside of the agent's group: a limit for its service does not hold for them.
+    # These containers run outside the agent's cgroup, so a memory limit on the agent's service does not apply to them.
     has_own_groups = settings.runtime == "docker" or (settings.runtime == "oci" and os.geteuid() == 0)
     for controller, file in (("", "memory.max"), ("memory", "memory.limit_in_bytes")):
         top, *own = _groups(root, controller)

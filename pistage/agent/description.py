@@ -1,4 +1,4 @@
-"""How an agent describes itself to the masters: what it is called, what it offers, what it can do."""
+"""Builds the `AgentInfo` that an agent registers with: its name, capacity, labels and supported features."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from pistage.core.runtimes import WITH_IMAGES
 def described(
     settings: AgentConfig, runtime: Runtime, gpus: Sequence[Gpu], *, agent_id: str, name: str, incarnation: str
 ) -> AgentInfo:
-    """The description of an agent that offers these GPUs."""
+    """Return the description that the agent sends to the masters when it registers."""
     offer = runtime.offer
     return AgentInfo(
         id=agent_id,

@@ -1,4 +1,4 @@
-"""The agent's data directory: locked by one process at a time; holds the agent's id."""
+"""The agent's data directory: its exclusive lock, the stored agent id, and durable file writes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from pistage.wire import new_id
 
 @contextmanager
 def lock_directory(settings: AgentConfig) -> Iterator[str]:
-    """Lock the directory and yield the agent's id, which is made at the first start."""
+    """Lock the data directory and yield the agent's id, which is generated at the first start."""
     directory = settings.data_dir
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -49,14 +49,14 @@ def _agent_id(settings: AgentConfig) -> str:
 
 
 def renew_id(settings: AgentConfig) -> str:
-    """Give the agent of this directory a new id, and return it."""
+    """Generate a new agent id, store it in the data directory, and return it."""
     fresh = new_id()
     replace_file(settings.data_dir / "id", fresh, mode=0o666)
     return fresh
 
 
 def replace_file(file: Path, text: str, *, mode: int) -> None:
-    """Write a small file atomically and durably. PistageError `storage` if that fails."""
+    """Write a small file atomically and durably. Raises PistageError `storage` on failure."""
     draft = file.with_suffix(".new")
     try:
         draft.unlink(missing_ok=True)
@@ -72,7 +72,7 @@ def replace_file(file: Path, text: str, *, mode: int) -> None:
 
 
 def sync_names(directory: Path) -> None:
-    """Make the names in a directory durable: files that were created or renamed there."""
+    """Fsync a directory, so that files created or renamed in it survive a crash."""
     names = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(names)
@@ -81,7 +81,7 @@ def sync_names(directory: Path) -> None:
 
 
 def has_locked(descriptor: int) -> bool:
-    """Lock an open file or directory until it is closed; False if somebody else has it."""
+    """Try to lock an open file or directory until it is closed. Return False if it is already locked."""
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

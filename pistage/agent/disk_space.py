@@ -1,4 +1,8 @@
-"""Free disk space: evicts the least recently used items of all caches, and closes admission if that is not enough."""
+"""Disk space management for the agent's caches.
+
+When space runs low, the least recently used items of all caches are evicted. If that is not enough, the agent stops
+accepting tasks.
+"""
 
 from __future__ import annotations
 
@@ -23,20 +27,25 @@ from pistage.value import Frozen
 
 log = logging.getLogger(__name__)
 
-#: The default minimum, and what tasks get beyond the minimum. Small disks have a tenth and a half of their size.
+#: The default minimum of free space, and the extra space freed for tasks above that minimum. On small disks they are
+#: capped at a tenth and a half of the disk size.
 _MINIMUM_BYTES, _HEADROOM_BYTES = limits.GIB, limits.GIB
-#: With so much free, a disk was not full since the last measurement, and keeps what was used a moment ago.
+#: A disk with this much free space cannot have been full since the last measurement, and recently used items are not
+#: evicted from it.
 _AMPLE_BYTES: Final = limits.GIB
 _RECENT_NS: Final = 600 * 10**9
 _POLL_BUSY_S, _POLL_IDLE_S = 0.1, 1.0
-_LIST_AGAIN_S: Final = 1.0  # after all that is unused was not enough
-_CLOSED_MIN_S: Final = 5.0  # to open admission again takes a new session
-_WAIT_MAX_S: Final = 30.0  # the masters take back an assignment after a minute
+_LIST_AGAIN_S: Final = 1.0  # delay before another eviction pass if the last one freed too little
+_CLOSED_MIN_S: Final = 5.0  # limits flapping: reopening admission requires a new session
+_WAIT_MAX_S: Final = 30.0  # the masters revoke an assignment after a minute
 _EVICTIONS_KEPT: Final = 10_000
 
 
 class DiskSpace(Frozen):
-    """A file system. If a smaller share of its inodes is free than of its bytes, that share counts."""
+    """The size and free space of a file system.
+
+    If the fraction of free inodes is smaller than that of free bytes, `free` is scaled down to the inode fraction.
+    """
 
     directory: Path
     size: int
@@ -45,7 +54,7 @@ class DiskSpace(Frozen):
 
     @classmethod
     def measure(cls, directory: Path | None) -> DiskSpace | None:
-        """The file system that has or would have a directory; None if it cannot be measured."""
+        """Measure the file system of `directory`, or of its nearest existing parent. Return None if that fails."""
         if directory is None:
             return None
         try:
@@ -61,7 +70,10 @@ class DiskSpace(Frozen):
 
 
 class Housekeeper:
-    """Keeps space free on the file systems of an agent. `free_min` is its `disk_free_min`. Run `serve` beside it."""
+    """Maintains free space on the agent's file systems by evicting cached items.
+
+    `free_min` is the `disk_free_min` setting. `serve` must run as a background task.
+    """
 
     def __init__(
         self, directory: Path, free_min: int | None, admission: Admission, is_busy: Callable[[], bool]
@@ -73,15 +85,18 @@ class Housekeeper:
         self._was_full = False
         self._closed_until_s = 0.0
         self._low_ns = 0  # when a disk last had less than ample space
-        self._evictions: deque[tuple[int, int]] = deque(maxlen=_EVICTIONS_KEPT)  # times of last use and of eviction
+        self._evictions: deque[tuple[int, int]] = deque(maxlen=_EVICTIONS_KEPT)  # (last use, eviction) timestamps
 
     async def free_at_start(self, caches: Sequence[DiskCache]) -> None:
-        """Evict from the caches that need no runtime, which cannot open on a full disk."""
+        """Free space at startup, using only the caches that work without the runtime.
+
+        This runs first because the runtime cannot be opened on a full disk.
+        """
         self._caches = caches
         await self._evict(was_full=False)
 
     async def serve(self, caches: Sequence[DiskCache]) -> None:
-        """Watch the free space until cancelled."""
+        """Monitor free space and evict cached items as needed, until cancelled."""
         self._caches = caches
         while True:
             self._wake_up.clear()
@@ -99,11 +114,11 @@ class Housekeeper:
                     await self._wake_up.wait()
 
     def wake(self) -> None:
-        """Measure now: an attempt has begun, or has released what it used."""
+        """Trigger an immediate measurement, because an attempt has started or released its resources."""
         self._wake_up.set()
 
     async def make_room(self) -> str:
-        """Free space for an attempt that is about to begin. Returns why it cannot; "" if it can."""
+        """Free space for an attempt that is about to start. Return why the disk is still too full, or ""."""
         self.wake()
         if not self._is_any_tight():
             return ""
@@ -111,9 +126,11 @@ class Housekeeper:
         return self._update_admission()
 
     async def free_more(self, began_ns: int, is_said_by_step: bool) -> bool:
-        """An attempt has found a disk full. Returns whether items that it never used have held space meanwhile.
+        """Free extra space after an attempt failed on a full disk, and return whether a retry may help.
 
-        A step may mean any disk, such as /dev/shm or a server's. It is believed only if one of the agent's was low.
+        A retry may help if items that the attempt never used were evicted since it started. A step's error may refer to
+        any disk, such as /dev/shm or a remote server, so it only counts if one of the agent's disks was low during the
+        attempt.
         """
         self._note_if_low()
         is_believed = not is_said_by_step or self._low_ns >= began_ns
@@ -134,14 +151,19 @@ class Housekeeper:
                 await self._next_pass_is_over.wait()
 
     async def _evict(self, *, was_full: bool) -> None:
-        """Sizes are never added up: layers and hard links are shared, so only the disk knows what an eviction frees."""
+        """Evict unused items, least recently used first, until enough space is free.
+
+        The disk is measured again before each eviction. Item sizes cannot be summed, because layers and hard links are
+        shared.
+        """
 
         def must_shrink(cache: DiskCache, used_ns: int = 0) -> bool:
             if (disk := DiskSpace.measure(cache.directory)) is None:
                 return was_full
             if was_full:
                 return disk.free < 2 * self._goal_of(disk)
-            is_recent = time.time_ns() - used_ns < _RECENT_NS  # else each task would fetch what the last one had
+            # Otherwise each task would download what the previous one used.
+            is_recent = time.time_ns() - used_ns < _RECENT_NS
             is_spared = is_recent and disk.free >= max(_AMPLE_BYTES, self._minimum_of(disk) + _AMPLE_BYTES // 4)
             return disk.free < self._goal_of(disk) and not is_spared
 
@@ -150,7 +172,7 @@ class Housekeeper:
             with _logged(f"the cache in {cache.directory or 'the engine'}"):
                 unused += [(item, cache) for item in await cache.list_unused()]
         for item, cache in sorted(unused, key=lambda one: one[0].used_ns):
-            await asyncio.sleep(0)  # there may be thousands
+            await asyncio.sleep(0)  # there may be thousands of items
             with _logged(item.name):
                 if must_shrink(cache, item.used_ns) and await item.evict():
                     self._evictions.append((item.used_ns, time.time_ns()))
@@ -179,14 +201,17 @@ class Housekeeper:
         return min(_MINIMUM_BYTES, disk.size // 10) if self._free_min is None else self._free_min
 
     def _goal_of(self, disk: DiskSpace) -> float:
-        """An idle agent keeps more, since the next task may need just that."""
+        """Return the target amount of free space.
+
+        An idle agent retains more cached items, since the next task may need them.
+        """
         minimum = self._minimum_of(disk)
         return minimum + min(_HEADROOM_BYTES, disk.size // 2, math.inf if self._is_busy() else minimum // 2)
 
 
 @contextmanager
 def _logged(what: str) -> Iterator[None]:
-    """One cache that fails must not keep the others from shrinking."""
+    """Log and suppress errors, so that one failing cache does not prevent eviction from the others."""
     try:
         yield
     except (OSError, ExecutionError) as error:

@@ -1,4 +1,4 @@
-"""The GPUs of this machine, and which context holds which of them. No two contexts ever share one."""
+"""GPU detection and allocation. A GPU is never shared between two execution contexts."""
 
 from __future__ import annotations
 
@@ -15,14 +15,16 @@ Vendor = Literal["nvidia", "amd"]
 _UUID = re.compile(r"^GPU UUID:\s*(GPU-[0-9a-fA-F-]{8,64})\s*$", re.MULTILINE)
 _RENDER_NODE = re.compile(r"^drm_render_minor\s+([1-9]\d*)\s*$", re.MULTILINE)
 KFD = "/dev/kfd"
-#: How the names of NVIDIA's GPUs begin in CDI (Container Device Interface).
+#: The prefix of NVIDIA GPU names in CDI (Container Device Interface).
 DESCRIBED = "nvidia.com/gpu="
 
 
 class Gpu(Mutable, not_compared="engine_name"):
-    """A GPU. `id` is the name its vendor's tools use: UUID or index (nvidia), path of the render node (amd).
+    """A GPU of this machine.
 
-    `engine_name` is what the engine calls it. It is set when the engine has been asked, and is no part of the identity.
+    `id` is the name that the vendor's tools use: a UUID or index (NVIDIA), or the path of the render node (AMD).
+    `engine_name` is the container engine's name for it. It is set after querying the engine, and ignored in
+    comparisons.
     """
 
     vendor: Vendor
@@ -32,7 +34,7 @@ class Gpu(Mutable, not_compared="engine_name"):
 
 
 def found_below(root: Path = Path("/")) -> tuple[Gpu, ...]:
-    """The GPUs whose drivers are loaded, of one vendor only: NVIDIA's, else AMD's."""
+    """Detect the GPUs whose drivers are loaded. Return the NVIDIA GPUs if there are any, otherwise the AMD GPUs."""
     return _of_nvidia(root) or _of_amd(root)
 
 
@@ -44,7 +46,7 @@ def _of_nvidia(root: Path) -> tuple[Gpu, ...]:
         return tuple(
             Gpu(vendor="nvidia", id=uuid[1] if uuid else str(index), index=index) for index, uuid in enumerate(uuids)
         )
-    # A container sees the devices, but perhaps not that directory.
+    # Inside a container, the device nodes may be visible while /proc/driver/nvidia is not.
     nodes = sorted(int(node.name[6:]) for node in (root / "dev").glob("nvidia*") if node.name[6:].isdigit())
     return tuple(Gpu(vendor="nvidia", id=str(index), index=index) for index in nodes)
 
@@ -67,12 +69,12 @@ def _text(file: Path) -> str:
 
 
 def with_cdi_name(gpu: Gpu, described: Collection[str]) -> Gpu:
-    """The GPU under its CDI name if the engine lists one in `described`, else unchanged."""
+    """Return `gpu` with its CDI name as its id if that name is in `described`, otherwise unchanged."""
     return next((replace(gpu, id=name) for name in _cdi_names(gpu) if name in described), gpu)
 
 
 def device_request(gpus: Sequence[Gpu]) -> dict[str, Any]:
-    """What the engine is asked for to give a container these GPUs of NVIDIA."""
+    """Build the Docker `DeviceRequests` entry that gives a container these NVIDIA GPUs."""
     ids = [gpu.engine_name or gpu.id for gpu in gpus]
     driver = {"Driver": "cdi"} if ids[0].startswith(DESCRIBED) else {}
     return {**driver, "DeviceIDs": ids, "Capabilities": [["gpu"]]}
@@ -83,7 +85,10 @@ def _cdi_names(gpu: Gpu) -> tuple[str, str]:
 
 
 def offered(found: Sequence[Gpu], wanted: int | None) -> tuple[Gpu, ...]:
-    """The GPUs to offer: the first `wanted` of those found. If there are fewer, the rest are assumed to be NVIDIA's."""
+    """Return the first `wanted` detected GPUs, or all if it is None.
+
+    If fewer were detected, the missing GPUs are assumed to be NVIDIA devices.
+    """
     if wanted is None:
         return tuple(found)
     prefix = DESCRIBED if found and found[0].engine_name.startswith(DESCRIBED) else ""
@@ -95,7 +100,7 @@ def offered(found: Sequence[Gpu], wanted: int | None) -> tuple[Gpu, ...]:
 
 
 def environment_of(gpus: Sequence[Gpu], has_any: Vendor | None) -> Mapping[str, str]:
-    """The variables that restrict a plain process to `gpus`, on a machine that has GPUs of vendor `has_any`."""
+    """Return the environment variables that restrict a host process to `gpus`. `has_any` is the machine's GPU vendor."""
     match has_any:
         case "nvidia":
             ids = ",".join(gpu.id for gpu in gpus)
@@ -108,7 +113,10 @@ def environment_of(gpus: Sequence[Gpu], has_any: Vendor | None) -> Mapping[str, 
 
 
 class GpuPool:
-    """Assigns GPUs to holders. Requests that do not fit wait in line: an attempt that ended may still release some."""
+    """Allocates GPUs exclusively to named holders.
+
+    Requests wait in a queue if too few GPUs are free, since a finished attempt may still be releasing its GPUs.
+    """
 
     def __init__(self, gpus: Sequence[Gpu] = ()) -> None:
         self._gpus = {gpu.id: gpu for gpu in gpus}
@@ -117,7 +125,7 @@ class GpuPool:
 
     @property
     def vendor(self) -> Vendor | None:
-        """The vendor of the GPUs; None if there are none."""
+        """Return the vendor of the GPUs, or None if there are none."""
         return next((gpu.vendor for gpu in self._gpus.values()), None)
 
     def __len__(self) -> int:
@@ -125,28 +133,28 @@ class GpuPool:
 
     @property
     def free(self) -> tuple[Gpu, ...]:
-        """The GPUs that are not held."""
+        """Return the unallocated GPUs."""
         held = {gpu_id for ids in self._holders.values() for gpu_id in ids}
         return tuple(gpu for gpu_id, gpu in self._gpus.items() if gpu_id not in held)
 
     def claim(self, holder: str, ids: Sequence[str]) -> None:
-        """Restore what an earlier agent process assigned to `holder`; it may have used the names of CDI."""
+        """Restore an allocation that an earlier agent process made. `ids` may contain CDI names."""
         ids_of = {name: gpu.id for gpu in self._gpus.values() for name in _cdi_names(gpu)}
         self._holders[holder] = tuple(ids_of.get(one, one) for one in ids)
 
     def holders(self, prefix: str) -> list[str]:
-        """The holders whose names begin with `prefix`."""
+        """Return the holders whose names start with `prefix`."""
         return [holder for holder in self._holders if holder.startswith(prefix)]
 
     def held_by(self, holder: str) -> tuple[Gpu, ...] | None:
-        """The GPUs of `holder`, or None if it holds none. Devices that have disappeared are left out."""
+        """Return the GPUs allocated to `holder`, or None if it has no allocation. Devices that disappeared are omitted."""
         ids = self._holders.get(holder)
         return None if ids is None else tuple(self._gpus[gpu_id] for gpu_id in ids if gpu_id in self._gpus)
 
     async def take(self, holder: str, count: int) -> tuple[Gpu, ...]:
-        """Wait until `count` GPUs are free and assign them to `holder`; the caller sets the deadline.
+        """Wait until `count` GPUs are free and allocate them to `holder`. The caller must set a timeout.
 
-        ValueError if this agent has fewer in all.
+        Raises ValueError if the agent has fewer than `count` GPUs in total.
         """
         if count > len(self._gpus):
             raise ValueError(f"{count} GPUs are asked for, and this agent has {len(self._gpus)}")
@@ -171,7 +179,7 @@ class GpuPool:
         """Serve requests in order, so that many small ones do not starve a large one."""
         while self._waiting:
             request, free = self._waiting[0], self.free
-            # Cancelled in this very iteration of the loop, so it is still in the line.
+            # A request that was cancelled in this event loop iteration is still in the queue.
             is_given_up = request.assigned.done()
             if not is_given_up and len(free) < request.count:
                 return

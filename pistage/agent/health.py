@@ -1,4 +1,7 @@
-"""The agent's health port: /livez, /readyz and /metrics. It asks for no token, so it tells nothing about tasks."""
+"""The agent's health endpoints: /livez, /readyz and /metrics.
+
+They are unauthenticated, so they expose no details about tasks.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,10 @@ _LOGIN_IN_URL: Final = re.compile(r"(?<=://)\S*@")
 
 
 class HealthPort:
-    """Answers for `agent`. Set that once it has joined: an agent that waits for a master is alive, but not ready."""
+    """HTTP server for the agent's liveness and readiness probes and its metrics.
+
+    Set `agent` once the agent has joined the cluster. Until then it is reported as alive but not ready.
+    """
 
     def __init__(self, data_dir: Path) -> None:
         self.agent: AgentService | None = None
@@ -39,7 +45,10 @@ class HealthPort:
 
     @asynccontextmanager
     async def listening(self, address: str) -> AsyncIterator[None]:
-        """Answer at `address` while the block runs. PistageError `usage` if it is malformed or cannot be bound."""
+        """Serve the endpoints at `address` inside the block.
+
+        Raises PistageError `usage` if the address is malformed or cannot be bound.
+        """
         host, port = split_address(address, key="health_listen")
         app = web.Application()
         app.router.add_get("/livez", self._livez)
@@ -59,11 +68,12 @@ class HealthPort:
             await runner.cleanup()
 
     def _reason(self) -> str:
-        """Why the agent is not ready; "" if it is."""
+        """Return why the agent is not ready, or "" if it is ready."""
         if self.agent is None:
             return "the agent has not joined the cluster yet"
         if refusal := self.agent.refusal:
-            # What follows a colon quotes another program, such as a credential plugin, and may hold anything.
+            # The text after a colon is the output of another program, such as a credential plugin, and may be
+            # sensitive.
             return _LOGIN_IN_URL.sub("", refusal).partition(": ")[0]
         return "" if self.agent.session.is_connected else "the agent is not connected to a master"
 

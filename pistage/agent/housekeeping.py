@@ -1,4 +1,4 @@
-"""Housekeeping: removing what attempts and runs leave behind, without letting a failure end the agent."""
+"""Helpers for running cleanup jobs with retries and error logging, so that a failed cleanup never stops the agent."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ _RETRY_MAX_S = 5.0
 
 
 async def retry_until_done(job: Callable[[], Awaitable[None]], what: str) -> None:
-    """Run `job` until it succeeds, with backoff: the engine may be away, or what is to be removed still in use."""
+    """Retry `job` with backoff while it raises ExecutionError.
+
+    The engine may be unavailable, or the resource to remove may still be in use.
+    """
     wait_s = _RETRY_MIN_S
     while True:
         try:
@@ -28,9 +31,9 @@ async def retry_until_done(job: Callable[[], Awaitable[None]], what: str) -> Non
 
 
 async def log_errors(job: Awaitable[None], what: str) -> None:
-    """Run `job` and log an unexpected error instead of raising it, which would end the agent and all its work.
+    """Run `job` and log unexpected errors, which would otherwise stop the agent and all its tasks.
 
-    An ExecutionError is expected, and is raised.
+    ExecutionError is expected, and propagates to the caller.
     """
     try:
         await job

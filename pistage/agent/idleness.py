@@ -1,4 +1,8 @@
-"""The setting `exit_when_idle`. The masters retire an idle agent, since only they know what its volumes are for."""
+"""Idle detection for the `exit_when_idle` setting.
+
+The agent reports that it is idle, and the masters decide whether to retire it. Only they know whether its volumes are
+still needed.
+"""
 
 from __future__ import annotations
 
@@ -8,35 +12,38 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-#: An agent without a master waits at least this long, so that an election ends none.
+#: A disconnected agent waits at least this long before exiting, so that a leader election does not stop it.
 _ALONE_MIN_S: Final = 60.0
 _CHECK_EVERY_S: Final = 1.0
 
 
 def alone_max_s(limit_s: float | None) -> float:
-    """How long an idle agent with this `exit_when_idle` waits for a master."""
+    """Return how long an idle agent waits for a master before exiting. `limit_s` is `exit_when_idle`."""
     return math.inf if limit_s is None else max(limit_s, _ALONE_MIN_S)
 
 
 class Idleness:
-    """Whether the agent has had no work for `limit_s`; never, if that is None."""
+    """Tracks whether the agent has had no work for `limit_s` seconds. With None, the agent is never idle."""
 
     def __init__(self, limit_s: float | None, has_work: Callable[[], bool]) -> None:
         self._limit_s, self._has_work = limit_s, has_work
         self._since_s: float | None = None
 
     def restart(self) -> None:
-        """An attempt has ended."""
+        """Restart the idle timer after an attempt has finished."""
         self._since_s = time.monotonic()
 
     def is_idle(self) -> bool:
-        """For heartbeats. The time begins with the first: an agent that is slow to start must get its chance."""
+        """Return whether the agent is idle, for reporting in a heartbeat.
+
+        The timer starts at the first call, so that an agent that starts slowly still has time to receive work.
+        """
         self._since_s = self._since_s or time.monotonic()
         is_due = self._limit_s is not None and time.monotonic() - self._since_s >= self._limit_s
         return is_due and not self._has_work()
 
     async def until_alone(self, is_needed: Callable[[], bool]) -> None:
-        """Return once the agent has had no work for the limit, and was not `is_needed` either."""
+        """Wait until the agent has had no work, and `is_needed` has been false, for `alone_max_s` seconds."""
         needed_at = time.monotonic()
         while time.monotonic() - needed_at < alone_max_s(self._limit_s):
             await asyncio.sleep(_CHECK_EVERY_S)

@@ -1,4 +1,4 @@
-"""Orphans: containers, networks and volumes on this machine whose work is over, and whose own agent is gone."""
+"""Cleanup of orphans: containers, networks and volumes of finished work whose agent no longer exists."""
 
 from __future__ import annotations
 
@@ -22,30 +22,43 @@ _BEFORE_RETRY_S: Final = 10.0
 
 @runtime_checkable
 class OrphanFinder(Protocol):
-    """A runtime whose containers outlive a data directory. Processes end with their agent, pods with their lease."""
+    """A runtime that can list and remove the resources that other agents left on this machine.
+
+    Only containers can outlive an agent's data directory. Processes stop with their agent, and pods when their lease
+    expires.
+    """
 
     async def other_owners(self, cluster_id: str) -> Collection[WorkOwner]:
-        """The owners of what other agents of the cluster have created here. ExecutionError if that fails."""
+        """Return the owners of the resources that other agents of the cluster created on this machine.
+
+        Raises ExecutionError on failure.
+        """
 
     async def remove_owned(self, owner: WorkOwner) -> None:
-        """Remove all that has exactly this owner. ExecutionError if some of it stays."""
+        """Remove all resources with exactly this owner. Raises ExecutionError if any remain."""
 
 
 class OrphanSweeper:
-    """Removes what the masters call orphans. Run `serve` once the runtime is open."""
+    """Removes other agents' resources from this machine once the masters confirm that they are orphaned.
+
+    Run `serve` after the runtime has been opened.
+    """
 
     def __init__(self, runtime: Runtime, calls: MasterCalls) -> None:
         self._finder, self._calls = runtime if isinstance(runtime, OrphanFinder) else None, calls
-        self.cluster_id = ""  # of the last session
+        self.cluster_id = ""  # set by the most recent session
 
     async def serve(self) -> None:
-        """Sweep from time to time, until cancelled."""
+        """Remove orphans periodically, until cancelled."""
         while self._finder is not None:
             await asyncio.sleep(_SWEEP_EVERY_S)
             await self._sweep()
 
     async def sweep_before_retry(self) -> None:
-        """Sweep now, for a bounded time: the lost attempt of a task may still be running here."""
+        """Remove orphans before a task is retried, since its lost attempt may still be running here.
+
+        The wait is bounded.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(_BEFORE_RETRY_S):
                 await self._sweep()
@@ -58,7 +71,8 @@ class OrphanSweeper:
         except (ExecutionError, PistageError) as error:  # masters of earlier versions have no such route
             log.debug("orphans are looked for later: %s", error)
             return
-        for owner in sorted(orphaned, key=lambda one: not one.attempt_id):  # containers use the volumes of their run
+        # Containers first: they use their run's volumes.
+        for owner in sorted(orphaned, key=lambda one: not one.attempt_id):
             about = (owner.agent_id, owner.run_id, owner.attempt_id or "-")
             try:
                 await self._finder.remove_owned(owner)

@@ -1,4 +1,4 @@
-"""The runs that have anything on this agent's machine, which is removed once they have ended."""
+"""Tracks the runs that have resources on this machine, and removes those resources when a run finishes."""
 
 from __future__ import annotations
 
@@ -17,9 +17,11 @@ _ASK_AGAIN_S: Final = 60.0
 
 
 class RunsHere:
-    """Runs with attempts, networks or volumes here. `held` gives the attempts that are not over.
+    """The runs that have attempts, networks or volumes on this machine.
 
-    Nothing is removed on the word of another cluster, or of one that was restored and is not confirmed; `calls` asks.
+    `held` returns the attempts that the agent still holds. Resources are never removed based on information from a
+    different cluster, or from a cluster whose restore from a backup is not confirmed yet. `calls` is used to query the
+    restore state.
     """
 
     def __init__(
@@ -31,13 +33,13 @@ class RunsHere:
     ) -> None:
         self._runtime, self._held, self._run_in_background = runtime, held, run_in_background
         self._calls = calls
-        self._cluster_id = ""  # of the last session
+        self._cluster_id = ""  # set by the most recent session
         self._is_swept = False
         self._is_tidying = False
-        self._live: set[str] = set()  # by the last welcome, and the assignments since
-        self._bare: set[str] = set()  # known to have no volumes here
+        self._live: set[str] = set()  # active runs: from the last welcome and later assignments
+        self._bare: set[str] = set()  # runs known to have no volumes here
         self._runs: set[str] = set()
-        self._ended: set[str] = set()  # while attempts of theirs are still here
+        self._ended: set[str] = set()  # finished runs that still have attempts here
         self._released = asyncio.Event()
 
     @property
@@ -45,7 +47,7 @@ class RunsHere:
         return bool(self._runs or self._live)
 
     def is_bound(self, run_id: str) -> bool:
-        """Whether a live run may have volumes or networks here, which only its end frees."""
+        """Return whether an active run may have volumes or networks here, which are freed only when it finishes."""
         return run_id in self._live and run_id not in self._bare
 
     def note_assigned(self, run_id: str) -> None:
@@ -59,13 +61,16 @@ class RunsHere:
             self._bare.discard(assign.run_id)
 
     def add(self, run_ids: Iterable[str]) -> None:
-        """Know these runs from now on."""
+        """Start tracking these runs as active."""
         known = set(run_ids)
         self._runs |= known
         self._live |= known
 
     def refuse_other_cluster(self, cluster_id: str) -> None:
-        """PistageError `conflict` while there is work of another cluster here, which this one would have removed."""
+        """Raise PistageError `conflict` if the agent holds attempts of a different cluster.
+
+        Registering with the new cluster would discard those attempts.
+        """
         if other := next((one.cluster_id for one in self._held() if one.cluster_id != cluster_id), None):
             raise PistageError(
                 Code.CONFLICT,
@@ -74,18 +79,18 @@ class RunsHere:
             )
 
     def tidy(self, welcome: Welcome, attempts: Collection[str]) -> None:
-        """A session has begun: remove what is left of the runs that it does not name. `attempts` is as for `sweep`."""
+        """Remove the resources of runs that a new session's `welcome` does not list. See `sweep` for `attempts`."""
         self._live = set(welcome.live_runs)
         if welcome.cluster_id != self._cluster_id:
             self._cluster_id, self._is_swept = welcome.cluster_id, False
-            self._runs = set(self._live)  # those of a former cluster are found again by a sweep when it is back
+            self._runs = set(self._live)  # a sweep rediscovers the previous cluster's runs if it returns
         if not self._is_tidying and (not self._is_swept or self._runs - self._live):
             self._is_tidying = True
             self._run_in_background(self._tidy(attempts))
 
     async def _tidy(self, attempts: Collection[str]) -> None:
         while True:
-            live = self._live  # each welcome makes another
+            live = self._live  # each welcome replaces the set
             if await self._is_restored():
                 await asyncio.sleep(_ASK_AGAIN_S)
             elif live is self._live:
@@ -104,31 +109,34 @@ class RunsHere:
             return refusal.code is not Code.NOT_FOUND  # masters of earlier versions have no such route
 
     def end(self, run_id: str) -> None:
-        """Remove what the run has here once none of its attempts is here any more."""
+        """Mark a run as finished, and remove its resources once the agent holds none of its attempts."""
         self._ended.add(run_id)
         self.release_if_free(run_id)
 
     def end_others(self, live: Collection[str]) -> None:
-        """End all runs but these: a message may have been lost with its master, or while this agent was away."""
+        """Mark all runs except `live` as finished.
+
+        Their release messages may have been lost in a master failure or while the agent was disconnected.
+        """
         for run_id in self._runs - set(live):
             self.end(run_id)
 
     def release_if_free(self, run_id: str) -> None:
-        """One of its attempts is here no more: if the run has ended, and that was the last one, remove what it has."""
+        """Remove a run's resources if it has finished and the agent holds none of its attempts."""
         if run_id in self._ended and all(assign.run_id != run_id for assign in self._held()):
             self._ended.discard(run_id)
             self._run_in_background(self._release(run_id))
 
     async def sweep(self, cluster_id: str, attempts: Collection[str]) -> None:
-        """Remove what earlier processes left, except of these attempts and of known runs.
+        """Remove resources left by earlier agent processes, except those of `attempts` and of tracked runs.
 
-        `attempts` is a live view: work that arrives while the sweep runs is not mistaken for a leftover.
+        `attempts` must be a live view, so that work arriving during the sweep is not mistaken for a leftover.
         """
-        runs = self._runs  # of this cluster, even if another one answers meanwhile
+        runs = self._runs  # keep using this cluster's set if the agent connects to another one meanwhile
         await retry_until_done(lambda: self._runtime.sweep(cluster_id, attempts, runs), "sweep")
 
     async def until_released(self, is_idle: Callable[[], bool]) -> None:
-        """Wait until nothing is left to remove, or there is work again."""
+        """Wait until the resources of all runs are removed, or `is_idle` returns False."""
         while self._runs and is_idle():
             self._released.clear()
             await self._released.wait()

@@ -1,4 +1,4 @@
-"""The agent: owns the data directory, the runtime, the attempts and the session with the masters."""
+"""The agent's main service, which owns the data directory, the runtime, the attempts and the master session."""
 
 from __future__ import annotations
 
@@ -70,18 +70,20 @@ from pistage.wire.shells import ShellFrame
 
 log = logging.getLogger(__name__)
 
-_OPENING_S = 5.0  # engines start with the machine, too
-_TIDY_S = 3.0  # when stopping: time to remove the networks and volumes of runs that have just ended
-_LAST_TIDY_S = 60.0  # the same for a retired agent, after which no other process comes
+_OPENING_S = 5.0  # the engine may still be starting after a boot
+_TIDY_S = 3.0  # at shutdown: time to remove the networks and volumes of just-finished runs
+_LAST_TIDY_S = 60.0  # cleanup time for a retired agent, which has no later process to do it
 _LAST_WORDS_S = 5.0  # after the stop grace: time for the last results to reach a master
 
 
 class AgentService:
-    """Runs what the masters assign, until cancelled or asked to leave or stop.
+    """The agent: runs the tasks that the masters assign, until it is cancelled, drained or stopped.
 
-    PistageError `usage` for an output codec that is not installed.
-    A stop ends sandboxed and plain processes; containers keep running, and the next agent process finds them. To leave
-    is to take no more work, and to stop once the current work is done or `drain_timeout` has passed.
+    Stopping terminates sandboxed and host processes. Containers keep running, and the next agent process resumes them.
+    Leaving (draining) means accepting no new tasks, and stopping once the current tasks have finished or
+    `drain_timeout` has passed.
+
+    The constructor raises PistageError `usage` if the configured log codec is not installed.
     """
 
     def __init__(self, settings: AgentConfig, *, token: str | None) -> None:
@@ -114,42 +116,45 @@ class AgentService:
         self._lease: Lease | None = None
         self._stopping = asyncio.Event()
         self._settled = asyncio.Event()  # set when an attempt or a report is done
-        self._is_open = False  # the runtime: work can be started
+        self._is_open = False  # whether the runtime is open and can start work
         self._journal: Journal | None = None
 
     @property
     def agent_id(self) -> str:
-        """The agent's id, made at its first start; "" until `run` has read it."""
+        """Return the agent's persistent id, or "" until `run` has loaded it."""
         return self._id
 
     @property
     def session(self) -> MasterSession:
-        """The session with the leading master."""
+        """Return the session with the leader."""
         return self._session
 
     @property
     def refusal(self) -> str:
-        """Why the agent accepts no tasks; "" while it does."""
+        """Return why the agent rejects new tasks, or "" if it accepts them."""
         return self._admission.refusal
 
     @property
     def attempt_count(self) -> int:
-        """The number of attempts that the agent holds."""
+        """Return the number of attempts on this agent, including pending assignments."""
         return len(self._entries) + len(self._pending)
 
     def request_stop(self) -> None:
-        """Make `run` return soon, without waiting for work."""
+        """Make `run` return soon, without waiting for running tasks."""
         self._stopping.set()
         self._settled.set()
 
     def request_leave(self) -> None:
-        """Take no more work, and make `run` return once the current work has ended; a second call stops at once."""
+        """Stop accepting tasks, and make `run` return once the running tasks finish. A second call stops immediately."""
         if self._admission.leaving.is_set():
             self.request_stop()
         self._admission.leave()
 
     async def run(self) -> None:
-        """Run until cancelled, left or stopped; PistageError `conflict` if another agent uses the directory."""
+        """Run the agent until it is cancelled, drained or stopped.
+
+        Raises PistageError `conflict` if another agent is using the data directory.
+        """
         with lock_directory(self._settings) as agent_id:
             self._id = agent_id
             log.info("agent=%s name=%s runtime=%s starts", self._id, self._name, self._runtime.name)
@@ -163,7 +168,7 @@ class AgentService:
                 stop.cancel()
 
     async def _wait_for_stop(self) -> None:
-        """Return when it is time to stop: at once if that was requested, or once the agent has left."""
+        """Wait until a stop is requested, or until the agent has drained after `request_leave`."""
         async with asyncio.TaskGroup() as group:
             waits = [group.create_task(wish.wait()) for wish in (self._admission.leaving, self._stopping)]
             await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
@@ -177,7 +182,7 @@ class AgentService:
         log.info("leaving: %d attempts have up to %g s to end", self.attempt_count, wait_s)
         if await self._wait_until_drained(wait_s) or self._runtime.is_lasting or not self._session.is_connected:
             return
-        # Work that cannot outlive the agent is reported as lost while a master still listens.
+        # Report attempts that cannot outlive the agent as lost while a master is still connected.
         for assign in self._held():
             self._stop(Evict(attempt_id=assign.attempt_id, reason="its agent was stopped"))
         await self._wait_until_drained(self._settings.stop_grace + _LAST_WORDS_S)
@@ -188,7 +193,7 @@ class AgentService:
 
     @property
     def _leaves_holds(self) -> bool:
-        """Whether held steps stay for the next agent process when this one leaves, as running steps do."""
+        """Return whether paused steps, like running steps, are left for the next agent process at shutdown."""
         return self._runtime.is_lasting and not self._settings.ephemeral
 
     def _has_work_to_wait_for(self) -> bool:
@@ -197,7 +202,7 @@ class AgentService:
         return len(self._entries) > len(left) or bool(self._pending) or awaits_answer
 
     async def _wait_until_drained(self, wait_s: float) -> bool:
-        """Wait until all attempts have ended and are reported, or a stop is requested; False after `wait_s`."""
+        """Wait until all attempts are finished and reported, or a stop is requested. Return False on timeout."""
         try:
             async with asyncio.timeout(wait_s):
                 while self._has_work_to_wait_for() and not self._stopping.is_set():
@@ -208,7 +213,7 @@ class AgentService:
         return True
 
     async def _wait_for_removals(self) -> None:
-        """Give removals under way a few seconds; if work is still running, the next process does them."""
+        """Wait briefly for pending cleanup. If attempts are still running, leave it to the next agent process."""
         with suppress(TimeoutError):
             async with asyncio.timeout(_LAST_TIDY_S if self._session.retirement else _TIDY_S):
                 await self._runs.until_released(
@@ -222,7 +227,7 @@ class AgentService:
                 await self._housekeeper.free_at_start(self._own_caches())
                 self._journal = Journal(self._settings.data_dir / "journal")
                 self._entries = {entry.attempt_id: entry for entry in self._journal.load()}
-                # Work of an earlier process may outlast its lease before a master is found.
+                # The lease on an earlier process's attempts may expire before a master is found.
                 self._lease = Lease(self._settings.data_dir / "lease", self._fence)
                 self._lease.resume()
                 session = await self._open_runtime(group)
@@ -242,10 +247,10 @@ class AgentService:
                 self._journal.close()
 
     async def _open_runtime(self, group: asyncio.TaskGroup) -> asyncio.Task[None] | None:
-        """Open the runtime. If that takes long, the masters hear from this agent why it takes no work meanwhile.
+        """Open the runtime. If that is slow, connect to the masters meanwhile to report why no tasks are accepted.
 
-        Returns the session that has begun then. While there is work of an earlier process there is none: it would renew
-        the lease of what cannot be looked after yet.
+        Returns the session task if one was started. No session is started while the journal has attempts of an earlier
+        process, because it would renew the lease on attempts that cannot be supervised yet.
         """
         opening = group.create_task(self._runtime.open(group))
         session = None
@@ -267,7 +272,7 @@ class AgentService:
         return caches
 
     async def _keep_session(self) -> None:
-        """Keep a session until the agent is retired, then remove all that it has and stop."""
+        """Maintain the master session until the agent is retired, then remove all its resources and stop."""
         if self._settings.exit_when_idle is not None:
             self._run_in_background(self._stop_when_alone())
         await self._session.run()
@@ -289,10 +294,10 @@ class AgentService:
     def _offer(self, gpus: Sequence[Gpu]) -> None:
         self._gpus, self._offered = GpuPool(gpus), gpus
 
-    # --- callbacks of the session -----------------------------------------------------------------------------
+    # --- session callbacks ------------------------------------------------------------------------------------
 
     def hello(self) -> Hello:
-        """The agent's description, and every attempt in the journal or on its way into it."""
+        """Build the hello message, with the agent's description and all journaled or pending attempts."""
         info = described(
             self._settings,
             self._runtime,
@@ -312,19 +317,24 @@ class AgentService:
         return [one.assign for one in (*self._entries.values(), *self._pending)]
 
     async def welcomed(self, welcome: Welcome, *, sent_s: float) -> None:
-        """Start a session: resume inherited attempts, give up those the masters refuse, resend unanswered messages."""
+        """Handle the start of a session.
+
+        Resumes the attempts of an earlier agent process, abandons those that the masters reject, and resends
+        unacknowledged messages.
+        """
         assert self._lease is not None, "there is no session before there is a lease"
         self._runs.refuse_other_cluster(welcome.cluster_id)
-        # The registration was committed before this welcome, so it renews the lease as a heartbeat's answer does.
+        # The registration was committed before this welcome, so it renews the lease like a heartbeat response.
         self._lease.renew(sent_s, length_s=welcome.lease_s)
-        self._name = welcome.name or self._name  # an invitation may grant another one
-        # Masters that went back to an older state must mark a run before they hear of its caches or its end.
+        self._name = welcome.name or self._name  # a join token may assign a different name
+        # Report opened shells first. Masters that reverted to an older state must mark the run before they learn about
+        # its caches or its result.
         self._reports.begin_session(first=[one for runner in self._runners.values() for one in runner.shells_opened])
         self._outbox.begin_session()
         for attempt_id, entry in list(self._entries.items()):
             if attempt_id not in self._runners:
                 self._start_runner(entry)
-            else:  # masters that went back to an older state would not know what waits for a person
+            else:  # masters that reverted to an older state would not know about paused steps
                 self._runners[attempt_id].repeat_holds()
         for verdict in welcome.verdicts:
             if not verdict.is_kept:
@@ -333,9 +343,9 @@ class AgentService:
         self._orphans.cluster_id = welcome.cluster_id
 
     def id_taken(self, reason: str) -> None:
-        """Continue under a new id: another agent uses this one, because one data directory is a copy of the other.
+        """Switch to a new agent id, because another agent with a copy of this data directory uses the current one.
 
-        Attempts begun by this process are given up, since the masters reassign them.
+        Attempts started by this process are abandoned, since the masters reassign them.
         """
         for attempt_id, entry in list(self._entries.items()):
             if attempt_id in self._runners:
@@ -347,14 +357,14 @@ class AgentService:
         log.warning("agent=%s has the new id %s: %s", old, self._id, reason)
 
     def answered(self, sent_s: float) -> None:
-        """Renew the lease from the time the answered heartbeat was sent, and look whether work can be taken."""
+        """Handle a heartbeat response: renew the lease from the send time `sent_s`, and check the runtime's health."""
         assert self._lease is not None, "there is no session before there is a lease"
         self._lease.renew(sent_s)
         if self._is_open or self._runtime.trouble:
             self._admission.note_trouble(self._runtime.trouble)
 
     def received(self, message: ToAgent) -> None:
-        """Handle a message of the master."""
+        """Dispatch a message from the master."""
         self._check_lease()
         match message:
             case Assign():
@@ -384,7 +394,7 @@ class AgentService:
                 pass  # the session handles Welcome, HeartbeatAck and Goodbye itself
 
     def pumps(self, send: Send) -> Sequence[Awaitable[None]]:
-        """Tasks that send reports, output, the ids of images and the end of admission."""
+        """Return the coroutines that send reports, logs, image ids and admission changes during a session."""
         return [
             self._reports.pump(send),
             self._outbox.pump(send),
@@ -397,11 +407,11 @@ class AgentService:
     def _on_assign(self, assign: Assign) -> None:
         attempt_id = assign.attempt_id
         if attempt_id in self._entries or self._pending.knows(attempt_id):
-            return  # a repeat: its events are on their way, come with the next session, or are committed
+            return  # a duplicate: its events are in transit, will be resent, or are committed
         if not (ids.is_id(attempt_id) and ids.is_id(assign.run_id)):
             raise PistageError(Code.INVALID, "an assignment with malformed ids")
         if self._admission.is_closed and not (self._runs.is_bound(assign.run_id) and self._admission.finishes_gangs):
-            self._refuse(assign, self._admission.refusal)  # sent before the master knew
+            self._refuse(assign, self._admission.refusal)  # assigned before the master learned of the closure
             return
         self._runs.note_assigned(assign.run_id)
         self._run_in_background(self._begin(self._pending.add(assign)))
@@ -419,15 +429,15 @@ class AgentService:
         return await runner.shells.serve(asked, line)
 
     def _refuse(self, assign: Assign | UnknownAssign, reason: str) -> None:
-        """Reject an assignment before anything has begun, so that another agent may have it at once."""
+        """Reject an assignment that has not started, so that the masters can reassign it immediately."""
         result = Result(state=State.LOST, failure=FailureClass.LOST, reason=reason)
         lost = Finished(at=now_ms(), attempt_id=assign.attempt_id, fence=assign.fence, result=result)
-        # Without a closed admission, the masters would send a returned task here again at once.
+        # Return the task only while admission is closed. Otherwise the masters would immediately assign it here again.
         self._reports.add(replace(lost, is_returned=self._admission.is_closed))
         self._pending.settle(assign.attempt_id)
 
     async def _begin(self, pending: PendingAssignment) -> None:
-        """Record an assignment, start it, and carry out an order to stop that came meanwhile."""
+        """Write an assignment to the journal, start it, and apply any stop request that arrived meanwhile."""
         assert self._journal is not None, "assignments come over a session, and that begins after the journal"
         attempt_id = pending.assign.attempt_id
         if pending.assign.number > 1:
@@ -502,7 +512,7 @@ class AgentService:
                 self._forget(entry)
 
     async def _give_up(self, runner: Runner, error: Exception) -> None:
-        """End one attempt after an internal error or a full disk, so that the others go on."""
+        """Abort one attempt after an internal error or a full disk, so that the other attempts can continue."""
         if (trouble := journal_error_in(error)) is not None:
             self._suspend(trouble)
             reason = str(trouble)
@@ -522,7 +532,7 @@ class AgentService:
             self._run_in_background(self._admission.resume_with(self._journal))
 
     def _check_lease(self) -> None:
-        """Check the lease before anything begins: the machine may have slept since the last check."""
+        """Check the lease before starting work, since the machine may have been suspended since the last check."""
         if self._lease is not None:
             self._lease.check()
 
@@ -530,7 +540,7 @@ class AgentService:
         return 0.0 if self._lease is None else self._lease.left_s()
 
     def _fence(self, expiry: Expiry) -> None:
-        """The lease has expired: stop what must not run twice, before the masters assign it elsewhere."""
+        """Handle lease expiry: stop the attempts that must not run twice, before the masters reassign them."""
         reason = f"no master answered for {expiry.unanswered_s:.0f} s, so the agent stopped it"
         for pending in self._pending:
             if pending.assign.task.on_partition is not OnPartition.CONTINUE:
@@ -588,5 +598,5 @@ class AgentService:
 
     def _run_in_background(self, job: Coroutine[Any, Any, None]) -> None:
         assert self._background is not None, "background tasks start with the agent"
-        with suppress(asyncio.CancelledError):  # the agent is ending, and leaves this to its next process
+        with suppress(asyncio.CancelledError):  # the agent is shutting down; its next process does this job
             begin_in(self._background, job)

@@ -1,4 +1,4 @@
-"""Looks up the actions of a cluster, for verbs that also work without one."""
+"""Looks up a cluster's registered actions, for commands that also work without a cluster."""
 
 from __future__ import annotations
 
@@ -19,11 +19,14 @@ if TYPE_CHECKING:
     from pistage.core.definition import ActionText, Catalogue
 
 T = TypeVar("T")
-_PATIENCE_S: Final = 1.0  # whoever checks a file waits for no cluster
+_PATIENCE_S: Final = 1.0  # short, so that an unreachable cluster does not delay checking a file
 
 
 def also_in_cluster(config: Config[ClientConfig], here: Catalogue) -> Catalogue:
-    """Look actions up in the configured or running cluster, then `here`. Says once if a configured one is silent."""
+    """Return a catalogue that looks actions up in the configured or running cluster first, then in `here`.
+
+    If a request to the cluster fails, one warning is printed and only `here` is used from then on.
+    """
     from pistage.core.definition import Catalogue
 
     found = done(find(config))
@@ -34,7 +37,7 @@ def also_in_cluster(config: Config[ClientConfig], here: Catalogue) -> Catalogue:
 
 
 class _Cluster:
-    """The actions of a cluster, until a request fails: then it has none."""
+    """Fetches actions from a cluster. After the first failed request, it behaves as if the cluster had no actions."""
 
     def __init__(self, target: Target, project: str | None) -> None:
         self._target, self._project = target, project

@@ -1,4 +1,7 @@
-"""The state of the group of masters: the leader's view, joined with what each master says of itself."""
+"""Cluster status for the CLI: the leader's view of the masters, merged with each master's own report.
+
+Also has the checks that run before a master joins a cluster, or a cluster is recovered or restored.
+"""
 
 from __future__ import annotations
 
@@ -16,24 +19,28 @@ from pistage.config.addresses import is_loopback
 from pistage.core import limits
 from pistage.errors import Code, PistageError
 
-#: What it means that masters have no TLS, and what to do.
+#: The warning for masters without TLS, and the remedy.
 IN_CLEAR: Final = "the token, parameters, secrets and logs cross the network unencrypted"
 SET_TLS: Final = "set `tls` on the masters (docs/operations/tls.md)"
-_PATIENCE_S: Final = 3.0  # per master: one that does not answer is shown as such
+_PATIENCE_S: Final = 3.0  # timeout per master; a master that misses it is shown as unreachable
 _ID_CHARS: Final = 8
-_NO_NEWS: Final = ("in sync", "-")  # what `clock` says if there is nothing to report
+_NO_NEWS: Final = ("in sync", "-")  # results of `clock` that need no warning
 Cluster = dict[str, Any]
 
 
-# --- shown to people -------------------------------------------------------------------------------------------------
+# --- the status table ---
 
 
 async def fetch_group_status(client: Client) -> Cluster:
-    """The group as its leader sees it, or as any master does if there is none, with each master's own figures."""
+    """Fetch the leader's view of the cluster, and add the figures that each master reports about itself.
+
+    Without a leader, the view of the first master that responds is used.
+    """
     first = await client.fetch_cluster()
     urls = {master["id"]: master["url"] for master in first["masters"] if master.get("url")}
     answers = _fetch_all(client, urls)
-    if isinstance(answers.get(first["node"]), PistageError):  # it is behind a proxy, where only masters reach masters
+    # The masters are behind a proxy, so only another master can reach them by their own URLs.
+    if isinstance(answers.get(first["node"]), PistageError):
         first = await client.fetch_cluster(asks_each=True)
         answers |= {one["id"]: one["own"] | {"node": one["id"]} for one in first["masters"] if one.get("own")}
     leader = answers.get(first["leader"] or "")
@@ -43,12 +50,12 @@ async def fetch_group_status(client: Client) -> Cluster:
     voters = [master for master in masters if master["is_voter"]]
     alive = sum(master["error"] is None and not master["is_disk_full"] for master in voters)
     status = {key: view.get(key) for key in ("cluster_id", "leader", "leader_url", "term", "version", "restore")}
-    # All but a majority of the live voters may fail; a negative number says how many must come back.
+    # `may_fail` is the number of live voters beyond a quorum. If it is negative, that many voters must come back.
     return status | {"voters": len(voters), "may_fail": alive - len(voters) // 2 - 1, "masters": masters}
 
 
 def _master(seen: Mapping[str, Any], said: Cluster | PistageError | None, furthest: int) -> dict[str, Any]:
-    """One master: what the others know of it, and what it says itself if it answers."""
+    """Merge the cluster's view of one master with that master's own report, if it responded."""
     known: Mapping[str, Any] = said if isinstance(said, dict) and said["node"] == seen["id"] else {}
     applied = known.get("applied_index", seen.get("match_index"))
     return {
@@ -80,7 +87,7 @@ def _why_silent(said: Cluster | PistageError | None) -> str:
 
 
 def columns(masters: Sequence[Mapping[str, Any]]) -> dict[str, stdio.Cell]:
-    """The columns of the table of masters."""
+    """Return the columns of the table of masters."""
     shown = _distinct([master["id"] for master in masters])
     return {
         "MASTER": lambda master: str(master["id"][:shown]),
@@ -98,7 +105,7 @@ def columns(masters: Sequence[Mapping[str, Any]]) -> dict[str, stdio.Cell]:
 
 
 def outlook(status: Mapping[str, Any]) -> str:
-    """One line: how many masters may fail, or must come back."""
+    """Summarize in one line how many masters may fail, or how many must come back, followed by any warnings."""
     voters, may_fail = status["voters"], status["may_fail"]
     silent = [master["url"] or master["id"] for master in status["masters"] if master["error"] is not None]
     wrong = [
@@ -121,14 +128,14 @@ def outlook(status: Mapping[str, Any]) -> str:
 
 
 def restore_note(restore: Mapping[str, Any]) -> str:
-    """One line about a restore that is not confirmed."""
+    """Describe an unconfirmed restore in one line."""
     if restore["is_trial"]:
         return f"this is a test restore of the state at {restore['state_at']}: it starts no runs and changes nothing"
     return f"restored from the state at {restore['state_at']}: nothing old is deleted until `pistage cluster confirm`"
 
 
 def is_in_clear(masters: Iterable[Mapping[str, Any]]) -> bool:
-    """Whether one of these masters is reached over a network without TLS, by its URL or as it says itself."""
+    """Return whether any master is reachable over a network without TLS, judging by its URL or its own report."""
     return any(one.get("is_open_without_tls") or _is_plain_and_remote(one.get("url")) for one in masters)
 
 
@@ -138,7 +145,7 @@ def _is_plain_and_remote(url: str | None) -> bool:
 
 
 def _distinct(ids: Sequence[str]) -> int:
-    """How many characters of an id are enough to tell these apart."""
+    """Return the length of the shortest prefix that keeps these ids unique, at least `_ID_CHARS` for long ids."""
     longest = max(map(len, ids), default=0)
     return next((n for n in range(_ID_CHARS, longest) if len({one[:n] for one in ids}) == len(ids)), longest)
 
@@ -152,7 +159,7 @@ def _number(value: int | None) -> str:
 
 
 def clock(offset_ms: int | None) -> str:
-    """How far a machine's clock is from the cluster's time, in words."""
+    """Format the offset of a machine's clock from the cluster's time, such as "in sync" or "5s ahead"."""
     if offset_ms is None:
         return "-"
     off = stdio.duration(abs(offset_ms) / 1000)
@@ -170,11 +177,11 @@ def _disk(master: Mapping[str, Any]) -> str:
     return "-" if free is None else f"{stdio.size(free)} free"
 
 
-# --- checks before changing a group ----------------------------------------------------------------------------------
+# --- checks before changing the cluster's membership ---
 
 
 def _fetch_all(client: Client, urls: Mapping[str, str]) -> dict[str, Cluster | PistageError]:
-    """What the master at each URL says of the cluster, or why it does not answer; asked all at the same time."""
+    """Request the cluster status from all URLs concurrently, and return each master's response or error."""
     answers: dict[str, Cluster | PistageError] = dict.fromkeys(
         urls, PistageError(Code.UNAVAILABLE, "no answer in time")
     )
@@ -196,15 +203,15 @@ async def _fetch(name: str, url: str, client: Client, tell: Tell) -> None:
 
 
 def _fetch_all_at(urls: Sequence[str], token: str | None, authorities: str) -> dict[str, Cluster | PistageError]:
-    if not urls:  # a single master has no others
+    if not urls:  # a single master has no peers
         return {}
     return _fetch_all(Client(urls, token, network=SocketNetwork(authorities)), {url: url for url in urls})
 
 
 async def fetch_group(urls: Sequence[str], token: str | None, authorities: str = "") -> tuple[str, dict[str, str]]:
-    """The group of the masters at `urls`: its id, and the ids and URLs of its members.
+    """Return the Raft group id of the masters at `urls`, and the URL of each member by its id.
 
-    PistageError if none of them answers, `conflict` if they belong to different groups.
+    Raises PistageError if no master responds, with code `conflict` if they belong to different Raft groups.
     """
     answers = _fetch_all_at(urls, token, authorities)
     said = {url: answer for url, answer in answers.items() if isinstance(answer, dict)}
@@ -223,13 +230,13 @@ async def fetch_group(urls: Sequence[str], token: str | None, authorities: str =
             f"the peers belong to different groups: {', '.join(sorted(said))}",
             hint="list the masters of one cluster in peers, and join the others one by one",
         )
-    # The most advanced master has the latest list of members.
+    # The leader, or else the master with the longest log, has the latest list of members.
     newest = max(said.values(), key=lambda answer: (answer["leader"] == answer["node"], answer["last_index"]))
     return newest["group_id"], {master["id"]: master["url"] or "" for master in newest["masters"]}
 
 
 def find_alive(urls: Sequence[str], cluster_id: str, token: str | None, authorities: str = "") -> str | None:
-    """One of the URLs at which a master of this cluster has a leader; None if there is none."""
+    """Return the first URL where a master of this cluster reports a leader, or None."""
     for url, answer in _fetch_all_at(urls, token, authorities).items():
         if isinstance(answer, dict) and answer["cluster_id"] == cluster_id and answer["leader"]:
             return url
@@ -239,7 +246,10 @@ def find_alive(urls: Sequence[str], cluster_id: str, token: str | None, authorit
 async def refuse_if_alive(
     urls: Sequence[str], group_id: str, end: tuple[int, int], token: str | None, authorities: str = ""
 ) -> None:
-    """PistageError `conflict` if the group has a leader, or a master whose log extends beyond `end` (term, index)."""
+    """Raise PistageError `conflict` if the Raft group has a leader, or a master's log extends beyond `end`.
+
+    `end` is the term and index of this master's last log entry.
+    """
     answers = _fetch_all_at(urls, token, authorities)
     for url, answer in answers.items():
         if not isinstance(answer, dict) or answer["group_id"] != group_id:

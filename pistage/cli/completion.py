@@ -1,4 +1,4 @@
-"""Shell completion: files, and the names of runs, states, examples and what a cluster has."""
+"""Shell completion for file names, run states, examples, and the names of runs and other objects in a cluster."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Fetch = Callable[["Client"], Awaitable["Page | list[Any]"]]
 
 
 def complete_run(context: Context, parameter: Parameter, begun: str) -> list[CompletionItem]:
-    """Complete runs as `name#number`, newest first; by id if the name needs quoting."""
+    """Complete runs as `name#number`, newest first. A run is offered by id if its name would need quoting."""
     runs = _fetch_items(lambda client: client.fetch_runs(limit=_RUNS_MAX))
     titles = [(f"{run['name']}#{run['number']}", run) for run in runs]
     named = [(run["id"] if " " in title else title, f"{title} {run['state']}") for title, run in titles]
@@ -33,7 +33,7 @@ def complete_run(context: Context, parameter: Parameter, begun: str) -> list[Com
 
 
 def _names_of(fetch: Fetch) -> Complete:
-    """Completes what `fetch` lists, if its name needs no quoting."""
+    """Return a completion function for the names that `fetch` lists. Names that would need quoting are omitted."""
 
     def complete(context: Context, parameter: Parameter, begun: str) -> list[CompletionItem]:
         names = [item["name"] for item in _fetch_items(fetch)]
@@ -58,30 +58,30 @@ complete_webhook: Final = _names_of(lambda client: client.fetch_webhooks())
 
 
 def complete_state(context: Context, parameter: Parameter, begun: str) -> list[CompletionItem]:
-    """The states that a run can have."""
+    """Complete the name of a run state."""
     return [CompletionItem(state) for state in _RUN_STATES if state.startswith(begun)]
 
 
 def complete_example(context: Context, parameter: Parameter, begun: str) -> list[CompletionItem]:
-    """Examples that are shipped."""
+    """Complete the name of a bundled example."""
     from pistage.predefined import examples
 
     return [CompletionItem(one.name, help=one.about) for one in examples() if one.name.startswith(begun)]
 
 
 def complete_definition(context: Context, parameter: Parameter, begun: str) -> list[CompletionItem]:
-    """Complete files as the shell does; actions if no file matches."""
+    """Complete a pipeline file's path, or the name of an action if no file matches."""
     parent = Path(begun or ".").parent if begun and not begun.endswith("/") else Path(begun or ".")
     name = "" if begun.endswith("/") else Path(begun).name
-    with suppress(OSError, RuntimeError):  # the latter for `~name` without such a user
+    with suppress(OSError, RuntimeError):  # RuntimeError: `~name` with an unknown user
         if any(entry.name.startswith(name) for entry in parent.expanduser().iterdir()):
             return [CompletionItem(begun, type="file")]
     return complete_action(context, parameter, begun)
 
 
 def _fetch_items(fetch: Fetch) -> list[dict[str, Any]]:
-    """Fetch items from a running cluster without waiting; returns nothing if there is none."""
-    from pistage.cli.connection import find  # not for verbs that need no cluster
+    """Fetch items from a running cluster without retrying. Return an empty list if there is no cluster or on error."""
+    from pistage.cli.connection import find  # Imported here so that commands that need no cluster start faster.
     from pistage.client import Client
     from pistage.client.sockets import SocketNetwork
 

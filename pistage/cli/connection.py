@@ -1,4 +1,8 @@
-"""Connects verbs to the configured masters, to a running `pistage dev`, or to an embedded cluster."""
+"""Connects CLI commands to the configured masters, to a running `pistage dev`, or to an embedded cluster.
+
+Without a configured server, the first process to lock the data directory is the "owner" and runs the cluster. Other
+processes connect to the owner's cluster as "guests".
+"""
 
 from __future__ import annotations
 
@@ -32,26 +36,29 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-#: Waiting for guests is mentioned only if it takes longer than this.
+#: The owner prints that it is waiting for guests only after this many seconds.
 _QUIET_S: Final = 1.0
-#: How often a guest checks that the owner of its cluster is still there.
+#: How often a guest checks that the owner of its cluster is still running.
 _OWNER_S: Final = 0.5
 
 
 class Connection:
-    """A client; `is_embedded` says that the cluster runs in this process and ends with it."""
+    """A command's connection to its cluster.
+
+    `is_embedded` is true if the cluster runs in this process and stops when the process exits.
+    """
 
     def __init__(self, *, client: Client, is_embedded: bool = False) -> None:
         self.client, self.is_embedded = client, is_embedded
-        self.orphaned: threading.Event | None = None  # set when the verb that owned the cluster has ended
+        self.orphaned: threading.Event | None = None  # set when the process that owned the cluster has exited
 
     def meanwhile(self, work: Callable[[], object]) -> None:
-        """Do `work` once, while the answer to the next request is on its way."""
+        """Call `work` once, while waiting for the response to the next request."""
         assert isinstance(self.client.network, SocketNetwork), "verbs have no event loop"
         self.client.network.meanwhile = work
 
     def require_lasting_cluster(self, what: str) -> None:
-        """PistageError `usage` if the cluster would end with this command, and `what` with it."""
+        """Raise PistageError `usage` if the cluster is embedded. `what` explains why it would have to keep running."""
         if self.is_embedded:
             raise PistageError(
                 Code.USAGE,
@@ -63,10 +70,11 @@ class Connection:
 def connected(
     *, may_found: bool = False
 ) -> Callable[[Callable[Concatenate[Client, ...], Awaitable[T]]], Callable[..., T]]:
-    """Make a verb of `async def verb(client, ...)`: add the options of a client, and run it while it is connected.
+    """Decorate `async def command(client, ...)`: add the connection options, and call it with a connected client.
 
-    A verb calls `ask` instead if it first checks its options or reads input, or if it may print more than a pipe holds:
-    a usage error must not need a cluster, and neither a prompt nor a pager may keep the data directory locked.
+    Use `ask` instead for a command that first validates options or reads input, or that may print more than a pipe
+    holds. A usage error must not require a cluster, and neither a prompt nor a pager may keep the data directory
+    locked.
     """
 
     def decorate(verb: Callable[Concatenate[Client, ...], Awaitable[T]]) -> Callable[..., T]:
@@ -86,7 +94,10 @@ def ask(
     may_found: bool = False,
     lasting: str = "",
 ) -> T:
-    """Connect, wait for the answer, and disconnect. `lasting` says why an embedded cluster will not do."""
+    """Connect, await `question(client)`, disconnect and return the result.
+
+    If `lasting` is set, an embedded cluster is rejected, with `lasting` as the reason.
+    """
 
     async def answer() -> T:
         async with connect(config, may_found=may_found) as connection:
@@ -106,12 +117,14 @@ async def connect(
     runtime: str | None = None,
     open_paths: Sequence[str] = (),
 ) -> AsyncIterator[Connection]:
-    """Connect a verb to its cluster.
+    """Connect a command to its cluster.
 
-    A configured server comes first. Otherwise the process that owns the data directory is used. If there is none, this
-    process becomes the owner: it starts an embedded cluster, with an agent if the verb `needs_agent` to run something
-    or to see unfinished runs through. Where nothing was run yet, only a verb that `may_found` starts a cluster. Steps
-    of an embedded cluster may mount what is below `open_paths`.
+    A configured server takes precedence. Otherwise, connect to the process that owns the data directory. If there is no
+    owner, this process becomes the owner and starts an embedded cluster.
+
+    - `needs_agent`: the command starts runs or waits for unfinished ones, so the cluster needs an agent.
+    - `may_found`: the command may create a new cluster if the data directory has never been used.
+    - `open_paths`: the directories that steps of a local cluster may mount.
     """
     settings = config.settings
     if settings.server:
@@ -144,11 +157,11 @@ async def connect(
                 with _watched_owner(home, endpoint, guest, connection):
                     yield connection
                 return
-        await pause(POLL_S)  # the owner has left or is leaving: try again
+        await pause(POLL_S)  # the owner has exited or is exiting: try again
 
 
 def client_of(servers: Sequence[str], token: str | None, authorities: str = "", project: str | None = None) -> Client:
-    """A client without an event loop, for verbs."""
+    """Create a client for CLI commands. It uses blocking sockets and needs no event loop."""
     return Client(
         servers,
         token,
@@ -160,7 +173,7 @@ def client_of(servers: Sequence[str], token: str | None, authorities: str = "", 
 
 
 class Target(NamedTuple):
-    """The masters of a cluster, and what is needed to speak with them."""
+    """The URLs of a cluster's masters, with the token and the CA certificates for connecting to them."""
 
     servers: Sequence[str]
     token: str | None
@@ -168,7 +181,7 @@ class Target(NamedTuple):
 
 
 async def find(config: Config[ClientConfig]) -> Target | None:
-    """The cluster that `connect` would use; None if it would start one."""
+    """Return the cluster that `connect` would use, or None if `connect` would start an embedded one."""
     settings = config.settings
     if settings.server:
         return Target(settings.server, read_token(settings), read_authority(settings))
@@ -188,7 +201,7 @@ async def _owned(
 ) -> Connection:
     from pistage.cli.process.memory import long_lived
 
-    with long_lived():  # only here: other verbs need not import it
+    with long_lived():  # Imported here because only the owner of an embedded cluster needs these modules.
         import asyncio
 
         from pistage.cli.local import embedded
@@ -198,7 +211,8 @@ async def _owned(
         embedded.load_services(needs_agent=needs_agent)
 
     start_logging(0, quiet=True, is_brief=True)
-    leaving = stack.enter_context(ExitStack())  # closed after the cluster, so that no new guest arrives while it ends
+    # Closed after the cluster, so that no new guest connects while the cluster shuts down.
+    leaving = stack.enter_context(ExitStack())
     choice = asyncio.run(embedded.choose_runtime(runtime, open_paths=open_paths, home=home)) if needs_agent else None
     if choice is not None and choice.note:
         say(f"note: {choice.note}", fg="yellow", bold=True)
@@ -209,7 +223,8 @@ async def _owned(
     async def leave(kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
         if kind is None and needs_agent:
             await _finish_runs(client)
-        # Neither `pistage queue ls | head` nor a refusal is a failure of the cluster.
+        # A closed pipe (`pistage queue ls | head`) or a rejected request does not mean that the cluster failed, so
+        # guests may still finish.
         is_refused = isinstance(error, PistageError) and error.code in {Code.NOT_FOUND, Code.CONFLICT}
         if kind is None or ((kind is BrokenPipeError or is_refused) and not needs_agent):
             await _wait_for_guests(leaving, home)
@@ -219,9 +234,9 @@ async def _owned(
 
 
 async def _finish_runs(client: Client) -> None:
-    """Wait for runs that other processes or an earlier cluster left: they end with this cluster.
+    """Wait for runs started by other processes or left by an earlier cluster, because they would stop with this one.
 
-    Nobody waits for an approval here: a later cluster goes on with that.
+    Runs that only await an approval are not waited for: a later cluster continues them.
     """
     told: set[str] = set()
     while True:
@@ -239,7 +254,7 @@ async def _finish_runs(client: Client) -> None:
 
 
 async def _until_no_work_is_left(client: Client, run_id: str) -> None:
-    """Wait until a run is over, or only waits for a person."""
+    """Wait until a run has finished or is only waiting for an approval."""
     has_asked = False
     async with aclosing(client.follow_events(run_id)) as events:
         async for event in events:
@@ -254,7 +269,7 @@ def _only_awaits_approval(run: RunHead) -> bool:
 
 
 async def _wait_for_guests(leaving: ExitStack, home: Home) -> None:
-    """Wait until other processes have read what they need; new ones are refused."""
+    """Wait until the guest processes have disconnected, and lock out new guests."""
     is_told = False
     deadline = time.monotonic() + _QUIET_S
     while (fd := home.try_leave()) is None:
@@ -267,7 +282,10 @@ async def _wait_for_guests(leaving: ExitStack, home: Home) -> None:
 
 @contextmanager
 def _watched_owner(home: Home, endpoint: Endpoint, guest: ExitStack, connection: Connection) -> Iterator[None]:
-    """Release the guest lock if the owner ends, so that a new owner need not wait. Only a `dev` may come back."""
+    """Watch the cluster's owner in a thread, and release the guest lock if it exits, so a new owner need not wait.
+
+    The connection is then marked as orphaned, unless the owner was `pistage dev`, which may be restarted.
+    """
     is_left = threading.Event()
     orphaned = connection.orphaned = threading.Event()
 

@@ -1,4 +1,4 @@
-"""Options of verbs that start a run: whether and how they follow it."""
+"""Options shared by the commands that start a run: whether and how to follow it, `--hold` and `--fresh`."""
 
 from __future__ import annotations
 
@@ -22,25 +22,26 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class FollowOptions:
-    """How a verb follows the run it started: not at all, silently, or on a screen."""
+    """How a command follows the run that it started: not at all, silently, or with progress and logs on screen."""
 
     is_detached: bool = False
     is_quiet: bool = False
     is_plain: bool = False
     runtime: str | None = None  # runtime of the agent, if the cluster is embedded
-    screen: ScriptScreen | None = None  # a screen of the verb's own, instead of the usual one
-    server_hint: str = ""  # how later commands find the run, if the configuration names another cluster
-    report: Callable[[Run], None] | None = None  # takes the run, and then nothing else goes to stdout
+    screen: ScriptScreen | None = None  # replaces the default screen
+    # Appended to suggested commands so that they find the run, if the configuration names another cluster.
+    server_hint: str = ""
+    report: Callable[[Run], None] | None = None  # Prints the run. If set, nothing else is written to stdout.
 
     def in_format(self, fmt: str) -> FollowOptions:
-        """The same for a format of `-o`. With JSON or YAML the run is printed, and no logs are."""
+        """Return these options adjusted for an `-o` format. With JSON or YAML, the run is printed instead of its logs."""
         if fmt == "table":
             return self
         return replace(self, report=functools.partial(stdio.print_value, fmt=fmt))
 
 
 def add_follow_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options of verbs that start a run; they arrive as one `follow`."""
+    """Add `--detach`, `--wait`, `--plain` and `--runtime` to a command, which receives them as one `follow` argument."""
 
     @functools.wraps(function)
     def collected(
@@ -75,7 +76,7 @@ def add_follow_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def hold_option(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the option `--hold`, which arrives as `hold_s`; None without it."""
+    """Add the option `--hold`. The command receives it as `hold_s`, in seconds, or None if it was omitted."""
     text = (
         "Pause on failure: keep the container of a failed step this long, such as 30m, for `debug` and `resume`;"
         f" at most {HOLD_MAX_S // 3600}h."
@@ -84,7 +85,7 @@ def hold_option(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def fresh_option(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the option `--fresh`, which arrives as `is_fresh`."""
+    """Add the option `--fresh`. The command receives it as `is_fresh`."""
     text = "Run tasks with `reuse` even if they have an earlier result, and replace that result."
     return click.option("--fresh", "is_fresh", is_flag=True, help=text)(function)
 
@@ -99,6 +100,6 @@ def _hold_s_of(text: str) -> int:
 
 
 def require_detachable(connection: Connection, follow: FollowOptions) -> None:
-    """UsageError for --detach if the cluster would end with this command."""
+    """Raise UsageError if `--detach` was given and the cluster would stop when this command exits."""
     if follow.is_detached and connection.is_embedded:
         raise click.UsageError("--detach needs a cluster that keeps running: start `pistage dev`, or set --server")

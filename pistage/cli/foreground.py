@@ -1,4 +1,4 @@
-"""A run in the foreground of a verb: followed to its end, and on Ctrl-C detached or cancelled."""
+"""Follows a run in the foreground until it finishes. Ctrl-C detaches, or cancels the run of an embedded cluster."""
 
 from __future__ import annotations
 
@@ -19,14 +19,15 @@ if TYPE_CHECKING:
     from pistage.cli.follow_options import FollowOptions
     from pistage.client import Client, Run
 
-#: How long an interrupted run of an embedded cluster may take to end after its cleanup; containers get a grace period.
+#: How long to wait for a cancelled run of an embedded cluster, in addition to its cleanup time. Covers the grace period
+#: of its containers.
 _CANCEL_S = 30.0
-#: How often a guest checks that the verb that owns the cluster is still there.
+#: How often to check whether the process that owns the cluster has exited.
 _ORPHANED_S = 0.25
 
 
 async def follow_or_detach(connection: Connection, run: Run, follow: FollowOptions) -> int:
-    """Follow a run that was just submitted, or detach from it; returns the exit code."""
+    """Follow a run that was just submitted, or detach from it. Return the command's exit code."""
     title = f"{run['name']}#{run['number']}"
     if follow.is_detached:
         _report(run, follow, text=run["id"])
@@ -47,7 +48,10 @@ def _report(run: Run, follow: FollowOptions, *, text: str) -> None:
 
 
 async def follow_to_end(connection: Connection, run: Run, follow: FollowOptions) -> Run:
-    """Follow a run to its end. On Ctrl-C print how to go on; if the cluster is embedded, cancel the run first."""
+    """Follow a run until it finishes, and return the finished run.
+
+    On Ctrl-C, cancel the run if the cluster is embedded. Otherwise print the command that follows it again.
+    """
     title = f"{run['name']}#{run['number']}"
     try:
         with Workers(connection.client) as workers:
@@ -70,7 +74,7 @@ async def follow_to_end(connection: Connection, run: Run, follow: FollowOptions)
                 server_hint=follow.server_hint,
             )
     except PistageError as error:
-        if error.code is Code.UNPLACEABLE and connection.is_embedded:  # its cluster ends with this command
+        if error.code is Code.UNPLACEABLE and connection.is_embedded:  # the cluster stops when this command exits
             await _cancel(connection.client, run)
         raise
     except KeyboardInterrupt:
@@ -95,7 +99,7 @@ async def _end_orphaned(client: Client, orphaned: Event, title: str) -> None:
 
 
 async def _cancel(client: Client, run: Run) -> None:
-    """Cancel the run and wait for its end."""
+    """Cancel the run and wait until it has finished."""
     with suppress(PistageError, TimeoutError), Workers(client) as workers:
         cancelled = await client.cancel_run(run["id"])
         if going_on := cleaning(cancelled, ending="Ctrl-C again exits at once"):

@@ -1,4 +1,4 @@
-"""Tells an admin what is open in a project that is not strict."""
+"""Lists the risks of permissive defaults in a project that is not a strict project, as warnings for its admins."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ _NAMES_MAX: Final = 10
 
 
 async def fetch_risks(client: Client, project: str | None = None) -> list[str]:
-    """A line for each risk. There is none in a strict project, nor for a caller who is no admin."""
+    """Return one line per risk. The list is empty for a strict project, or if the caller is not an admin."""
     try:
         strictness = await client.fetch_strictness(project)
     except PistageError as error:
-        if error.code not in {Code.NOT_FOUND, Code.FORBIDDEN}:  # older masters lack the route
+        if error.code not in {Code.NOT_FOUND, Code.FORBIDDEN}:  # older masters do not have this endpoint
             raise
         return []
     return [] if strictness["is_strict"] else lines_of(strictness["items"], "risk")
 
 
 def lines_of(items: Sequence[OpenDefault], aspect: Literal["risk", "effect"]) -> list[str]:
-    """Items with the same text share a line."""
+    """Format the `risk` or `effect` of each item as a line. Items with the same kind and message share a line."""
     names: dict[tuple[str, str], list[str]] = {}
     for item in items:
         names.setdefault((item["kind"], item[aspect]), []).append(item["name"])

@@ -1,4 +1,4 @@
-"""Definitions given to verbs: from a file or by the name of an action, with parameters and mounts."""
+"""Reads the pipeline that a command is given: a pipeline file, script or action name, with parameters and mounts."""
 
 from __future__ import annotations
 
@@ -29,10 +29,11 @@ def submission(
     mounts: Sequence[Mapping[str, object]] = (),
     script_name: str | None = None,
 ) -> dict[str, Any]:
-    """The body of a submission.
+    """Build the request body that submits a run.
 
-    `target` is a file with a definition or a script, if there is one of that name, else a registered action. A
-    `script_name` names the runs of a script; PistageError `usage` with anything else, which has a name of its own.
+    `target` is a pipeline file or a script if such a file exists, otherwise the name of a registered action.
+    `script_name` names the runs of a script. For any other target it raises PistageError `usage`, because a pipeline
+    has its own name.
     """
     body: dict[str, Any] = {}
     is_script = False
@@ -51,7 +52,7 @@ def submission(
 def inputs_of(
     parameters: dict[str, Any], start_node: str | None, mounts: Sequence[Mapping[str, object]] = ()
 ) -> dict[str, Any]:
-    """The part of a submission's body that goes with any definition."""
+    """Build the fields of a run request that do not depend on the pipeline: parameters, start node and mounts."""
     body: dict[str, Any] = {}
     if parameters:
         from pistage.core.values.json_writer import to_request
@@ -65,7 +66,7 @@ def inputs_of(
 
 
 def _definition_in(file: str, script_name: str | None) -> tuple[bool, str]:
-    """Whether a file is a script; and the definition in it, or the one that runs the script."""
+    """Read a file, and return whether it is a script and the pipeline text. A script is wrapped in a pipeline."""
     text = read_text(file)
     suffix = Path(file).suffix
     if suffix in _SUFFIXES or not (suffix or text.startswith("#!")):
@@ -79,7 +80,7 @@ def _definition_in(file: str, script_name: str | None) -> tuple[bool, str]:
 
 
 def mount(text: str) -> dict[str, object]:
-    """Parse `--mount PATH:/WHERE[:ro]`; ValueError says what is wrong."""
+    """Parse `--mount PATH:/WHERE[:ro]`. Raise ValueError if it is malformed or the path does not exist."""
     is_read_only = text.endswith(":ro")
     source, colon, target = text.removesuffix(":ro").removesuffix(":rw").rpartition(":")
     if not colon or not source or not target.startswith("/") or target == "/":
@@ -92,7 +93,7 @@ def mount(text: str) -> dict[str, object]:
 
 @contextmanager
 def named(target: str, *, is_file: bool = True) -> Iterator[None]:
-    """Add the file's name to errors raised in the block: the master does not know it."""
+    """Add the file name to any PistageError raised in the block, because the master does not know the name."""
     try:
         yield
     except PistageError as error:
@@ -107,14 +108,14 @@ def named(target: str, *, is_file: bool = True) -> Iterator[None]:
 
 
 def _file_without_suffix(target: str) -> str | None:
-    """The file that `target` names but for its suffix, None if there is none."""
+    """Return the existing file named `target` plus a YAML or JSON suffix, or None."""
     return next((target + suffix for suffix in sorted(_SUFFIXES) if Path(target + suffix).is_file()), None)
 
 
 def parameters(pairs: Sequence[str], files: Sequence[Path]) -> dict[str, Any]:
-    """Parameters from `--with-file` (a YAML or JSON mapping), overridden by `--with NAME=VALUE`.
+    """Read parameters from `--with-file` (a YAML or JSON mapping), and override them with `--with NAME=VALUE`.
 
-    A VALUE of `{from_secret: NAME}` is the stored secret of this name, as it is in a file.
+    A VALUE of `{from_secret: NAME}` refers to a stored secret, as it does in a file.
     """
     if not files and not pairs:
         return {}
@@ -123,7 +124,8 @@ def parameters(pairs: Sequence[str], files: Sequence[Path]) -> dict[str, Any]:
     given: dict[str, Any] = {}
     for file in files:
         node = read_mapping(file, what="--with-file", warn=functools.partial(stdio.say, fg="yellow"))
-        if node is None:  # as a command that failed leaves it: the run would have the defaults
+        # An empty file is probably the output of a failed command, and the run would silently use the defaults.
+        if node is None:
             hint = "write 'name: value' lines, or {} for no parameters"
             raise PistageError(Code.USAGE, f"{display_name(file, '--with-file')}: the file is empty", hint=hint)
         given |= value_of(node)
@@ -131,7 +133,7 @@ def parameters(pairs: Sequence[str], files: Sequence[Path]) -> dict[str, Any]:
 
 
 def _stored_secret(text: str) -> dict[str, str] | None:
-    """What `{from_secret: NAME}` says; None for any other text."""
+    """Parse `{from_secret: NAME}` into a mapping. Return None for any other string."""
     if "from_secret" not in text:
         return None
     from pistage.core.plans.secrets import SECRET_NAME
@@ -153,9 +155,9 @@ def texts(pairs: Sequence[str], *, flag: str = "--with") -> dict[str, str]:
 
 
 def local_actions(directory: Path | None) -> Catalogue:
-    """Look actions up among the definitions below `directory`, then among the predefined ones.
+    """Return a catalogue of the pipeline files under `directory`, falling back to the predefined actions.
 
-    Other YAML and JSON files are ignored. Files that cannot be read are reported once an action is not found.
+    Other YAML and JSON files are ignored. Unreadable files are reported only when an action is not found.
     """
     from pistage.core.definition import ActionText, Catalogue
     from pistage.predefined import predefined_actions
@@ -197,7 +199,7 @@ def _documents_below(directory: Path) -> Iterator[Path]:
 
 
 def _name_in(text: str) -> tuple[str | None, str]:
-    """The name of the definition in `text`, None if it holds none, and why it cannot be read."""
+    """Return the name of the pipeline in `text` (None if it is not a pipeline), and the parse error, if any."""
     from pistage.core.definition import lint
 
     found = lint(text, actions=None, is_stored=True)

@@ -1,4 +1,4 @@
-"""References to runs, tasks and steps on the command line: RUN/TASK/STEP. Names of runs may contain slashes."""
+"""Resolves RUN/TASK/STEP references on the command line. The name of a run may itself contain slashes."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ _LAST_NUMBER = re.compile(r"#\d+$")
 
 
 async def with_run(call: Callable[[str], Awaitable[T]], reference: str, *, is_reading: bool = False) -> T:
-    """Call with a run as the user named it, else with the id of the only run that the name can mean.
+    """Call `call` with the user's run reference. If that fails, retry with the id of the only matching run.
 
-    `CI#4` can mean `shop/prices/CI#4`. Unless the command `is_reading`, a person at a terminal must confirm that.
-    A pipeline's name means its newest run, but only if the command `is_reading`.
+    For example, `CI#4` can match `shop/prices/CI#4`. Unless the command is read-only (`is_reading`), the user must
+    confirm the match at a terminal. A bare pipeline name means its newest run, but only for read-only commands.
     """
     try:
         return await call(reference)
@@ -33,9 +33,9 @@ async def with_run(call: Callable[[str], Awaitable[T]], reference: str, *, is_re
 
 
 async def find_run(client: Client, what: str, *, is_reading: bool = False) -> tuple[Run, str]:
-    """The run that the beginning of `what` names, and the rest after its slash, "" if there is none.
+    """Split `what` into a run and the remaining path, and return the fetched run and that path ("" if none).
 
-    Exact names come first; then the longest beginning that can mean a run, as in `with_run`.
+    Exact names take precedence. Otherwise the longest prefix that can match a run is used, as in `with_run`.
     """
     parts = what.split("/")
     misses = []
@@ -47,17 +47,17 @@ async def find_run(client: Client, what: str, *, is_reading: bool = False) -> tu
             if error.code != Code.NOT_FOUND:
                 raise
             misses.append((error, reference, rest))
-    # In shop/prices/CI#9, `shop` is not a pipeline whose newest run is meant.
+    # In shop/prices/CI#9, the prefix `shop` must not be taken for the newest run of a pipeline called `shop`.
     near = [miss for miss in misses if miss[0].details.get("candidates") and not _NUMBER.search(miss[2])]
     missed, reference, rest = (near or misses)[-1]
     return await client.fetch_run(_only_candidate(missed, reference, is_reading=is_reading)), rest
 
 
 def _only_candidate(error: PistageError, reference: str, *, is_reading: bool) -> str:
-    """The id of the run that the masters suggest for a reference; raises `error` unless there is exactly one.
+    """Return the id of the run that the masters suggest for a reference. Raise `error` unless there is exactly one.
 
-    A command that changes the run asks first, because the only match need not be the run that the user means: that
-    run may have been removed, or may be a run of the working tree on the local cluster.
+    A command that changes the run asks for confirmation first, because the only match may not be the intended run. The
+    intended run may have been deleted, or may be a run of the working tree on the local cluster.
     """
     candidates = cast("list[dict[str, str]]", error.details.get("candidates") or [])
     if len(candidates) != 1:
@@ -72,7 +72,7 @@ def _only_candidate(error: PistageError, reference: str, *, is_reading: bool) ->
 
 
 async def find_task(client: Client, what: str, *, is_reading: bool = False) -> tuple[Run, str | None]:
-    """Resolve RUN[/TASK]; PistageError `not_found` lists the existing tasks."""
+    """Resolve RUN[/TASK]. For an unknown task, raise PistageError `not_found` with a list of the run's tasks."""
     run, task = await find_run(client, what, is_reading=is_reading)
     known = [one["name"] for one in run.get("tasks") or []]
     if task and task not in known:
@@ -81,7 +81,7 @@ async def find_task(client: Client, what: str, *, is_reading: bool = False) -> t
 
 
 def unknown(kind: str, name: str, known: Iterable[str]) -> PistageError:
-    """The error for an unknown task or step; lists the known ones."""
+    """Build the error for an unknown task or step, with a hint that lists the existing ones."""
     some = [terminal.one_line(one) for one in known]
     more = ", …" if len(some) > _NAMED_MAX else ""
     whole = "task" if kind == "step" else "run"
@@ -93,5 +93,5 @@ def unknown(kind: str, name: str, known: Iterable[str]) -> PistageError:
 
 
 def title_of(run: RunHead) -> str:
-    """The run's title, such as `name#42`."""
+    """Return the run's title, such as `name#42`."""
     return f"{run['name']}#{run['number']}"

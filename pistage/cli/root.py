@@ -1,4 +1,4 @@
-"""Entry point: the table of verbs, each loaded when it is called, and the place where all errors are reported."""
+"""Entry point of the CLI: the table of lazily imported commands, the exit codes, and top-level error reporting."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from pistage.cli.screen import terminal
 from pistage.cli.screen.exit_errors import INTERRUPTED, expected_error
 from pistage.errors import Code, PistageError
 
-CLOSED_PIPE: Final = 141  # the shell's exit code for a program that SIGPIPE ended
-#: What each exit code means, for the manual. `errors.TABLE` has the exit code of each error.
+CLOSED_PIPE: Final = 141  # the shell's exit code for a process killed by SIGPIPE
+#: The meaning of each exit code, for the manual. `errors.TABLE` maps each error to its exit code.
 EXIT_CODES: Final = {
     0: "The command or the run succeeded.",
     1: "The run failed or was lost, or a check such as `doctor` found a problem.",
@@ -38,12 +38,16 @@ EXIT_CODES: Final = {
 
 
 class Verb(NamedTuple):
-    """The module of a verb, and its line in the overview, which needs no import."""
+    """An entry in the command table: the command's module, and its summary and section in `pistage --help`.
+
+    The table lets `--help` list all commands without importing them.
+    """
 
     module: str
     summary: str
     family: str
-    first_name: str = ""  # the name it was released with: an alias, and the name in its module
+    # The name that a renamed command was first released with. It remains an alias, and names the object in `module`.
+    first_name: str = ""
 
 
 _START: Final = "Get started"
@@ -115,7 +119,8 @@ VERBS: Final[dict[str, Verb]] = {
     "systemd": Verb("setup", "Print the systemd unit of a master or an agent.", _SETUP),
     "version": Verb("setup", "Print the version.", _SETUP),
 }
-#: The options of `options.client_options`. They are written out here because the overview imports no configuration.
+#: Help for the options of `options.client_options`, repeated here so that `pistage --help` need not import the
+#: configuration modules.
 CONNECTION_OPTIONS: Final = {
     "--server URL,...": "URLs of the masters. Default: your last login, else the local cluster.",
     "--project NAME": "Project to work in. Default: the token's project, else `default`.",
@@ -125,7 +130,7 @@ CONNECTION_OPTIONS: Final = {
     "--data-dir DIR": "Data directory of the local cluster. Default: ~/.local/share/pistage.",
     "--config FILE": "Configuration file. Default: ~/.config/pistage/client.yaml.",
 }
-#: What other tools call these verbs.
+#: The names of these commands in other tools, used for "did you mean" suggestions.
 _ALIASES_ELSEWHERE: Final = {
     "ps": ("list", "ls", "status", "runs"),
     "show": ("get", "describe", "inspect"),
@@ -142,7 +147,7 @@ _ALIASES_ELSEWHERE: Final = {
 
 
 class LazyGroup(CommandGroup):
-    """The root command. Imports the module of a verb only when it is needed, so that the overview is instant."""
+    """The root command. It imports a command's module only on use, so that `pistage --help` is instant."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(VERBS)
@@ -181,20 +186,20 @@ class LazyGroup(CommandGroup):
 )
 @click.version_option(__version__, "--version", message="pistage %(version)s")
 def cli() -> None:
-    gc.enable()  # the verb is imported, and is called next
+    gc.enable()  # the command has been imported and is called next
 
 
 def declared(name: str) -> click.Command:
-    """The command of a verb; imports its module."""
+    """Import the module of the named command and return its click command."""
     module = importlib.import_module(f"pistage.cli.commands.{VERBS[name].module}")
     command: click.Command = getattr(module, f"{VERBS[name].first_name or name}_verb")
-    command.short_help = VERBS[name].summary  # shells show it beside the verb
+    command.short_help = VERBS[name].summary  # shown by shell completion
     return command
 
 
 def main(argv: Sequence[str] | None = None) -> None:
     """Run the program and exit with its exit code."""
-    gc.disable()  # until the verb is called: imports leave no garbage
+    gc.disable()  # until the command is called: imports create no garbage to collect
     terminal.accept_all_characters()
     _settle_home()
     code = execute(argv)
@@ -203,27 +208,28 @@ def main(argv: Sequence[str] | None = None) -> None:
     except BrokenPipeError:
         leave_pipe()
     except OSError as error:
-        # The last output may meet the full disk only now, or again: some Pythons keep it and flush it at exit.
+        # A full disk may show up only on this final flush. Some Python versions keep the buffer and would fail again at
+        # exit.
         code = code or _report_error(error)
         leave_pipe()
-    gc.freeze()  # the process ends: no need to search for garbage
+    gc.freeze()  # skip garbage collection at exit
     sys.exit(code)
 
 
 def _settle_home() -> None:
-    """Without a home that can be entered, pathlib raises errors, also in aiodocker at its import."""
-    if os.environ.get("HOME") == "":  # else the data directory would be below the present one
+    """Repair an empty or inaccessible `HOME`, which makes pathlib raise errors, even while aiodocker is imported."""
+    if os.environ.get("HOME") == "":  # otherwise the data directory would be under the current directory
         del os.environ["HOME"]
     try:
         Path("~/.config").expanduser().lstat()
     except (RuntimeError, PermissionError):
         os.environ["HOME"] = "/"  # as container engines do for a user without an entry in /etc/passwd
     except OSError:
-        pass  # what is missing is made when it is needed
+        pass  # a missing directory is created on first use
 
 
 def execute(argv: Sequence[str] | None = None) -> int:
-    """Run one command line and return its exit code. All errors end here, as a message and a hint on stderr."""
+    """Run one command line and return its exit code. Any error is printed to stderr as a message and a hint."""
     words = list(sys.argv[1:] if argv is None else argv)
     try:
         result = _call_verb(words)
@@ -239,16 +245,16 @@ def execute(argv: Sequence[str] | None = None) -> int:
 
 def _call_verb(words: list[str]) -> Any:
     if os.environ.get("_PISTAGE_COMPLETE"):
-        cli.main(words, prog_name="pistage")  # answers the shell, and exits
+        cli.main(words, prog_name="pistage")  # prints the completions and exits
     if words[:1] == ["help"]:
-        words = [*(word for word in words if word != "help"), "--help"]  # `help help` is about all verbs, too
-    # Not by `cli.main`, which has its own messages and exit codes for Ctrl-C, an EOFError and a closed pipe.
+        words = [*(word for word in words if word != "help"), "--help"]  # `help help` also shows the overview
+    # Avoid `cli.main`, which has its own messages and exit codes for Ctrl-C, EOFError and a closed pipe.
     with cli.make_context("pistage", words) as context:
         return cli.invoke(context)
 
 
 def _report_error(error: BaseException) -> int:
-    """Print an error; returns its exit code."""
+    """Print an error and return its exit code."""
     match error:
         case click.ClickException():
             error.show()
@@ -259,7 +265,7 @@ def _report_error(error: BaseException) -> int:
             terminal.echo("interrupted", err=True)
             code = INTERRUPTED
         case _:
-            if (known := expected_error(error)) is None:  # a bug must not look like a failed run
+            if (known := expected_error(error)) is None:  # a bug must not be mistaken for a failed run
                 import traceback
 
                 traceback.print_exception(error)
@@ -283,5 +289,5 @@ def _show(error: PistageError) -> None:
 
 
 def leave_pipe() -> None:
-    """Replace a stdout that is closed or full: the interpreter would complain when it flushes at exit."""
+    """Redirect a closed or full stdout to /dev/null, so that the interpreter's flush at exit reports no error."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

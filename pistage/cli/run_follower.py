@@ -1,4 +1,4 @@
-"""Follows one run until it is over: shows its events and its output, or waits silently."""
+"""Follows one run until it finishes, either showing its events and logs or waiting silently."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ if TYPE_CHECKING:
     from pistage.client import Client, Run
     from pistage.client.workers import Tell, Workers
 
-#: After a run has ended, a live screen waits this long for its last output.
+#: After a run has finished, the live view waits this long for its last log lines.
 _LAST_LINES_S: Final = 1.0
-_LOOK_EVERY_S: Final = 1.5  # the reason why a task waits is not an event, so it is polled
-# How long a task must look unplaceable before it is reported: an agent may be about to register.
+_LOOK_EVERY_S: Final = 1.5  # no event reports why a task is waiting, so it is polled
+# How long a task must be unplaceable before that is reported, because an agent may be about to register.
 _UNPLACEABLE_S: Final = 3.0
-_UNPLACEABLE_EXISTING_S: Final = 1.0  # the same for an existing cluster, whose agents should be there already
+_UNPLACEABLE_EXISTING_S: Final = 1.0  # shorter if the cluster is not embedded: its agents are already registered
 _LOOK_FIRST_S: Final = 0.25
 _AGENTS_NAMED_MAX: Final = 20
 _LINES_QUOTED: Final = 50
@@ -37,14 +37,14 @@ EXIT_CODES: Final = {"succeeded": 0, "failed": 1, "lost": 1, "cancelled": 3}
 
 
 class WaitingReason(NamedTuple):
-    """A task that waits for an agent or an environment, and why."""
+    """The reason why a task is waiting for an agent or an environment."""
 
     task: str
     reason: str
 
 
 class Screen(Protocol):
-    """Shows a run as it goes. Every method is called in the thread of the verb."""
+    """Displays the progress of a run. All methods are called in the command's main thread."""
 
     def __enter__(self) -> Self: ...
     def __exit__(self, *_: object) -> None: ...
@@ -52,16 +52,16 @@ class Screen(Protocol):
         """Show an event of the run."""
 
     def on_chunk(self, chunk: Chunk) -> None:
-        """Show output of a step."""
+        """Show a chunk of a step's log."""
 
     def on_gap(self, gap: Gap) -> None:
-        """Show where output is missing."""
+        """Show that part of a log is missing."""
 
     def on_waiting(self, task: str, reason: str) -> None:
-        """Show why a task waits; called again when the reason changes."""
+        """Show why a task is waiting. Called again when the reason changes."""
 
     def on_end(self, run: Run) -> None:
-        """The run is over, and all its events and output were shown."""
+        """Finish the display. Called once the run has finished and all its events and logs have been shown."""
 
 
 async def show_until_over(
@@ -73,14 +73,15 @@ async def show_until_over(
     screen: ScriptScreen | None = None,
     server_hint: str = "",
 ) -> Run:
-    """Show the run until it is over, on `screen` if given; returns the ended run.
+    """Show the run's progress and logs until it finishes, on `screen` if given. Return the finished run.
 
-    With `is_alone` no other agent will come: PistageError `unplaceable` if the existing ones can never take a task.
+    `is_alone` means that no further agent will register. In that case, raise PistageError `unplaceable` if no existing
+    agent can ever run a task.
     """
     client, run_id = workers.client, run["id"]
     events = workers.start(lambda client, tell: _tell_events(client, run_id, tell))
     printed = workers.start(lambda client, tell: _tell_output(client, run_id, tell))
-    # An embedded cluster has told of its runtime when it began, but for scripts.
+    # An embedded cluster has already printed its runtime at startup, except when it runs a script.
     progress = RunProgress(run, await client.fetch_plan(run_id), is_runtime_known=is_alone and screen is None)
     progress.server_hint = server_hint
     is_live = screen is None and not is_plain and is_terminal()
@@ -99,7 +100,7 @@ async def show_until_over(
 
 
 async def _print_last_words(client: Client, run: Run) -> None:
-    """Print the last output of failed steps, which the live screen has drawn over."""
+    """Print the last log lines of failed steps, because the live view has overwritten them."""
     for task in [task for task in run.get("tasks") or [] if task["state"] in {"failed", "lost"}][:_TASKS_QUOTED_MAX]:
         last = (task.get("attempts") or [{}])[-1]
         for step in [step for step in last.get("steps") or [] if step["state"] in {"failed", "lost"}][:1]:
@@ -124,12 +125,12 @@ async def wait_until_over(
     timeout_s: float | None = None,
     server_hint: str = "",
 ) -> Run:
-    """Wait until the run is over, and tell only of what waits for a person; returns the ended run.
+    """Wait until the run finishes, reporting only approval requests and paused steps. Return the finished run.
 
-    TimeoutError after `timeout_s`.
-    PistageError `unplaceable` as soon as a task waits that no existing agent can ever take. With `is_alone` the only
-    agent is that of this process, which gets a moment longer to register.
-    With `waits_for_agents` it says why a task waits instead, and gives up only when `show_until_over` would.
+    Raises TimeoutError after `timeout_s`. Raises PistageError `unplaceable` as soon as no existing agent can ever run a
+    waiting task. With `is_alone`, the only agent is in this process, and it gets slightly longer to register.
+
+    With `waits_for_agents`, print why a task is waiting instead, and give up only when `show_until_over` would.
     """
     events = workers.start(lambda client, tell: _tell_events(client, run["id"], tell))
     if waits_for_agents:
@@ -147,14 +148,14 @@ async def wait_until_over(
 
 
 async def say_requests(client: Client, run: Run) -> None:
-    """Tell of what waits for a person, until the run is over."""
+    """Report approval requests and paused steps until the run finishes."""
     async with aclosing(client.follow_events(run["id"])) as events:
         async for event in events:
             _say_request(run, event)
 
 
 def _say_request(run: Run, event: Event, server_hint: str = "") -> None:
-    """Tell of an approval that is asked for or a step that is held, unless that was over when `run` was fetched."""
+    """Report an approval request or a paused step, unless it was already resolved when `run` was fetched."""
     task = event.fields.get("task")
     if event.kind == "approval_asked" and not _is_decided(run, event):
         for line in request_lines(event.fields):
@@ -171,7 +172,7 @@ def _is_decided(run: Run, asked: Event) -> bool:
 
 
 def _is_past(run: Run, held: Event) -> bool:
-    """Whether the hold of an event had ended, or was about to, when `run` was fetched."""
+    """Return whether the pause in the event `held` had ended, or was about to end, when `run` was fetched."""
     attempts = (one for task in run.get("tasks") or [] for one in task.get("attempts") or [])
     holds = (hold for one in attempts if one["id"] == held.fields["attempt"] for hold in one.get("holds") or [])
     is_decided = any(hold["number"] == held.fields["number"] and hold["outcome"] for hold in holds)
@@ -196,7 +197,7 @@ async def _watch_for_unplaceable(client: Client, run: Run, *, is_alone: bool) ->
     pause_s = _LOOK_FIRST_S
     while True:
         stuck: list[str] = []
-        with suppress(PistageError):  # the events say what becomes of the run; this only looks on
+        with suppress(PistageError):  # this poll is best-effort; the event stream reports the run's outcome
             tasks = (await client.fetch_run(run["id"]))["tasks"]
             stuck = [task["name"] for task in tasks if task["state"] == "queued" and not task.get("is_placeable", True)]
         if not stuck:
@@ -225,12 +226,12 @@ async def _unplaceable_error(client: Client, run: Run, name: str, *, is_alone: b
 
 
 def is_terminal() -> bool:
-    """Whether a live screen can be drawn: stdout and stderr are terminals that support it."""
+    """Return whether stdout and stderr are terminals that support the live view."""
     return sys.stdout.isatty() and sys.stderr.isatty() and os.environ.get("TERM", "dumb") != "dumb"
 
 
 def print_result(run: Run, *, server_hint: str = "") -> int:
-    """Print failures and the next commands to try; returns the run's exit code."""
+    """Print the run's failures and suggest commands for more details. Return the run's exit code."""
     title = f"{run['name']}#{run['number']}"
     if run["state"] != "succeeded":
         for line in _failures(run):
@@ -240,7 +241,7 @@ def print_result(run: Run, *, server_hint: str = "") -> int:
 
 
 def exit_code(run: Run) -> int:
-    """0 succeeded, 1 failed, 3 cancelled."""
+    """Return 0 if the run succeeded, 3 if it was cancelled, and 1 otherwise."""
     return EXIT_CODES.get(run["state"], 1)
 
 
@@ -278,10 +279,11 @@ async def _poll_waiting(client: Client, run_id: str, tell: Tell, *, is_alone: bo
         try:
             run = await client.fetch_run(run_id)
         except PistageError:
-            continue  # the events say what becomes of the run; this only looks on
+            continue  # this poll is best-effort; the event stream reports the run's outcome
         waiting = [task for task in run["tasks"] if task["state"] == "queued" and task.get("waiting")]
         for task in run["tasks"]:
-            is_held = task["state"] == "pending" and task["name"] not in run.get("awaits_approval", ())  # a deployment
+            # A deployment that waits for its environment.
+            is_held = task["state"] == "pending" and task["name"] not in run.get("awaits_approval", ())
             reason = task["reason"] if is_held else task["state"] == "queued" and task.get("waiting")
             if reason and said.get(task["name"]) != reason:
                 said[task["name"]] = reason

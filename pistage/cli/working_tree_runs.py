@@ -1,4 +1,4 @@
-"""What `run` and `plan` take of a working tree: which files, on which cluster, and what they say of that."""
+"""Local runs of a Git working tree: selects the pipeline files and the cluster for `run` and `plan`."""
 
 from __future__ import annotations
 
@@ -19,16 +19,17 @@ _SHORT_COMMIT_CHARS = 7
 
 @dataclass(frozen=True, slots=True)
 class TreeFiles:
-    """The files to run, by their paths from the present directory, and the settings for the cluster of this machine."""
+    """The pipeline files to run, keyed by path relative to the current directory, and the local cluster's settings."""
 
     commits: dict[str, Commit]
     config: Config[ClientConfig]
 
 
 def chosen_files(top: Path, named: str | None, config: Config[ClientConfig], *, has_options: bool) -> TreeFiles:
-    """The file that is `named`, else those that a push would start; says which, and where they run.
+    """Select the file `named`, or else the files that a push would start, and print what runs where.
 
-    PistageError `usage` if there are none, or several and the command `has_options` that are for one.
+    Raises PistageError `usage` if no file is selected, or if several are and the command has options that apply to a
+    single file (`has_options`).
     """
     here = _of_this_machine(config)
     tree = with_name(read_tree(top, named), Home(here.settings.data_dir).agent_dir)
@@ -48,7 +49,7 @@ def chosen_files(top: Path, named: str | None, config: Config[ClientConfig], *, 
 
 
 def shown_path(top: Path, file: str) -> str:
-    """The path by which a command in the present directory names a file of the tree."""
+    """Return the path of a file in the working tree, relative to the current directory."""
     return os.path.relpath(top / file)
 
 
@@ -62,7 +63,8 @@ def _of_this_machine(config: Config[ClientConfig]) -> Config[ClientConfig]:
             f"--server: the files in {DIRECTORY}/ need this working tree, which only this machine has",
             hint="omit --server; a cluster runs these files when you push: see pistage repo add --help",
         )
-    project = settings.project if config.origins.get("project") == "flag" else None  # else it is one of that cluster
+    # A configured project belongs to the remote cluster, so only a flag counts.
+    project = settings.project if config.origins.get("project") == "flag" else None
     return Config(ClientConfig(data_dir=settings.data_dir, project=project))
 
 

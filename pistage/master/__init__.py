@@ -1,32 +1,41 @@
-"""A master: accepts runs over HTTP, keeps their state, assigns their tasks to agents and stores what they print.
+"""The master: accepts runs over HTTP, stores their state, assigns their tasks to agents and stores their logs.
 
-Several masters form a group that elects a leader by Raft. Every change is a command: the leader proposes it, a majority
-stores it in the Raft log, and each master applies it to its copy of the state. Any master answers requests; changes are
-proxied to the leader. Output does not pass through Raft: the leader writes it to files and copies them to other
-masters.
+Several masters form a cluster that elects a leader with Raft. Every change is a command: the leader proposes it, a
+quorum stores it in the Raft log, and each master applies it to its copy of the state. Any master serves requests, and
+forwards changes to the leader. Step logs bypass Raft: the leader writes them to files and replicates them to other
+masters. See docs/internals/decisions/0005-a-group-of-masters.md.
 
-`service.Master` opens all parts and closes them in the reverse order. A folder imports only from folders below it:
+`service.Master` starts all components and closes them in reverse order, and `recovery` repairs a data directory
+offline. The subpackages are layered, so their imports form no cycles:
 
-    backup/     takes a backup over the API, and brings back what it holds; a running master uses none of it
-    api/        HTTP routes, a file for each resource; proxy to the leader
-    agents/     sessions with agents, dispatch of tasks, failure detector
-    triggers/   schedules, runs that follow others, deliveries of webhooks, notices
-    files/      files that outlive their task: blocks, copies, quotas
-    output/     what steps print: written, replicated, compressed, archived, read, searched
-    logins/     browsers that are logged in
-    secrets/    sealed values, the keys that seal them, and who gets them
-    planning/   from a submitted definition to the plan of a run
-    group/      the replica of the state, the driver of `pistage.raft`, links between masters, membership
-    state/      the SQLite state, its snapshots and check sums, and its queries
-    web/        HTTP server and middleware, requests to other hosts
+    backup/        takes backups over the API and restores them; not used by a running master
+    api/           HTTP routes, one file per resource; request forwarding to the leader
+    agents/        agent sessions, task dispatch, failure detection
+    triggers/      schedules, backfills, downstream triggers, webhook deliveries, notifications
+    repositories/  Git repositories and Git providers: polling, mirrors, commit statuses
+    reuse/         result reuse
+    traces/        OpenTelemetry trace export
+    files/         artifact and cache storage: blocks, replication, quotas
+    logs/          step logs: writing, replication, compaction, archiving, reading, search
+    audit/         the audit log
+    access/        authentication and authorization of users
+    logins/        browser sessions
+    sso/           single sign-on
+    secrets/       encrypted secrets, their keys, and who may receive them
+    planning/      turns a submitted pipeline file into the plan of a run
+    tls/           the cluster CA and certificates
+    consensus/     the state replica, the driver of `pistage.raft`, connections between masters, membership
+    state/         the SQLite state with its snapshots, checksums and queries
+    web/           HTTP server and middleware, outbound requests
 
-How things travel, file by file (=> crosses the network):
+The main data flows, module by module (=> crosses the network):
 
-    a submitted run    api/runs -> planning/planner -> group/replica -> group/driver -> state/database
-                       -> agents/dispatch -> agents/sessions => agent
-    a line of output   agent => agents/sessions -> output/replication -> output/replication_leader -> output/store
-                       -> output/writer, and output/follower_feed => api/peers -> output/replication of other masters;
-                       a reader gets it from api/logs/routes -> api/logs/response -> output/reading/walk
-    a Raft message     group/driver -> group/peers => group/peers -> group/replica -> group/driver
-    a schedule fires   triggers/cron -> planning/planner -> group/replica, and on as a submitted run
+    a submitted run   api/runs -> planning/planner -> consensus/replica -> consensus/driver -> state/database
+                      -> agents/dispatch -> agents/sessions => agent
+    a log line        agent => agents/sessions -> logs/replication -> logs/replication_leader -> logs/store
+                      -> logs/writer, and logs/follower_feed => api/peers -> logs/replication on other masters;
+                      readers get it from api/logs/routes -> api/logs/response -> logs/reading/walk
+    a Raft message    consensus/driver -> consensus/peers => consensus/peers -> consensus/replica
+                      -> consensus/driver
+    a scheduled run   triggers/schedules -> planning/planner -> consensus/replica, then like a submitted run
 """

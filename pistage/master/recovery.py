@@ -1,7 +1,7 @@
-"""Offline work on a master's directory: join a group, restore a snapshot, recover from a lost majority.
+"""Offline recovery of a master's data directory: join a cluster, restore a snapshot, or recover from quorum loss.
 
-No data is deleted: `state.layout` says which files stay and which are moved aside. Every master that is made here gets
-a new id, because a voter that returned without its data could vote twice in a term.
+No data is deleted: `state.layout` defines which files stay in place and which are moved aside. Every master prepared
+here gets a new id, because a voter that came back without its data could vote twice in one Raft term.
 """
 
 from __future__ import annotations
@@ -30,25 +30,26 @@ from pistage.master.state.queries import backup_queries
 from pistage.master.state.snapshots import copy_state, read_position
 from pistage.value import Frozen, replace
 
-#: Nobody knows how many runs a pipeline had after the state was saved: these many numbers are not used again.
+#: It is unknown how many runs a pipeline had after the state was saved. To avoid reusing run numbers, skip this minimum
+#: plus this many for each second since then.
 _SKIPPED_MIN, _SKIPPED_PER_S = 10_000, 10
 _COPY_BYTES: Final = 1 << 20
-_SHA256_BYTES: Final = 32  # appended to snapshots that the API sends; no SQLite page is that small
+_SHA256_BYTES: Final = 32  # size of the checksum that the API appends to snapshots; smaller than any SQLite page
 
 
 class GroupDescription(Frozen):
-    """A group of masters: its id, and its members' ids and URLs."""
+    """The Raft group that a master joins: the group's id, and the URL of each member by id."""
 
     group_id: str
     members: Mapping[str, str]
 
 
 class MasterFiles(Frozen):
-    """The undamaged contents of a master's directory: a Raft log, and the state that belongs to it."""
+    """Summary of the Raft log and the matching state database in an undamaged master directory."""
 
     identity: Identity
     membership: raft.Membership
-    masters: Mapping[str, str]  # id -> URL, from the state
+    masters: Mapping[str, str]  # URL by master id, as recorded in the state
     applied_index: int
     last_index: int
     last_term: int
@@ -57,7 +58,7 @@ class MasterFiles(Frozen):
 
 
 class PreparedMaster(Frozen):
-    """A master that is ready to start. `aside` has the former data."""
+    """A master whose data directory is ready for startup. `aside` is the directory that the previous data was moved to."""
 
     identity: Identity
     index: int = 0
@@ -65,7 +66,11 @@ class PreparedMaster(Frozen):
 
 
 class RestoreChoices(Frozen):
-    """How to restore. `is_replacing` moves a master aside that is there; `skipped_numbers` is estimated unless set."""
+    """Options for restoring a snapshot.
+
+    With `is_replacing`, an existing master's data is moved aside. `skipped_numbers` is how many run numbers to skip; it
+    is estimated if not set.
+    """
 
     is_trial: bool = False
     is_replacing: bool = False
@@ -75,7 +80,10 @@ class RestoreChoices(Frozen):
 
 @contextmanager
 def hold(data_dir: Path) -> Iterator[None]:
-    """Lock a master's directory. PistageError `usage` if it has other files, `conflict` if a master has it open."""
+    """Lock a master's data directory for the duration of the block.
+
+    Raises PistageError `usage` if the directory contains unrelated files, or `conflict` if a master has it open.
+    """
     if undeclared := find_undeclared(data_dir):
         name = undeclared[0].name
         raise PistageError(
@@ -88,7 +96,10 @@ def hold(data_dir: Path) -> Iterator[None]:
 
 
 def inspect_directory(data_dir: Path) -> MasterFiles | None:
-    """The contents of a locked directory, None if it is empty. PistageError `storage` if they are damaged."""
+    """Return a summary of a locked data directory, or None if it is empty.
+
+    Raises PistageError `storage` if its files are damaged.
+    """
     path = MasterPath.RAFT_LOG.within(data_dir)
     if not path.exists():
         candidacy = MasterPath.FOUNDER_ID.within(data_dir)
@@ -128,13 +139,13 @@ def _read_files(data_dir: Path, log: RaftLog) -> MasterFiles:
     )
 
 
-# --- join a group -----------------------------------------------------------------------------------------------------
+# --- join a cluster ---
 
 
 def join(data_dir: Path, group: GroupDescription, *, is_replaced: bool) -> PreparedMaster:
     """Prepare a master that joins `group` when it starts. Lock the directory with `hold` first.
 
-    PistageError `conflict` if the directory has an undamaged master, unless `is_replaced` is set.
+    Raises PistageError `conflict` if the directory contains an undamaged master, unless `is_replaced` is set.
     """
     try:
         files = inspect_directory(data_dir)
@@ -154,7 +165,7 @@ def join(data_dir: Path, group: GroupDescription, *, is_replaced: bool) -> Prepa
 
 
 def _refuse_intact_member(data_dir: Path, files: MasterFiles, group: GroupDescription) -> None:
-    """Refuse to replace an undamaged master of another group, or one that is still a member of this group."""
+    """Raise `conflict` if the undamaged master in the directory is from another cluster, or still a member of this one."""
     node_id = files.identity.node_id
     if files.identity.group_id != group.group_id:
         raise PistageError(
@@ -176,7 +187,7 @@ def _delete_leftovers(data_dir: Path) -> None:
 
 
 def _set_aside(data_dir: Path, into: MasterPath) -> Path | None:
-    """Move the former master's files to a new directory and return it; None if there are none."""
+    """Move the previous master's files to a new directory and return its path, or None if there are no files."""
     found = find_entries(data_dir, OnRepair.MOVE_ASIDE)
     if not found:
         return None
@@ -195,8 +206,7 @@ def _fresh_directory(data_dir: Path, entry: MasterPath) -> Path:
     return made
 
 
-# --- restore a snapshot
-# ------------------------------------------------------------------------------------------------
+# --- restore a snapshot ---
 
 
 def restore(
@@ -208,11 +218,13 @@ def restore(
     fill: Callable[[sqlite3.Connection], None] = lambda state: None,
     choices: RestoreChoices | None = None,
 ) -> PreparedMaster:
-    """Prepare a new group of one master that begins with the state in `snapshot`. Lock the directory first.
+    """Prepare a new single-master cluster that starts from the state in `snapshot`. Lock the directory first.
 
-    PistageError `storage` if the snapshot is damaged, `conflict` if the directory is not empty. `check` is called with
-    the state before anything begins, and may raise an error of its own: then the directory is as it was. `fill` is
-    called after it, with the tables of this version, to bring back what they name.
+    `check` is called with the path of the unpacked state before anything is changed. If it raises an error, the
+    directory is left as it was. `fill` is called next, once the state has this version's tables, to restore the data
+    that the tables refer to.
+
+    Raises PistageError `storage` if the snapshot is damaged, or `conflict` if the directory is not empty.
     """
     choices = choices or RestoreChoices()
     left = [*find_entries(data_dir, OnRepair.MOVE_ASIDE), *find_entries(data_dir, OnRepair.KEEP)]
@@ -251,7 +263,10 @@ def restore(
 
 
 def has_checksum(snapshot: Path) -> bool:
-    """Whether a snapshot ends with the check sum that the API adds. A bare state.db without one can be restored too."""
+    """Return whether a snapshot ends with the checksum that the API appends.
+
+    A plain `state.db` has no checksum, but can be restored too.
+    """
     try:
         return snapshot.stat().st_size % 512 == _SHA256_BYTES
     except OSError as error:
@@ -259,7 +274,7 @@ def has_checksum(snapshot: Path) -> bool:
 
 
 def _unpack(snapshot: Path, to: Path) -> None:
-    """Check a snapshot and write its state to `to`."""
+    """Verify a snapshot and write its state database to the path `to`."""
     if not has_checksum(snapshot):
         try:
             copy_state(snapshot.absolute(), to)
@@ -282,7 +297,7 @@ def _unpack(snapshot: Path, to: Path) -> None:
 
 
 def _found_new_group(path: Path, url: str, *, term: int, choices: RestoreChoices) -> tuple[Identity, raft.Base]:
-    """Make the state at `path` the start of a new group of one master, in a later term than `term`.
+    """Turn the state at `path` into the initial state of a new single-master cluster, with a Raft term above `term`.
 
     Returns the master's identity and the base of its Raft log.
     """
@@ -301,7 +316,7 @@ def _found_new_group(path: Path, url: str, *, term: int, choices: RestoreChoices
         mark = restores.RestoreMark(at=now, state_at=former.at, is_trial=choices.is_trial)
         restores.begin_again(db, mark, skipped=skipped)
         restores.cancel_unfinished(db, index, now, is_all=choices.cancels_unfinished)
-    path.with_name(f"{path.name}-sums").unlink(missing_ok=True)  # created again when the state is opened
+    path.with_name(f"{path.name}-sums").unlink(missing_ok=True)  # recreated when the state is opened
     with path.open("rb") as file:
         os.fsync(file.fileno())
     sync_directory(path.parent)
@@ -309,22 +324,23 @@ def _found_new_group(path: Path, url: str, *, term: int, choices: RestoreChoices
 
 
 def _beyond(last: int, then_ms: int, now_ms: int) -> int:
-    """An index or a term beyond all that any group can have reached from `last`, at one a millisecond.
+    """Return a Raft index or term above any that a cluster can have reached since `last`, at one per millisecond.
 
-    So an index that a client remembers never means another entry, and masters that keep their output accept that of the
-    new term. It follows from the clock, because the same backup, or an older one, may be restored once more.
+    This ensures that an index remembered by a client never refers to a different entry, and that masters which still
+    have their step logs accept logs from the new term. The value is derived from the clock because the same backup, or
+    an older one, may be restored again.
     """
     return max(now_ms, last + now_ms - then_ms) + 1
 
 
-# --- recover from a lost majority
-# -------------------------------------------------------------------------------------------
+# --- recover from quorum loss ---
 
 
 def recover(data_dir: Path, url: str) -> PreparedMaster:
-    """Make the master in this locked directory a new group of one, with every entry of its log, committed or not.
+    """Turn the master in this locked directory into a new single-master cluster.
 
-    PistageError `storage` if its files are damaged.
+    Every entry of its Raft log is applied, whether committed or not. Raises PistageError `storage` if its files are
+    damaged.
     """
     files = inspect_directory(data_dir)
     if files is None:
@@ -342,9 +358,10 @@ def recover(data_dir: Path, url: str) -> PreparedMaster:
     for file in filter(Path.is_file, MasterPath.RAFT_LOG.find(data_dir)):
         os.link(file, aside / file.name)
     sync_directory(aside)
-    # This replaces the log atomically: from here on, the directory belongs to the new group.
+    # This replaces the Raft log atomically: from here on, the directory belongs to the new cluster.
     RaftLog.create(MasterPath.RAFT_LOG.within(data_dir), identity, base, term=base.term, generation=generation)
-    for other in sorted(set(states.iterdir()) - {path.parent}):  # a kill may have left more than the former one
+    # An interrupted attempt may have left several generations.
+    for other in sorted(set(states.iterdir()) - {path.parent}):
         (aside / states.name).mkdir(exist_ok=True)
         other.rename(aside / states.name / other.name)
     sync_directory(states)
@@ -352,7 +369,7 @@ def recover(data_dir: Path, url: str) -> PreparedMaster:
 
 
 def _apply_whole_log(log_path: Path, former: Path, path: Path) -> None:
-    """Copy the state, and apply the rest of the log to the copy."""
+    """Copy the state database from `former` to `path`, and apply the remaining Raft log entries to the copy."""
     if former.exists():
         copy_state(former, path)
     with closing(RaftLog(log_path)) as log, closing(StateDatabase(path)) as state:
@@ -360,14 +377,14 @@ def _apply_whole_log(log_path: Path, former: Path, path: Path) -> None:
         try:
             for at in range(0, len(entries), limits.APPLY_BATCH_MAX):
                 state.apply(entries[at : at + limits.APPLY_BATCH_MAX])
-        except RuntimeError as error:  # a command of a later version
+        except RuntimeError as error:  # the log has a command from a newer version
             raise PistageError(
                 Code.STORAGE, str(error), hint="recover with the newest version of Pistage that ran here"
             ) from None
 
 
 def no_master_in(data_dir: Path) -> PistageError:
-    """The error for a directory without a master."""
+    """Return the error for a data directory that contains no master."""
     return PistageError(
         Code.NOT_FOUND, f"{data_dir} holds no master", hint="give its configuration with --config, or its --data-dir"
     )

@@ -1,4 +1,8 @@
-"""The master as a whole: opens its directory, founds or joins its group, serves, and closes in the reverse order."""
+"""Startup and shutdown of a master.
+
+The master opens its data directory, bootstraps or joins its cluster and serves requests. While it is the leader, it
+also runs the leader's services. On shutdown, its components are closed in reverse order.
+"""
 
 from __future__ import annotations
 
@@ -115,8 +119,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_KEY_PROOFS_SINCE = 3  # masters that know an earlier version of commands send none
-_DELIVERIES_WAIT_S = 2.0  # at the end, for webhook deliveries that wait for a leader; the next start handles the rest
+_KEY_PROOFS_SINCE = 3  # masters with an older command version send no cluster key proofs
+# How long shutdown waits for webhook deliveries that still need a leader. The next start handles the rest.
+_DELIVERIES_WAIT_S = 2.0
 
 _Work = Callable[[], Coroutine[Any, Any, None]]
 
@@ -139,12 +144,14 @@ class _TriggerParts(TypedDict):
 
 
 class Master:
-    """`async with Master(settings, token=token) as master:` serves at `master.url` until the block ends.
+    """A master server, used as an async context manager.
 
-    A founder of a larger group waits for the other founders first. Raises PistageError before it changes anything:
-    `usage` for an address beyond loopback without a token or for a lease that no heartbeat can keep, `conflict` for a
-    directory that another master has open. If the disk or the state fails later, the block is cancelled with that
-    error.
+    `async with Master(settings, token=token) as master:` serves at `master.url` until the block exits. A founding
+    member of a multi-master cluster first waits for the other founders.
+
+    Entering raises PistageError before anything is changed: `usage` for a non-loopback address without a token or for a
+    lease that is too short for the heartbeat interval, and `conflict` if another master has the directory open. If the
+    disk or the state fails later, the block is cancelled with that error.
     """
 
     def __init__(
@@ -155,9 +162,9 @@ class Master:
         takes_working_trees: bool = False,
         opened_trees: Callable[[], Container[str]] = tuple,
     ) -> None:
-        self._opened_trees = opened_trees  # whose files it may read for `reuse`
+        self._opened_trees = opened_trees  # working trees whose files the master may read for `reuse`
         self._settings = settings
-        self._takes_working_trees = takes_working_trees  # no setting: only `pistage run` and `dev` may
+        self._takes_working_trees = takes_working_trees  # not configurable: only `pistage run` and `dev` enable it
         self._token = token
         self._certificates: MasterCertificates | None = None
         self._identity_provider: IdentityProvider | None = None
@@ -206,13 +213,13 @@ class Master:
         return await self._stack.__aexit__(kind, error, trace)
 
     async def deliver_due_notices(self, patience_s: float) -> None:
-        """Wait until every notice that is due has been tried, at most `patience_s`."""
+        """Wait up to `patience_s` seconds until delivery of every due notification has been attempted."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(patience_s):
                 await self.context.notifier.until_idle()
 
     async def _start(self, stack: AsyncExitStack, host: str, port: int) -> None:
-        """Open all parts in order. `stack` closes them in the reverse order."""
+        """Start all components in order, and register them on `stack`, which closes them in reverse order."""
         settings, token = self._settings, self._token
         stack.enter_context(locked(settings.data_dir))
         port_tls = to_masters = None
@@ -252,7 +259,7 @@ class Master:
             await _start_background_work(stack, context)
         bound_port = await stack.enter_async_context(self._listening(context, host, port, port_tls, is_trial=is_trial))
         stack.push_async_callback(context.sessions.close)
-        await stack.enter_async_context(running(context.feed.serve()))  # ends its streams before the server closes
+        await stack.enter_async_context(running(context.feed.serve()))  # closes its streams before the server stops
         if port == 0:
             self.url = self.url.removesuffix(":0") + f":{bound_port}"
         await context.members.refuse_duplicate()
@@ -266,7 +273,8 @@ class Master:
         self, context: ApiContext, host: str, port: int, port_tls: PortTls | None, *, is_trial: bool
     ) -> AbstractAsyncContextManager[int]:
         self.routes = routes_of(context)
-        console = console_routes(context.gate.is_outsider)  # anybody may load it: all that it shows comes from the API
+        # The console's files are public, because all the data that it displays comes from the API.
+        console = console_routes(context.gate.is_outsider)
         permissions = {handler: Permission.PUBLIC for _, _, handler in console}
         permissions |= {route.handler: route.permission for route in self.routes}
         checks = self._checks(context, permissions, is_trial=is_trial)
@@ -274,7 +282,7 @@ class Master:
         return listening([*served(self.routes), *console], middlewares, host, port, port_tls)
 
     async def _leader_work(self, context: ApiContext) -> list[_Work]:
-        """The leader's services that no route needs, and that are therefore not in the context."""
+        """Return the leader's services that no route needs and that are therefore not part of the `ApiContext`."""
         work: list[_Work] = [self._reuser(context).serve]
         if self._collector is not None:
             exporter = TraceExporter(context.replica, self._collector, context.trace_status, self._url_of_run)
@@ -289,13 +297,19 @@ class Master:
         return Reuser(context.replica, contents, image_check)
 
     def _key_proofs(self) -> tuple[str, ...]:
-        """One for each cluster key. They change with the token, since both may have crossed a network in clear."""
+        """Return a proof of possession for each cluster key.
+
+        The proofs change with the cluster token, because both may have been sent over the network unencrypted.
+        """
         return tuple(key.derive(f"masters {credential_of(self._token)}").hex() for key in self._cluster_keys)
 
     def _checks(self, context: ApiContext, permissions: Permissions, *, is_trial: bool) -> list[Middleware]:
-        """The middlewares that look at credentials. With `tls: on` every master is known to have the cluster key."""
+        """Return the middlewares that check credentials.
+
+        With `tls: on`, masters must also prove that they have the cluster key.
+        """
         names = {urlsplit(self._settings.advertise).hostname or ""}
-        public_url = "" if is_trial else self._settings.public_url  # that leads to the real cluster
+        public_url = "" if is_trial else self._settings.public_url  # the public URL points to the real cluster
         checks = [
             *([csrf.name_cluster(public_url), explain_to_people] if public_url else []),
             record_requests(context.audit, context.directory, audited_routes(self.routes)),
@@ -356,7 +370,7 @@ class Master:
             remotes=remotes,
             mirrors=MasterPath.MIRRORS.within(settings.data_dir),
             mirror_bytes_max=settings.repository_max,
-            free_bytes_min=2 * settings.disk_free_min,  # before output and submissions are refused
+            free_bytes_min=2 * settings.disk_free_min,  # mirrors stop growing before logs and submissions are rejected
             refuse_unless_space=refuse_full_disk,
         )
         planner.check_paths_with(partial(check_paths, looks))
@@ -441,7 +455,7 @@ class Master:
 
 
 def _others_have(replica: Replica, peers: Peers, fingerprint: str) -> bool:
-    """Whether every other master has said that it has this cluster key."""
+    """Return whether every other master has reported that it has the cluster key with this fingerprint."""
     others = [member for member in replica.membership.members if member != replica.node_id]
     return all(member in peers.hellos and fingerprint in peers.hellos[member].cluster_keys for member in others)
 
@@ -514,7 +528,7 @@ def _output_limits(settings: MasterConfig) -> OutputLimits:
 
 
 async def _is_trial(replica: Replica) -> bool:
-    """Whether this master is a trial restore. Reminds of any restore that is not confirmed."""
+    """Return whether this master is a test restore, and log a warning if any restore is still unconfirmed."""
     restore = await unconfirmed_restore(replica.reader)
     if restore is not None:
         log.warning("this master was restored: %s", "it is a trial, and does nothing" if restore.is_trial else CONFIRM)
@@ -539,13 +553,16 @@ async def _start_background_work(stack: AsyncExitStack, context: ApiContext) -> 
 
 @asynccontextmanager
 async def _leading_when_elected(context: ApiContext, work: list[_Work], *, is_trial: bool) -> AsyncIterator[None]:
-    """Run the leader's services whenever this master is elected. A single master leads before the block begins."""
+    """Run the leader's services whenever this master is elected.
+
+    In a single-master cluster, the master becomes the leader before the block is entered.
+    """
     replica = context.replica
     if replica.is_alone:
         await replica.until_leading()
         await context.members.found_cluster()
     services = (context.members.lead(), context.replication.lead()) if is_trial else (_lead(context, work),)
-    async with running(*services):  # a trial only answers readers
+    async with running(*services):  # a test restore only serves reads
         yield
 
 
@@ -607,7 +624,7 @@ async def _first_of(*waits: Coroutine[Any, Any, None]) -> None:
 
 
 async def _hand_over(context: ApiContext) -> None:
-    """Hand over leadership and send the agents to the new leader, while this master still answers."""
+    """Transfer leadership and redirect the agents to the new leader, while this master still serves requests."""
     await context.audit.close()
     await context.replica.hand_over()
     await context.sessions.close(leader=context.leader_elsewhere())

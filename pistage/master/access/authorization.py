@@ -1,5 +1,8 @@
-"""Admits the requests of clients: finds the caller of a credential, checks the permission of the route, and hangs up
-on readers who lose it."""
+"""Authentication and authorization of client requests.
+
+Resolves a credential (API token, session cookie or cluster token) to a caller, checks the permission that the route
+requires, and disconnects streaming readers who lose that permission.
+"""
 
 from __future__ import annotations
 
@@ -31,25 +34,25 @@ from pistage.master.web.http import Handler
 from pistage.master.web.permissions import LEAST_ROLE, Permission, refuse_unless_permitted
 from pistage.value import Mutable
 
-_EXPIRY_LOOK_S: Final = 30.0  # how long a stream may outlast the expiry of its credential
+_EXPIRY_LOOK_S: Final = 30.0  # how long a stream may stay open after its credential expires
 _SESSION_ID_CHARS: Final = 12
 _LOG_IN: Final = "log in again: pistage login"
 
 
 class LoginDigests(Protocol):
-    """Names logins, and reports the use of credentials."""
+    """The part of the login service that `ClientGate` needs: hashing session cookies and recording credential use."""
 
-    cookie: str  # its name
+    cookie: str  # name of the session cookie
 
     def digest_of(self, secret: str) -> str:
-        """The digest of the secret in a cookie."""
+        """Return the digest of a session cookie's secret."""
 
     def note_used(self, digests: Iterable[str]) -> None:
-        """Record these as used, some time soon."""
+        """Record, with a short delay, that the credentials with these digests were used."""
 
 
 class _Admission(Mutable, kw_only=False, eq=False):
-    """A request that is under way. It was last checked when the directory had seen `changes`."""
+    """A request in progress. `changes` is the value of `Directory.changes` when its permission was last checked."""
 
     request: web.Request
     credential: Credential
@@ -58,9 +61,10 @@ class _Admission(Mutable, kw_only=False, eq=False):
 
 
 class ClientGate:
-    """Decides on every request of a client. Run `serve` on every master; `now_ms` is the time that they agree on.
+    """Authenticates and authorizes every client request. Run `serve` on every master.
 
-    `is_cut_off` says whether this master has been without a leader for too long to know who may read.
+    `now_ms` returns the time that the masters agree on. `is_cut_off` returns whether this master has been without a
+    leader for so long that its view of permissions may be out of date.
     """
 
     def __init__(
@@ -74,7 +78,7 @@ class ClientGate:
         self._directory, self._logins, self._now_ms = directory, logins, now_ms
         self._is_cut_off = is_cut_off
         key = (token or "").encode("utf-8", "surrogateescape")
-        #: By this `RevokeClusterToken` names the cluster's token.
+        #: The digest by which `RevokeClusterToken` identifies the cluster token.
         self.cluster_token_digest = hmac.new(key, b"pistage clients", "sha256").hexdigest()
         self._readers: set[_Admission] = set()
         directory.on_change(self._hang_up_on_refused)
@@ -86,17 +90,21 @@ class ClientGate:
     async def admit(
         self, request: web.Request, credential: Credential, needed: Permission, handler: Handler
     ) -> web.StreamResponse:
-        """Answer the request by `handler`, or raise PistageError: `unauthenticated`, `forbidden` or `not_found`."""
+        """Authorize the request and pass it to `handler`.
+
+        Raises PistageError `unauthenticated`, `forbidden` or `not_found` if access is denied.
+        """
         admission = _Admission(request, credential, needed)
         try:
             self._check(admission)
-        except PistageError:  # maybe it was allowed a moment ago, and this master is behind
+        except PistageError:  # access may have just been granted, and this master may be lagging
             await self._directory.until_fresh()
             self._check(admission)
         self._note_use(request[CALLER].token)
         confirm: Confirm = partial(self._confirm, admission)
         request[CONFIRM] = confirm
-        if request.method not in {"GET", "HEAD"}:  # a change may take the right of its own caller away
+        # A write may revoke its own caller's permission, and must still complete.
+        if request.method not in {"GET", "HEAD"}:
             return await handler(request)
         self._readers.add(admission)
         try:
@@ -105,13 +113,13 @@ class ClientGate:
             self._readers.discard(admission)
 
     async def serve(self) -> None:
-        """Hang up on readers whose credential has expired or cannot be checked, until cancelled."""
+        """Periodically disconnect readers whose credential has expired or cannot be checked, until cancelled."""
         while True:
             await asyncio.sleep(_EXPIRY_LOOK_S)
             self._hang_up_on_refused()
 
     def caller_of(self, credential: Credential) -> Caller:
-        """Who has this credential now. PistageError `unauthenticated` if it is nobody's."""
+        """Return the caller that a credential identifies. Raises PistageError `unauthenticated` if it is not valid."""
         match credential.kind:
             case CredentialKind.NOTHING:
                 return NOBODY
@@ -128,7 +136,10 @@ class ClientGate:
                 assert_never(other)
 
     def caller_of_token(self, token: Token | None) -> Caller:
-        """The user of a token, with the roles that it leaves them. PistageError `unauthenticated`."""
+        """Return the caller for an API token, with the user's roles limited to the token's scope.
+
+        Raises PistageError `unauthenticated` if the token is unknown, revoked or expired.
+        """
         account = None if token is None else self._directory.accounts.get(token.user)
         if token is None or account is None:
             raise PistageError(Code.UNAUTHENTICATED, "this token is wrong, or was revoked", hint=_LOG_IN)
@@ -144,7 +155,7 @@ class ClientGate:
         )
 
     def caller_of_session(self, session: Session | None) -> Caller:
-        """Who is logged in. PistageError `unauthenticated`."""
+        """Return the caller for a login session. Raises PistageError `unauthenticated` if it is unknown or expired."""
         if session is not None and session.ends_at > self._now_ms():
             caller = partial(
                 Caller, name=session.owner, credential=f"session {session.digest[:_SESSION_ID_CHARS]}", session=session
@@ -157,9 +168,11 @@ class ClientGate:
         raise PistageError(Code.UNAUTHENTICATED, "this session has ended", hint="log in again")
 
     def refuse_if_cut_off(self, caller: Caller, needed: Permission) -> None:
-        """PistageError `unavailable` if the caller's right may have been revoked long ago, unknown to this master.
+        """Raise PistageError `unavailable` if this master has had no leader for so long that it may have missed a
+        revocation.
 
-        The cluster's token goes on, and so do operators outside projects: they must find the fault, and save the state.
+        The cluster token is exempt, and so are cluster administrators on routes outside projects, because they must be
+        able to diagnose the fault and back up the state.
         """
         is_exempt = caller.name in {CLUSTER, LOCAL} or (caller.is_operator and needed not in LEAST_ROLE)
         if not is_exempt and self._is_cut_off():
@@ -170,7 +183,10 @@ class ClientGate:
             )
 
     def is_outsider(self, request: web.Request) -> bool:
-        """Whether a request has the cookie of a user without a role in the default project. It admits nothing."""
+        """Return whether the request's session cookie belongs to a user without a role in the default project.
+
+        This is not an access check.
+        """
         secret = request.cookies.get(self._logins.cookie, "")
         session = self._directory.sessions.get(self._logins.digest_of(secret)) if secret.isascii() else None
         account = None if session is None else self._directory.accounts.get(session.owner)
@@ -187,7 +203,7 @@ class ClientGate:
         request = admission.request
         caller = request[CALLER] = self.caller_of(admission.credential)
         refuse_unless_permitted(caller, admission.needed, project_named(request, caller), self._directory.projects)
-        if request.method in {"GET", "HEAD"}:  # a change is checked again by the leader
+        if request.method in {"GET", "HEAD"}:  # writes are checked again by the leader
             self.refuse_if_cut_off(caller, admission.needed)
         admission.changes = self._directory.changes
 
@@ -201,7 +217,11 @@ class ClientGate:
             self._logins.note_used([token.digest])
 
     def _hang_up_on_refused(self) -> None:
-        """A reader who may see less than before is cut off, too: what its stream shows was chosen at its start."""
+        """Disconnect streaming readers who have lost their permission.
+
+        A reader whose role was only lowered is disconnected too, because the stream's content was selected when it
+        started.
+        """
         for admission in list(self._readers):
             request = admission.request
             before = request[CALLER]

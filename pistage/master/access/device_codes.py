@@ -1,4 +1,7 @@
-"""Codes that `pistage login` shows and a person confirms in a browser (after RFC 8628), in the leader's memory."""
+"""Device login (modelled on RFC 8628): `pistage login` shows a code that the user confirms in a browser.
+
+The codes are stored only in the leader's memory.
+"""
 
 from __future__ import annotations
 
@@ -16,35 +19,38 @@ from pistage.master.access.login_throttle import origin_of
 from pistage.value import Hidden, Mutable
 
 AGE_S: Final = 600
-PER_ORIGIN_MAX: Final = 20  # more are refused
-CODES_MAX: Final = 1_000  # beyond that, the oldest code of the origin with the most ends
-_LETTERS: Final = "BCDFGHJKLMNPQRSTVWXZ"  # RFC 8628, section 6.1: no words, and nothing that looks like a digit
+PER_ORIGIN_MAX: Final = 20  # further requests from the same origin are rejected
+CODES_MAX: Final = 1_000  # above this, the oldest code of the origin with the most codes is evicted
+_LETTERS: Final = "BCDFGHJKLMNPQRSTVWXZ"  # RFC 8628, section 6.1: cannot spell words or be mistaken for digits
 _HALF_CHARS: Final = 4
 _SECRET_BYTES: Final = 32
 
 
 class DeviceCode(Mutable):
-    """A terminal that waits for a token."""
+    """A pending device login: a terminal that is waiting for its API token."""
 
-    code: str  # for the person, such as BCDF-GHJK
-    digest: bytes  # of the secret that the terminal alone has
+    code: str  # shown to the user, such as BCDF-GHJK
+    digest: bytes  # hash of the secret that only the terminal knows
     address: str
     origin: str
     project: str | None
     made_s: float
-    is_taken: bool = False  # somebody has confirmed it, or does so now
-    token: Hidden[TerminalToken | None] = None  # stays until the end: an answer may get lost
+    is_taken: bool = False  # a user has confirmed the code, or is confirming it
+    token: Hidden[TerminalToken | None] = None  # retained until the code expires, in case a response is lost
 
 
 class DeviceCodes:
-    """The codes of the last ten minutes."""
+    """In-memory store of device login codes, each of which expires after ten minutes."""
 
     def __init__(self, now_s: Callable[[], float] = time.monotonic) -> None:
         self._now_s = now_s
         self._codes: dict[bytes, DeviceCode] = {}  # by digest, oldest first
 
     def add(self, address: str, project: str | None) -> tuple[DeviceCode, str]:
-        """A new code, and its secret. PistageError `conflict` if this address has too many."""
+        """Create a device code and return it with its secret.
+
+        Raises PistageError `conflict` if this address already has too many codes.
+        """
         origin = origin_of(address)
         counts = Counter(one.origin for one in self._current().values())
         if counts[origin] >= PER_ORIGIN_MAX:
@@ -68,7 +74,10 @@ class DeviceCodes:
         return made, secret
 
     def unconfirmed(self, typed: str) -> DeviceCode:
-        """The code that a person typed, in any case, with or without its dash. PistageError `not_found`."""
+        """Return the unconfirmed code that a user typed, ignoring case and the dash.
+
+        Raises PistageError `not_found` if there is no such code.
+        """
         code = _spelt(re.sub(r"[\s-]", "", typed).upper())
         found = next((one for one in self._current().values() if one.code == code and not one.is_taken), None)
         if found is None:
@@ -80,7 +89,10 @@ class DeviceCodes:
         return found
 
     def of_secret(self, secret: str) -> DeviceCode:
-        """The code of the terminal with this secret. PistageError `not_found`."""
+        """Return the device code for a terminal's secret.
+
+        Raises PistageError `not_found` if it has expired or is unknown.
+        """
         if (found := self._current().get(_digest_of(secret))) is None:
             raise PistageError(
                 Code.NOT_FOUND,

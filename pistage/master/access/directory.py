@@ -1,4 +1,4 @@
-"""All users, tokens, logins and projects, in memory: checking a request reads no disk."""
+"""In-memory copy of all users, API tokens, login sessions and projects, so that authorization needs no disk reads."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ from pistage.master.state.database import connect_reader
 
 
 class Directory:
-    """Follows the state of this master. Call `load` once, then run `serve`. Only this class changes its mappings."""
+    """Cache of users, tokens, sessions and projects that follows this master's replicated state.
+
+    Call `load` once, then run `serve`. Other code must treat the mappings as read-only.
+    """
 
     def __init__(self, replica: Replica, configured_projects: Iterable[str]) -> None:
         self.accounts: dict[str, Account] = {}
@@ -26,11 +29,11 @@ class Directory:
         self.sessions: dict[str, Session] = {}  # by digest
         self._configured = {name: Project(name=name) for name in configured_projects}
         self.projects: dict[str, Project] = dict(self._configured)
-        self.revoked_token = ""  # the digest of the cluster's token, if that is revoked
-        self.changes = 0  # counts them
+        self.revoked_token = ""  # digest of the cluster token, if it has been revoked
+        self.changes = 0  # number of changes applied so far
         self._replica = replica
         self._index = 0
-        self._held: list[Outcome] | None = []  # while the state is read
+        self._held: list[Outcome] | None = []  # outcomes buffered while the state is being loaded
         self._is_replaced = asyncio.Event()
         self._advanced: asyncio.Event | None = None
         self._listeners: list[Callable[[], None]] = []
@@ -42,9 +45,12 @@ class Directory:
         self._listeners.append(listener)
 
     async def load(self) -> None:
-        """Read all of the state. What is applied meanwhile is taken afterwards; taking it twice does no harm."""
+        """Load all users, tokens, sessions and projects from the state.
+
+        Changes committed during the load are applied afterwards. Applying a change twice is harmless.
+        """
         index = self._replica.applied_index
-        async with self._replica.reader.single():  # keeps a snapshot from replacing the file
+        async with self._replica.reader.single():  # prevents a Raft snapshot from replacing the file
             everything = await asyncio.to_thread(_read, self._replica.reader.path)
         if self._is_replaced.is_set():
             return
@@ -58,21 +64,24 @@ class Directory:
         self._advance(max([index, *(outcome.index for outcome in held)]), changes)
 
     async def serve(self) -> None:
-        """Read the state again whenever a snapshot has replaced it, until cancelled."""
+        """Reload the cache whenever a Raft snapshot replaces the state, until cancelled."""
         while True:
             await self._is_replaced.wait()
             self._is_replaced.clear()
             await self.load()
 
     async def until_current(self) -> None:
-        """Wait until this holds what the state of this master holds now. That takes a moment at most."""
+        """Wait until the cache has caught up with this master's current state. The wait is always brief."""
         index = self._replica.applied_index
         while self._index < index:
             self._advanced = self._advanced or asyncio.Event()
             await self._advanced.wait()
 
     async def until_fresh(self) -> None:
-        """Wait until this holds every change that any master has answered; without a leader, what this one has."""
+        """Wait until the cache includes every change that any master has acknowledged.
+
+        Without a leader, only wait for the changes that this master already has.
+        """
         with suppress(PistageError):
             await until_fresh(self._replica)
         await self.until_current()

@@ -1,4 +1,7 @@
-"""Counts wrong passwords, and says how long the next try must wait. It has no clock: times are monotonic seconds."""
+"""Rate limit for password logins: counts failed attempts and computes how long the next attempt must wait.
+
+The module reads no clock. Callers pass times in monotonic seconds.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +13,11 @@ from pistage.errors import Code, PistageError
 
 FREE_TRIES: Final = 5
 WAIT_MAX_S: Final = 900.0
-KEPT_S: Final = 6 * 3600.0  # after the last wrong password
-KEPT_MAX: Final = 10_000  # counts; beyond that the oldest are forgotten, but none before its wait is over
+KEPT_S: Final = 6 * 3600.0  # how long a counter is retained after the last wrong password
+# Maximum number of counters. Above it, the oldest are evicted, but never before their wait has expired.
+KEPT_MAX: Final = 10_000
 _ANY_USER: Final = None
-_IPV6_BITS: Final = 64  # one machine can use all addresses of such a network
+_IPV6_BITS: Final = 64  # one machine can use every address of a /64 network
 
 
 class _Count(NamedTuple):
@@ -21,28 +25,30 @@ class _Count(NamedTuple):
     at_s: float
 
     def left_s(self, now_s: float) -> int:
-        """How long the next try must still wait; not above 0 if it need not."""
+        """Return the seconds until the next attempt is allowed; zero or less if it is allowed already."""
         if self.wrong < FREE_TRIES:
             return 0
         return math.ceil(self.at_s + min(2.0 ** min(self.wrong - FREE_TRIES, 30), WAIT_MAX_S) - now_s)
 
 
 class Guesses:
-    """Wrong passwords by user and origin. Names count alike whether they exist or not.
+    """Counters of failed logins by user name and origin, used to slow down password guessing.
 
-    Only the pair is slowed: a limit for a name or an origin alone would let anybody lock others out.
+    Unknown user names are counted like existing ones. Only the pair of name and origin is throttled, because a limit on
+    either one alone would let anyone lock out other users.
     """
 
     def __init__(self) -> None:
         self._counts: dict[tuple[str | None, str], _Count] = {}  # oldest first
-        # Those that were pushed out while they waited. The time that a password takes to check bounds their number.
+        # Counters that were evicted while their wait was still running. Password checks are slow, which bounds their
+        # number.
         self._waiting: dict[tuple[str | None, str], _Count] = {}
 
     def __len__(self) -> int:
         return len(self._counts) + len(self._waiting)
 
     def refuse_if_slowed(self, user: str, origin: str, now_s: float) -> None:
-        """PistageError `forbidden` if this try comes too early. The wait doubles with each wrong password."""
+        """Raise PistageError `forbidden` if this login attempt is too early. The wait doubles with each wrong password."""
         left_s = self._count_of(user, origin, now_s).left_s(now_s)
         if left_s > 0:
             raise PistageError(
@@ -53,7 +59,11 @@ class Guesses:
             )
 
     def begin(self, user: str, origin: str, now_s: float) -> None:
-        """Count a try as wrong until `note_right`, so that tries at the same time gain nothing. Refuses as above."""
+        """Count a login attempt as failed until `note_right` is called, so that parallel attempts cannot bypass the
+        limit.
+
+        Raises the same error as `refuse_if_slowed`.
+        """
         self.refuse_if_slowed(user, origin, now_s)
         self._add(user, origin, now_s)
 
@@ -64,7 +74,7 @@ class Guesses:
         self._add(_ANY_USER, origin, now_s)
 
     def wrong_from(self, origin: str, now_s: float) -> int:
-        """How many wrong passwords came from there of late, for any names."""
+        """Return the number of recent wrong passwords from this origin, for all user names together."""
         return self._count_of(_ANY_USER, origin, now_s).wrong
 
     def _count_of(self, user: str | None, origin: str, now_s: float) -> _Count:
@@ -88,7 +98,7 @@ class Guesses:
 
 
 def origin_of(address: str) -> str:
-    """What counts as one sender: an IPv4 address, or the network of an IPv6 address."""
+    """Return the key under which a client address is rate limited: the IPv4 address, or the /64 network for IPv6."""
     try:
         parsed = ipaddress.IPv6Address(address)
     except ValueError:

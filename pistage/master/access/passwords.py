@@ -1,4 +1,7 @@
-"""Hashes and checks passwords by Argon2id (RFC 9106): in threads, few at a time, and slowly for whoever guesses."""
+"""Password hashing and verification with Argon2id (RFC 9106).
+
+The work runs in threads with limited concurrency, and clients that guess passwords are slowed down.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ from pistage.master.access.login_throttle import Guesses, origin_of
 from pistage.value import Frozen
 
 AT_ONCE: Final = 2
-WAITING_MAX: Final = 64  # beyond that, the one whose turn would come last is refused
+WAITING_MAX: Final = 64  # above this, the last request in the queue is rejected
 _MEMORY_KIB: Final = 19 * 1024
 _ITERATIONS: Final = 2
 _SALT_BYTES: Final = 16
@@ -32,28 +35,31 @@ class _Waiter(Frozen, kw_only=False, eq=False):
 
 
 class Passwords:
-    """The work on passwords of one master. `address` is the client's, from `Callers.address_of`.
+    """Hashes and verifies passwords on one master, queueing the requests fairly.
 
-    Addresses with the fewest wrong and waiting passwords go first, so a flood holds up nobody but its senders. Both
-    methods raise PistageError `unavailable` if too many wait.
+    `address` is the client's address, from `Callers.address_of`. Addresses with the fewest failed and queued attempts
+    go first, so a flood of requests delays only its senders. `hash` and `check` raise PistageError `unavailable` if the
+    queue is full.
     """
 
     def __init__(self, now_s: Callable[[], float] = time.monotonic) -> None:
         self._now_s = now_s
         self._guesses = Guesses()
-        self._waiting: list[_Waiter] = []  # in the order of their turns
+        self._waiting: list[_Waiter] = []  # in the order in which they will be served
         self._working = 0
 
     async def hash(self, password: str, address: str = "") -> str:
-        """What the state keeps of a new password. PistageError `invalid` if it is too short or too long."""
+        """Return the hash to store for a new password. Raises PistageError `invalid` if it is too short or too long."""
         refuse_bad_password(password)
         async with self._turn(origin_of(address)):
             return await run_in_thread(hash_of, password)
 
     async def check(self, user: str, password: str, stored: str | None, address: str) -> bool:
-        """Whether the password has the `stored` hash. With None it is wrong, after the same work.
+        """Return whether the password matches the `stored` hash.
 
-        PistageError `forbidden` after too many wrong passwords for this name from this address.
+        If `stored` is None, do the same work and return False.
+
+        Raises PistageError `forbidden` after too many wrong passwords for this user from this address.
         """
         origin = origin_of(address)
         self._guesses.refuse_if_slowed(user, origin, self._now_s())
@@ -92,7 +98,7 @@ class Passwords:
 
 
 def refuse_bad_password(password: str) -> None:
-    """PistageError `invalid` unless this may be a new password."""
+    """Raise PistageError `invalid` if a new password is too short or too long."""
     least, most = limits.PASSWORD_CHARS_MIN, limits.PASSWORD_CHARS_MAX
     if not least <= len(unicodedata.normalize("NFKC", password)) <= most:
         raise PistageError(
@@ -103,7 +109,10 @@ def refuse_bad_password(password: str) -> None:
 
 
 def hash_of(password: str) -> str:
-    """The hash in the PHC string format, with its salt and parameters. It blocks: see `Passwords.hash`."""
+    """Return the password's hash in the PHC string format, which includes the salt and parameters.
+
+    This call blocks. On the event loop, use `Passwords.hash`.
+    """
     from cryptography.hazmat.primitives.kdf.argon2 import Argon2id  # noqa: PLC0415 - takes long to import
 
     salt = os.urandom(_SALT_BYTES)
@@ -112,7 +121,7 @@ def hash_of(password: str) -> str:
 
 
 def is_password(password: str, stored: str | None) -> bool:
-    """Whether the password has this hash. It blocks: see `Passwords.check`."""
+    """Return whether the password matches the stored hash. This call blocks; on the event loop, use `Passwords.check`."""
     from cryptography.exceptions import InvalidKey  # noqa: PLC0415 - takes long to import
     from cryptography.hazmat.primitives.kdf.argon2 import Argon2id  # noqa: PLC0415
 
@@ -124,11 +133,11 @@ def is_password(password: str, stored: str | None) -> bool:
 
 
 def _hash_of_nothing() -> str:
-    """A hash that no known password has, and that takes as long to check as any other."""
+    """Return a dummy hash that matches no known password and takes as long to verify as a real one."""
     salt, zeros = (base64.b64encode(bytes(size)).decode().rstrip("=") for size in (_SALT_BYTES, _HASH_BYTES))
     return f"$argon2id$v=19$m={_MEMORY_KIB},t={_ITERATIONS},p=1${salt}${zeros}"
 
 
 def _bytes_of(password: str) -> bytes:
-    """Keyboards and systems write the same letter in different ways."""
+    """Normalize and encode a password, because keyboards and systems encode the same letter in different ways."""
     return unicodedata.normalize("NFKC", password).encode("utf-8", "surrogatepass")

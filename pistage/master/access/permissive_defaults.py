@@ -1,4 +1,4 @@
-"""Lists what the permissive defaults leave open in a project, and what strictness does to each."""
+"""Lists the risks that permissive defaults leave in a project, and how a strict project changes each of them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from pistage.master.state.queries.access import strictness_queries as queries
 
 
 async def load_open_defaults(snapshot: Snapshot, project: str) -> list[OpenDefault]:
-    """The list is the same whether or not the project is strict."""
+    """Return the project's risks from permissive defaults. The list is the same whether or not the project is strict."""
     rules = {name: codec.from_json(SecretRule, rule) for name, rule in await queries.secret_rules(snapshot, project)}
     found: list[OpenDefault] = []
     if await queries.has_repositories(snapshot, project):

@@ -1,4 +1,4 @@
-"""Who may make which token, and what it is for where the request does not say."""
+"""Rules for creating API tokens: who may create a token for which user or service account, and its default scope."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from pistage.value import Frozen
 
 
 class Grant(Frozen):
-    """What a new token is; see `Token`. With `is_shortened` it ends sooner than was asked."""
+    """The owner, scope and expiry of a new API token (see `Token`).
+
+    `is_shortened` is set if the token expires sooner than requested.
+    """
 
     account: Account
     project: str | None
@@ -25,7 +28,7 @@ class Grant(Frozen):
 
     @property
     def allows(self) -> str | None:
-        """What it allows now: "operator", or its highest role, or None."""
+        """Return the token's current access level: "operator" (cluster administrator), its highest role, or None."""
         if self.account.is_operator and self.project is None and self.role is None:
             return "operator"
         held = _highest_role(self.account, self.project)
@@ -41,7 +44,10 @@ def grant_for(
     projects: Mapping[str, Project],
     now: int,
 ) -> Grant:
-    """The token that a caller gets, or PistageError. `configured` is the project that the request names."""
+    """Return the scope and expiry of the token that the caller requests, or raise PistageError if it is not allowed.
+
+    `configured` is the project that the request is addressed to.
+    """
     if asked.all_projects and asked.project is not None:
         raise PistageError(Code.INVALID, "expected project or all_projects, not both")
     account = _account_for(asked.user, caller, accounts)
@@ -64,7 +70,11 @@ def grant_for(
 
 
 def refuse_foreign_service(accounts: Mapping[str, Account], name: str, project: str, caller: Caller) -> None:
-    """PistageError `forbidden` if a new member is a service account of others: an admin could act in its name."""
+    """Raise PistageError `forbidden` if a new member is a service account of a project that the caller does not
+    administer.
+
+    Otherwise, a project admin could add the account and then act in its name.
+    """
     account, own = accounts.get(name), accounts.get(caller.name)
     if account is None or own is None or account.kind is not UserKind.SERVICE or project in account.roles:
         return
@@ -96,7 +106,7 @@ def _project_for(asked: TokenBody, account: Account, caller: Caller, configured:
 
 
 def _is_administered(account: Account, project: str | None, caller: Caller) -> bool:
-    """Whether this is a service account of a project whose admin the caller is."""
+    """Return whether `account` is a service account of `project` and the caller is an admin of that project."""
     is_service = account.kind is UserKind.SERVICE and not account.is_operator
     return is_service and project is not None and project in account.roles and caller.role_in(project) is Role.ADMIN
 
@@ -122,7 +132,7 @@ def _refuse_wider(parent: Token, project: str | None, role: Role | None) -> None
 
 
 def _not_theirs() -> PistageError:
-    """The same for a user who does not exist."""
+    """Return the error for a token that the caller may not create. It does not reveal whether the user exists."""
     return PistageError(
         Code.FORBIDDEN,
         "you may not create this token",

@@ -1,4 +1,4 @@
-"""Removes old runs from the state, and agents that will not come back, with their credentials."""
+"""Periodic cleanup of the state: removes old runs, and agents that will not return, along with their credentials."""
 
 from __future__ import annotations
 
@@ -24,9 +24,11 @@ _SEEN_EVERY_MS = 86_400_000
 
 
 class Cleanup:
-    """Removes runs beyond the limits of their history, and lost agents. Run `serve` while this master leads.
+    """Removes runs that exceed the history retention limits, and lost agents.
 
-    `earliest_ms` returns a time (ms UTC) that has passed for certain, however wrong the clocks are.
+    Run `serve` while this master is the leader.
+
+    `earliest_ms` returns a time (ms UTC) that has certainly passed, however wrong the clocks are.
     """
 
     def __init__(
@@ -34,12 +36,12 @@ class Cleanup:
     ) -> None:
         self._replica, self._sessions, self._earliest_ms = replica, sessions, earliest_ms
         self._lost_agents_kept_ms = round(lost_agents_kept_s * 1000)
-        self._left: dict[str, int] = {}  # agents that have left for good, and their epochs
+        self._left: dict[str, int] = {}  # epoch by id, for agents that have left permanently
         self._wake_up = asyncio.Event()
         sessions.on_left(self._on_left)
 
     def wake(self) -> None:
-        """Check now: the retention settings have changed, or a run is not pinned any more."""
+        """Trigger a cleanup immediately, because the retention settings changed or a run was unpinned."""
         self._wake_up.set()
 
     def _on_left(self, agent_id: str, epoch: int) -> None:
@@ -47,14 +49,14 @@ class Cleanup:
         self._wake_up.set()
 
     async def serve(self) -> None:
-        """Check once a minute, until cancelled."""
+        """Run the cleanup once a minute, until cancelled."""
         while True:
             self._wake_up.clear()
             try:
                 await self._remove_agents()
                 await self._remove_runs()
                 await self._refresh_credentials()
-            except PistageError as refusal:  # this master leads no longer, or another one is too old for these commands
+            except PistageError as refusal:  # leadership was lost, or another master is too old for these commands
                 log.info("cleanup: %s", refusal)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_CHECK_EVERY_S):
@@ -70,7 +72,7 @@ class Cleanup:
         for agent_id, epoch in (left | lost).items():
             try:
                 await self._replica.propose(RemoveAgent(agent_id=agent_id, epoch=epoch))
-            except PistageError as refusal:  # it still has work, which must be lost first, or it has come back
+            except PistageError as refusal:  # the agent has returned, or has attempts that must be marked lost first
                 log.info("agent=%s not removed: %s", agent_id, refusal)
             else:
                 self._sessions.forget(agent_id)

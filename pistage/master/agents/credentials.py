@@ -1,4 +1,4 @@
-"""The agents that are let in by a secret of their own, instead of the cluster's token."""
+"""Authentication of agents that used a join token, and so have their own credential instead of the cluster token."""
 
 from __future__ import annotations
 
@@ -26,28 +26,34 @@ _LOOK_EVERY_S: Final = 60.0
 
 
 class TakenIdError(PistageError):
-    """The id of an agent that connects is that of another."""
+    """A connecting agent claims an id that belongs to another agent."""
 
 
 class InvitedAgent(Frozen, kw_only=False):
-    """An agent that has shown a secret of its own; `credential` is the digest of that."""
+    """An agent that authenticated with its own secret, obtained with a join token. `credential` is the secret's digest."""
 
     agent_id: str
     credential: str
 
 
 class AgentCredentials:
-    """Finds agents by their secrets, and says what they are. Run `serve` while this master leads."""
+    """Authenticates agents by their secrets and determines what they are allowed to claim about themselves.
+
+    Run `serve` while this master is the leader.
+    """
 
     def __init__(self, replica: Replica, token: str | None) -> None:
         self._replica, self._token = replica, token
         self._grants = Grants(replica)
         key = (token or "").encode("utf-8", "surrogateescape")
-        #: By this an invitation knows the cluster's token of its time.
+        #: The digest by which a join token records the cluster token that was in use when it was created.
         self.token_digest = hmac.new(key, b"pistage invitations", "sha256").hexdigest()
 
     async def serve(self) -> None:
-        """End the invitations of other tokens, and adopt what older masters admitted; until cancelled."""
+        """Invalidate join tokens created under a different cluster token, and adopt agents enrolled by older masters.
+
+        Runs until cancelled.
+        """
         replica = self._replica
         while replica.command_version < versions.SINCE[AdoptAdmissions]:
             await replica.until_applied(replica.applied_index + 1)
@@ -57,15 +63,16 @@ class AgentCredentials:
                     is_due = await invitation_queries.is_adoption_due(snapshot, self.token_digest)
                 if is_due:
                     await replica.propose(AdoptAdmissions(token=self.token_digest))
-            except PistageError as refusal:  # this master leads no longer, or its disk is full
+            except PistageError as refusal:  # leadership was lost, or the disk is full
                 log.info("invitations are looked at later: %s", refusal)
             await asyncio.sleep(_LOOK_EVERY_S)
 
     async def described(self, request: web.Request, claimed: AgentInfo) -> AgentInfo:
-        """What an agent that connects is to the cluster. One with the cluster's token is what it says.
+        """Return the description of a connecting agent that the cluster accepts.
 
-        PistageError `forbidden` if it speaks for another, was revoked, or is new and has a retired token.
-        TakenIdError if its id is an invited agent's.
+        An agent with the cluster token is described as it claims; other agents are limited by their join token. Raises
+        PistageError `forbidden` if the agent claims another agent's id, was revoked, or is new and uses a retired
+        cluster token. Raises `TakenIdError` if its id belongs to an agent that used a join token.
         """
         refuse_stranger(request, claimed.id)
         if (invited := invited_in(request)) is not None:
@@ -78,23 +85,28 @@ class AgentCredentials:
             raise PistageError(Code.FORBIDDEN, "the cluster's token was retired, and admits no new agent", hint=hint)
         if credential is None:
             return claimed
-        if not self._token:  # no secret is looked at
+        if not self._token:  # without a cluster token, secrets are not checked
             return await self._grants.described(claimed, credential)
-        # Whoever has that credential, or takes the id when it is revoked, would get the tasks of this agent.
+        # Otherwise this agent's tasks would go to the holder of that credential, or to any agent that takes the id
+        # after the credential is revoked.
         raise TakenIdError(Code.CONFLICT, f"the id {claimed.id} belongs to an agent that used a join token")
 
     async def find(self, secret: str) -> str | None:
-        """The id of the agent with this secret; None if none has it. PistageError `forbidden` if it was revoked."""
+        """Return the id of the agent with this secret, or None.
+
+        Raises PistageError `forbidden` if the secret was revoked.
+        """
         digest = digest_of(secret)
-        if (agent_id := await self._read(digest)) is None:  # maybe it came a moment ago, and this master is behind
+        # The agent may have just joined, and this master may be lagging.
+        if (agent_id := await self._read(digest)) is None:
             await until_fresh(self._replica)
             agent_id = await self._read(digest)
         return agent_id
 
     async def former(self, agent_id: str, invitation: str, proof: str) -> str | None:
-        """What an agent that joins has proven to have: the digest of its credential, "" for nothing.
+        """Return the digest of the previous credential that a joining agent proves it holds, or "" if it proves none.
 
-        None for the cluster's token, which may have any id.
+        Returns None if the proof is for the cluster token, which may claim any agent id.
         """
         async with self._replica.reader.single() as snapshot:
             credentials = await invitation_queries.credentials_of(snapshot, agent_id)
@@ -116,14 +128,14 @@ def _is_proof(proof: str, digest: str, invitation: str) -> bool:
 
 
 def invited_in(request: web.Request) -> InvitedAgent | None:
-    """The agent whose own secret a request has shown; None for the cluster's token."""
+    """Return the agent that authenticated this request with its own secret, or None if it used the cluster token."""
     if (agent_id := request.get(AGENT)) is None:
         return None
     return InvitedAgent(agent_id, digest_of(request.headers["Authorization"].partition(" ")[2].strip()))
 
 
 def refuse_stranger(request: web.Request, agent_id: str) -> None:
-    """PistageError `forbidden` if a request with the secret of one agent speaks for another."""
+    """Raise PistageError `forbidden` if a request authenticated as one agent acts on behalf of a different agent."""
     known = request.get(AGENT)
     if known is not None and known != agent_id:
         raise PistageError(

@@ -1,4 +1,4 @@
-"""Assigns queued tasks to agents, and sends them assignments and cancellations; on the leader."""
+"""Task dispatch on the leader: assigns queued tasks to agents, and sends them assignments and cancellations."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ log = logging.getLogger(__name__)
 
 _CHECK_EVERY_S = 1.0
 _RECALL_EVERY_S = 2.0
-_REFUSED_WAIT_S = 0.05  # before a refused task is scheduled again, as it may be refused again
-_EXPLAINED_FOR_S = 0.5  # explanations may be this old: in a busy cluster the view changes with every call
+_REFUSED_WAIT_S = 0.05  # delay before rescheduling a rejected assignment, which may be rejected again
+_EXPLAINED_FOR_S = 0.5  # how long explanations are cached; in a busy cluster the view changes on every call
 
 
 class Dispatcher:
-    """Decides which agent runs which task, and tells the agents. Run `serve` while this master leads."""
+    """Decides which agent runs which task, and notifies the agents. Run `serve` while this master is the leader."""
 
     def __init__(self, replica: Replica, sessions: Sessions, store: OutputStore) -> None:
         self._replica = replica
         self._sessions = sessions
         self._store = store
         self._outcomes: deque[Outcome] = deque()
-        self._effects: list[Effect] = []  # of the outcomes that the view has
+        self._effects: list[Effect] = []  # pending effects of the outcomes already applied to the view
         self._wake_up = asyncio.Event()
         self._has_unplaced = asyncio.Event()
         self._view: View | None = None
@@ -50,17 +50,20 @@ class Dispatcher:
         replica.on_applied(self._on_applied)
 
     def explain(self, task: TaskId) -> Explanation | None:
-        """Why a task waits; None if it does not, or if this master does not lead (yet)."""
+        """Return why a task is waiting, or None if it is not waiting or this master is not (yet) the leader."""
         if self._view is None:
             return None
-        self._update_view(self._view)  # the task may have been submitted in this turn of the loop
+        self._update_view(self._view)  # the task may have been submitted in this event loop iteration
         now = time.monotonic()
         if self._explainer is None or self._explainer[0] < now - _EXPLAINED_FOR_S:
             self._explainer = now, Explainer(self._view, self._replica.now_ms())
         return self._explainer[1].explain(task)
 
     async def load_shortages(self, *, is_detailed: bool = False) -> list[Shortage] | None:
-        """The work that waits only for a machine, here or on agents; None if this master does not lead (yet)."""
+        """Return the work that is waiting only for a machine, either in the queue or already assigned to an agent.
+
+        Returns None if this master is not (yet) the leader.
+        """
         async with self._replica.reader.single() as snapshot:
             unplaced = await placement_queries.unplaced_work(snapshot)
         if self._view is None:
@@ -69,15 +72,16 @@ class Dispatcher:
         return shortages(self._view, self._replica.now_ms(), is_detailed=is_detailed) + unplaced
 
     def wake(self) -> None:
-        """Schedule again now: an agent came or left."""
+        """Trigger scheduling immediately, because an agent connected or disconnected."""
         self._have_sessions_changed = True
         self._wake_up.set()
 
     async def serve(self) -> None:
-        """Carry out effects and schedule tasks, after each change and, while any wait, once a second; until cancelled.
+        """Carry out effects and schedule tasks until cancelled: after each change, and every second while tasks are
+        waiting.
 
-        Assignments that an earlier leader decided, but did not send, are in the state: each agent gets them when it
-        connects. Agents may connect before this is called; the effects of changes since then have been collected.
+        Assignments that a previous leader made but did not send are in the state, and each agent receives them when it
+        connects. Agents may connect before this method is called; the effects of changes since then have been buffered.
         """
         self._is_assigning = False
         try:
@@ -92,7 +96,9 @@ class Dispatcher:
             self._effects.clear()
 
     async def _load_view(self) -> tuple[View, list[Effect]]:
-        """Load the view from the state; returns it with the effects of the changes that it already includes."""
+        """Load the scheduler's view from the state, and return it with the effects of the changes that it already
+        includes.
+        """
         view, effects = View(), list[Effect]()
         async with self._replica.reader.snapshot() as snapshot:
             index = await snapshot.applied_index()
@@ -125,7 +131,7 @@ class Dispatcher:
             self._wake_up.set()
 
     def _update_view(self, view: View) -> None:
-        """Apply the changes since the last call to the view, and note their effects."""
+        """Apply the changes since the last call to the scheduler's view, and queue their effects."""
         if not self._outcomes and not self._have_sessions_changed:
             return
         now = self._replica.now_ms()
@@ -172,7 +178,7 @@ class Dispatcher:
         if released:
             try:
                 await self._store.end(*released)
-            except PistageError as error:  # their output can still be read
+            except PistageError as error:  # the logs of these runs can still be read
                 log.error("the logs of %d runs are not closed: %s", len(released), error)
 
     async def _send_assignments(self, effects: Iterable[SendAssignment]) -> None:
@@ -186,15 +192,15 @@ class Dispatcher:
         for message in messages:
             self._sessions.send(agent_of[message.attempt_id], message)
         if ends:
-            with contextlib.suppress(PistageError):  # tried again in the next session of the agent
+            with contextlib.suppress(PistageError):  # retried in the agent's next session
                 await self._replica.propose(RecordEvents(events=tuple(ends)))
 
     # --- decisions ----------------------------------------------------------------------------------------------
 
     def _decide(self, view: View, group: asyncio.TaskGroup) -> float:
-        """Schedule what can be placed; returns after how many seconds to try again if nothing changes."""
+        """Assign the tasks that can be placed, and return the seconds to wait before retrying if nothing changes."""
         if self._is_assigning:
-            return _CHECK_EVERY_S  # the answer wakes this loop; until then more tasks gather for the next command
+            return _CHECK_EVERY_S  # the command's result wakes the loop; meanwhile tasks accumulate for the next one
         now = self._replica.now_ms()
         decision = scheduler.decide(view, now)
         if decision.placements:
@@ -229,13 +235,16 @@ class Dispatcher:
         if refused:
             await asyncio.sleep(_REFUSED_WAIT_S)
         for attempt_id, reason in refused.items():
-            # The state has changed since the view was updated: the next decision takes that into account.
+            # The state changed after the view was updated. The next scheduling decision takes that into account.
             log.info("run=%s task=%s not assigned: %s", made[attempt_id].run_id, made[attempt_id].task, reason)
             view.give_back((made[attempt_id].run_id, made[attempt_id].position))
         self._wake_up.set()
 
     async def _recall(self, view: View) -> None:
-        """Ask agents for attempts that they cannot place and others could. They decide: a pod may just have started."""
+        """Request that agents give back attempts which they cannot place but other agents could run.
+
+        The agent has the final decision, because the attempt's pod may have just started.
+        """
         while True:
             self._has_unplaced.clear()
             async with self._replica.reader.snapshot() as snapshot:

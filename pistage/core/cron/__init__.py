@@ -1,7 +1,11 @@
-"""Crontab expressions: parsing, and the instants at which they fire in a time zone.
+"""Cron expressions, schedules and backfills.
 
-`parse_cron` and `zone_named` check their text; `next_after`, `times_between` and `last_between` compute times. The
-results depend on the arguments and the IANA database alone: nothing here reads a clock.
+`parsing` turns a string into the types of `expressions`, and `step_warnings` flags misleading steps. `local_times`
+finds matching wall-clock times, and `fire_times` converts them to instants using `zones`. `schedules` adds catch-up and
+jitter. `days`, `timeline` and `backfills` map scheduled times to dates and periods. Results depend only on the
+arguments and the IANA database: nothing here reads a clock.
+
+See docs/internals/decisions/0010-schedules.md.
 """
 
 from pistage.core.cron.expressions import Cron, CronError, Dialect

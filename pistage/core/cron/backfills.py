@@ -1,4 +1,4 @@
-"""Backfills: runs of a schedule for a range of past dates, and which of its times they choose."""
+"""Backfills, which run a schedule for a range of past dates, and the rules that select the times to run."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pistage.value import Frozen, replace
 
 
 class BackfillState(StrEnum):
-    """The state of a backfill. Pistage has `stopped` it, or a person has `cancelled` it."""
+    """The state of a backfill. `stopped` means that Pistage stopped it, `cancelled` that a user did."""
 
     RUNNING = auto()
     FINISHED = auto()
@@ -19,16 +19,16 @@ class BackfillState(StrEnum):
 
 
 class TimeState(StrEnum):
-    """The result of a scheduled time: that of the newest run for it."""
+    """The result of a scheduled time, taken from the most recent run for that time."""
 
     MISSING = auto()
-    RUNNING = auto()  # or queued
+    RUNNING = auto()  # includes queued runs
     SUCCEEDED = auto()
     FAILED = auto()
     LOST = auto()
     CANCELLED = auto()
-    REMOVED = auto()  # it ran, and the run was removed before the cluster kept results
-    UNKNOWN = auto()  # it is older than the results that are kept
+    REMOVED = auto()  # the run was removed before the cluster started to record results
+    UNKNOWN = auto()  # the time is older than the retained results
 
 
 _CHOSEN: Final = {
@@ -39,9 +39,10 @@ _CHOSEN: Final = {
 
 
 class Backfill(Frozen):
-    """Runs the times after `cursor` and up to `until`, milliseconds UTC. The dates are those that `owner` asked for.
+    """A backfill in progress or completed: it runs the scheduled times in (`cursor`, `until`], in milliseconds UTC.
 
-    `total` is the number of times that it chose at its start; with `only`, other runs may change that.
+    `first_day` and `last_day` are the dates that `owner` requested. `total` is the number of times selected at the
+    start. With `only`, other runs may change how many are actually run.
     """
 
     id: str
@@ -55,17 +56,17 @@ class Backfill(Frozen):
     until: int
     total: int = 0
     started: int = 0
-    failed: int = 0  # of its runs, those that have ended in any other way than by success
-    running: tuple[str, ...] = ()  # the ids of those that have not ended, or whose followers have not
-    last_at: str = ""  # the time of the latest one
+    failed: int = 0  # runs that finished without success
+    running: tuple[str, ...] = ()  # ids of runs that are unfinished or have unfinished downstream runs
+    last_at: str = ""  # scheduled time of the latest run
     state: BackfillState = BackfillState.RUNNING
     reason: str = ""
     stops_on_failure: Annotated[bool, Since(6)] = False
-    resumed_at: Annotated[int | None, Since(6)] = None  # the cursor of the backfill that it continues
+    resumed_at: Annotated[int | None, Since(6)] = None  # cursor of the backfill that this one resumes
 
     @property
     def has_room(self) -> bool:
-        """Whether it may start a run now."""
+        """Return whether the backfill may start another run."""
         return self.state is BackfillState.RUNNING and self.cursor < self.until and len(self.running) < self.parallel
 
     @property
@@ -78,9 +79,10 @@ class Backfill(Frozen):
         return replace(fresh, resumed_at=max(self.cursor, self.resumed_at or self.cursor))
 
     def chooses(self, state: TimeState, nominal: int | None = None) -> bool:
-        """Decide whether to run a time with this result. Before `resumed_at`, a success is not repeated.
+        """Return whether to run a scheduled time that has the result `state`.
 
-        A time that is running there is chosen, so that the backfill waits for its result.
+        Up to `resumed_at`, successful times are not repeated, and running times are selected so that the backfill waits
+        for their result.
         """
         if nominal is None or self.resumed_at is None or nominal > self.resumed_at:
             return state in _CHOSEN[self.only]

@@ -1,4 +1,4 @@
-"""Relates the times of a schedule to the local dates of its time zone. Instants are milliseconds UTC."""
+"""Conversion between scheduled times and dates in the schedule's time zone. Instants are milliseconds UTC."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ _DAY_S: Final = 86_400
 
 
 class Slot(Frozen, kw_only=False):
-    """A time of a schedule, and the part of its `day` that it stands for: from `since` to before `until`.
+    """A scheduled time and the part of its `day` that it represents, [`since`, `until`).
 
-    The slots of a day cover all of it. So a run that an earlier cron expression made still counts for its day.
+    The slots of a day cover the entire day, so a run created under an earlier cron expression still counts for its day.
     """
 
     nominal: int
@@ -37,14 +37,14 @@ class Slot(Frozen, kw_only=False):
 
 
 def date_in(text: str) -> date | None:
-    """The date in a text such as 2026-03-31; None for any other text."""
+    """Parse a date such as 2026-03-31. Return None for any other string."""
     with suppress(ValueError):
         return date.fromisoformat(text) if _DATE.fullmatch(text) else None
     return None
 
 
 def day_named(text: str, label: str) -> date:
-    """A date on which schedules can have times. PistageError `invalid` names `label`."""
+    """Parse a date in the range that schedules support, or raise PistageError `invalid` naming `label`."""
     day = date_in(text)
     if day is None or not FIRST_DAY.year <= day.year <= YEAR_LAST:
         message = f"{label}: expected a date from {FIRST_DAY.year} to {YEAR_LAST}, got {text[:40]!r}"
@@ -53,25 +53,25 @@ def day_named(text: str, label: str) -> date:
 
 
 def day_of(schedule: Schedule, at: int) -> date:
-    """The local date at an instant."""
+    """Return the date in the schedule's time zone at the instant `at`."""
     return datetime.fromtimestamp(at // 1000, zone_named(schedule.timezone)).date()
 
 
 def bounds_of(schedule: Schedule, first: date, last: date) -> tuple[int, int]:
-    """The last instant before the day `first`, and the last one of the day `last`."""
+    """Return the last instant before the day `first` and the last instant of the day `last`."""
     zone, days = zone_named(schedule.timezone), ((first - FIRST_DAY).days, (last - FIRST_DAY).days + 1)
     return first_shown(zone, days[0] * _DAY_S) * 1000 - 1, first_shown(zone, days[1] * _DAY_S) * 1000 - 1
 
 
 def slots_between(schedule: Schedule, after: int, until: int) -> Iterator[Slot]:
-    """The times after `after` and not after `until`, in order."""
+    """Yield a slot for each scheduled time in (`after`, `until`], in order."""
     cron, zone = parse_cron(schedule.cron), zone_named(schedule.timezone)
     at = next_after(cron, zone, after)
     while at is not None and at <= until:
         day = day_of(schedule, at)
         before, end = bounds_of(schedule, day, day)
         since = before + 1 if next_after(cron, zone, before) == at else at
-        end = max(end, at)  # clocks that are put back over midnight show a day again
+        end = max(end, at)  # a date repeats when clocks are set back across midnight
         while at is not None and at <= min(until, end):
             following = next_after(cron, zone, at)
             yield Slot(at, day, since, min(following or end + 1, end + 1))
@@ -79,7 +79,10 @@ def slots_between(schedule: Schedule, after: int, until: int) -> Iterator[Slot]:
 
 
 def time_named(schedule: Schedule, text: str) -> int:
-    """The scheduled time that a date or a time in ISO 8601 names; without an offset it is local. PistageError."""
+    """Return the scheduled time identified by an ISO 8601 date or time. A time without an offset is local.
+
+    Raise PistageError unless `text` identifies exactly one scheduled time.
+    """
     day, at = day_named(text[:10], "at"), None
     if text[10:]:
         at = instant_in(text, schedule)
@@ -98,19 +101,22 @@ def time_named(schedule: Schedule, text: str) -> int:
 
 
 def logical_time(schedule: Schedule | None, at: int) -> ScheduledTime:
-    """The logical date of a run at any instant. Without a schedule it is in UTC, and has no previous time."""
+    """Return the logical date of a run at an arbitrary instant.
+
+    Without a schedule, the date is in UTC and has no previous time.
+    """
     if schedule is None:
         return ScheduledTime(at=local_time(at, "UTC"))
     return _logical_time(schedule.cron, schedule.timezone, at - at % 1000)
 
 
 def time_of(schedule: Schedule, schedule_id: str, nominal: int, *, is_backfill: bool = False) -> ScheduledTime:
-    """The logical date of a run that decides the result of a scheduled time."""
+    """Return the logical date for a run whose result counts as the result of the scheduled time `nominal`."""
     return replace(logical_time(schedule, nominal), schedule_id=schedule_id, nominal=nominal, is_backfill=is_backfill)
 
 
 def local_time(at: int, timezone: str) -> str:
-    """An instant as RFC 3339, to the second, with the offset of a time zone."""
+    """Format an instant as RFC 3339 with second precision and the offset of `timezone`."""
     return datetime.fromtimestamp(at // 1000, zone_named(timezone)).isoformat().replace("+00:00", "Z")
 
 
@@ -122,7 +128,7 @@ def _logical_time(cron: str, timezone: str, at: int) -> ScheduledTime:
 
 
 def instant_in(text: str, schedule: Schedule) -> int:
-    """Parse a time in ISO 8601, which is local without an offset. PistageError `invalid`."""
+    """Parse an ISO 8601 time, or raise PistageError `invalid`. A time without an offset is local to the schedule."""
     try:
         moment = datetime.fromisoformat(text)
     except ValueError:

@@ -1,4 +1,4 @@
-"""The parsed form of a crontab expression: a set of values for each field, as bits."""
+"""The parsed form of a cron expression, with a bit set of values for each field."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from enum import StrEnum
 
 from pistage.value import Frozen
 
-#: Expressions name no years outside of these, and nothing fires then. They are those of Quartz's CronExpression.
+#: Expressions cannot name or fire in years outside this range, which is that of Quartz's CronExpression.
 YEAR_FIRST, YEAR_LAST = 1970, 2199
 
 
 class CronError(Exception):
-    """The expression is wrong. The message names the field, what was expected and what was found."""
+    """An invalid cron expression. The message states the field, what was expected and what was found."""
 
     def __init__(self, message: str, hint: str | None = None) -> None:
         super().__init__(message)
@@ -20,17 +20,18 @@ class CronError(Exception):
 
 
 class Dialect(StrEnum):
-    """The dialect of an expression."""
+    """The syntax variant of a cron expression."""
 
     CRON = "cron"  # five fields
-    SECONDS = "seconds"  # six: the same, seconds first
-    QUARTZ = "quartz"  # six or seven; days of the week are counted from 1, Sunday
+    SECONDS = "seconds"  # six fields: seconds, then the classic five
+    QUARTZ = "quartz"  # six or seven fields; Sunday is day 1 of the week
 
 
 class Field(Frozen):
-    """The values of one field: bit 5 is the value 5. `is_star`: the field begins with `*`, or is `?`.
+    """The values of one cron field as a bit set, in which bit 5 represents the value 5.
 
-    In Quartz `0/5` and `/5` also count as stars, since they mean `*/5` there.
+    `is_star` is true if the field starts with `*` or is `?`. In Quartz, `0/5` and `/5` also count, since they mean
+    `*/5`.
     """
 
     bits: int
@@ -42,10 +43,10 @@ class Field(Frozen):
 
 
 class DayRule(Frozen):
-    """A day of the month that depends on the month: `L`, `L-3`, `LW`, `15W`.
+    """A Quartz day of the month that varies from month to month: `L`, `L-3`, `LW` or `15W`.
 
-    `day` counts from 1, or with `is_from_end` from the last day, which is 0. The nearest weekday stays within the
-    month.
+    `day` counts from 1. With `is_from_end`, it counts backward from the last day, which is 0. The nearest weekday is
+    always in the same month.
     """
 
     day: int
@@ -54,16 +55,20 @@ class DayRule(Frozen):
 
 
 class WeekdayRule(Frozen):
-    """One day of the week in a month, 0 being Sunday: the third (`6#3`), or without `nth` the last (`6L`)."""
+    """A Quartz rule for the nth given weekday of a month, such as the third Friday (`6#3`).
+
+    Without `nth`, it selects the last one (`6L`). `weekday` 0 is Sunday.
+    """
 
     weekday: int
     nth: int | None = None
 
 
 class Cron(Frozen):
-    """A parsed expression, which fires at least once. For days of the week 0 is Sunday in every dialect.
+    """A parsed cron expression that fires at least once. Day 0 of the week is Sunday in every dialect.
 
-    `years` without bits means every year. If neither day field is a star, a day must match one of them, else both.
+    `years` without bits means every year. If neither day field is a star, a day must match either field; otherwise it
+    must match both.
     """
 
     text: str
@@ -80,5 +85,8 @@ class Cron(Frozen):
 
     @property
     def is_wildcard(self) -> bool:
-        """Whether it follows the clock hour by hour, not at fixed times of the day; see `fire_times` for the effect."""
+        """Return whether the minute or hour field is a star, rather than naming fixed times of day.
+
+        `fire_times` describes how this affects clock changes.
+        """
         return self.minutes.is_star or self.hours.is_star

@@ -1,22 +1,22 @@
-"""Computes the instants at which an expression fires in a time zone, also around clock changes.
+"""Computation of the occurrences ("fires") of a cron expression in a time zone, including daylight saving changes.
 
-The instants are nominal: those that the expression names, however late a run starts. Each identifies one fire of a
-schedule, so the rules here never give the same instant twice.
+The instants are nominal: they are the times that the expression names, regardless of when a run starts. Each identifies
+one occurrence of a schedule, so these rules never produce the same instant twice.
 
-Local times that the clocks skip or show twice are treated as in Debian's cron (cron(8), "Local time changes";
-`find_jobs` in its cron.c; cronsim does the same):
+Local times that are skipped or repeated are treated as in Debian's cron (cron(8), "Local time changes"; `find_jobs` in
+its cron.c; cronsim does the same):
 
-- A *fixed* expression has neither a minute nor an hour field that begins with `*`: `30 2 * * *`, `0,30 1-3 * * *`, and
-  also `0 0-23 * * *`. A time that does not exist fires at the change, the first instant after the gap; several such
-  times, and one that the expression names for that instant, fire once. A time that exists twice fires the first time.
-- A *wildcard* expression has one: `* * * * *`, `*/5 * * * *`, `0 */2 * * *`, `@hourly`, and also `*/10 2 * * *`. It
-  fires whenever the clocks show a matching time: in both copies of a repeated hour, and not in a skipped hour. So `*/10
-  * * * *` fires every ten minutes of real time, but `*/10 2 * * *` does not fire on a day without 2 o'clock; `0-59/10 2
-  * * *`, which is fixed, does.
+- In a *fixed* expression, neither the minute nor the hour field starts with `*`: `30 2 * * *`, `0,30 1-3 * * *`, and
+  also `0 0-23 * * *`. A skipped time fires at the clock change, the first instant after the gap. Several skipped times,
+  and a time scheduled for that instant, together fire once. A repeated time fires at its first occurrence.
+- In a *wildcard* expression, one of those fields starts with `*`: `* * * * *`, `*/5 * * * *`, `0 */2 * * *`, `@hourly`,
+  and also `*/10 2 * * *`. It fires whenever the clock shows a matching time: in both copies of a repeated hour, and not
+  in a skipped hour. So `*/10 * * * *` fires every ten minutes of real time, but `*/10 2 * * *` does not fire on a day
+  without 2 o'clock. The fixed expression `0-59/10 2 * * *` does.
 
-A star in the seconds changes nothing, since Debian only looks at minutes and hours. In Quartz `0/5` and `/5` count as
-`*/5`. Debian applies these rules to changes of less than three hours, this module to all: what was due on 30 December
-2011, a day that Samoa skipped, fires once, at the end of that day.
+A star in the seconds field has no effect, since Debian checks only minutes and hours. In Quartz, `0/5` and `/5` count
+as `*/5`. Debian applies these rules to changes of less than three hours, and this module to all changes: a time due on
+30 December 2011, a day that Samoa skipped, fires once at the end of that day.
 """
 
 from __future__ import annotations
@@ -27,16 +27,17 @@ from pistage.core.cron.expressions import YEAR_LAST, Cron
 from pistage.core.cron.local_times import at_or_after
 from pistage.core.cron.zones import change_between, first_shown, furthest_shown, offset_at
 
-#: The span searched for a clock change: larger than any change, smaller than the distance between two.
+#: The window searched for a clock change. It is larger than any change and smaller than the gap between two changes.
 _LOOK_S = 2 * 86_400
-#: Instants outside of these are not computed: nothing fires before 1970 or after 2199.
+#: Instants outside this range are not computed, since nothing fires before 1970 or after 2199.
 _AT_S_MIN, _AT_S_MAX = -1, (YEAR_LAST - 1969) * 366 * 86_400
 
 
 def next_after(cron: Cron, zone: ZoneInfo, after_ms: int) -> int | None:
-    """The first instant strictly after `after_ms` at which the expression fires; both milliseconds UTC.
+    """Return the first occurrence strictly after `after_ms`, or None if there is none before 2200.
 
-    None if there is none before 2200. Takes some microseconds, or tens of them for days that come once in decades.
+    Both instants are milliseconds UTC. This takes a few microseconds, or tens of microseconds for days that occur once
+    in decades.
     """
     after_s = max(after_ms // 1000, _AT_S_MIN)
     if after_s > _AT_S_MAX:
@@ -46,7 +47,7 @@ def next_after(cron: Cron, zone: ZoneInfo, after_ms: int) -> int | None:
 
 
 def times_between(cron: Cron, zone: ZoneInfo, after_ms: int, until_ms: int, limit: int) -> tuple[int, ...]:
-    """The first `limit` instants after `after_ms` and not after `until_ms`, in order."""
+    """Return the first `limit` occurrences in (`after_ms`, `until_ms`], in order."""
     times: list[int] = []
     due = next_after(cron, zone, after_ms)
     while due is not None and due <= until_ms and len(times) < limit:
@@ -56,14 +57,14 @@ def times_between(cron: Cron, zone: ZoneInfo, after_ms: int, until_ms: int, limi
 
 
 def last_between(cron: Cron, zone: ZoneInfo, after_ms: int, until_ms: int) -> int | None:
-    """The last instant after `after_ms` and not after `until_ms`.
+    """Return the last occurrence in (`after_ms`, `until_ms`], or None.
 
-    Costs about forty calls of `next_after`, however many instants there are.
+    This costs about forty calls of `next_after`, regardless of the number of occurrences.
     """
     last = next_after(cron, zone, after_ms)
     if last is None or last > until_ms:
         return None
-    # Binary search: from an instant before the last one, the next one is in time; from the last one on, it is not.
+    # Binary search: the next occurrence is within the range exactly for the instants before the last occurrence.
     low, high = last, until_ms + 1
     while high - low > 1:
         middle = (low + high) // 2
@@ -76,13 +77,19 @@ def last_between(cron: Cron, zone: ZoneInfo, after_ms: int, until_ms: int) -> in
 
 
 def _next_fixed(cron: Cron, zone: ZoneInfo, after_s: int) -> int | None:
-    """A local time fires when the clocks first show it or a later one, and not again if they repeat it."""
+    """Return the next occurrence of a fixed expression.
+
+    A local time fires when the clock first reaches or passes it, and does not fire again if it is repeated.
+    """
     local = at_or_after(cron, furthest_shown(zone, after_s) + 1)
     return None if local is None else first_shown(zone, local)
 
 
 def _next_wildcard(cron: Cron, zone: ZoneInfo, after_s: int) -> int | None:
-    """A local time fires whenever the clocks show it, so the search starts again at each clock change."""
+    """Return the next occurrence of a wildcard expression.
+
+    A local time fires whenever the clock shows it, so the search restarts at each clock change.
+    """
     at = after_s
     offset = offset_at(zone, at)
     local = at_or_after(cron, at + offset + 1)
@@ -96,7 +103,7 @@ def _next_wildcard(cron: Cron, zone: ZoneInfo, after_s: int) -> int | None:
         elif due <= at + _LOOK_S:
             return due
         else:
-            # Far off: skip to shortly before it, since no matching time is shown until then, clock changes or not.
+            # Skip to shortly before the distant match. No earlier time can match, even if the clocks change.
             at = due - _LOOK_S
             offset = offset_at(zone, at)
     return None

@@ -1,6 +1,6 @@
-"""Computes the local times that an expression names, without regard to time zones and clock changes.
+"""Computation of the local times that match a cron expression, ignoring time zones and clock changes.
 
-A local time is an integer: seconds from 1970-01-01 00:00:00 on the same clock.
+A local time is an integer: the seconds since 1970-01-01 00:00:00 on the same clock.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ _EVERY_WEEK = 1 | 1 << 7 | 1 << 14 | 1 << 21 | 1 << 28
 
 
 def at_or_after(cron: Cron, local_s: int) -> int | None:
-    """The first local time of the expression that is not before `local_s`; None if there is none.
+    """Return the first matching local time at or after `local_s`, or None.
 
-    Looks at each matching month at most once.
+    Each matching month is examined at most once.
     """
     day, second = divmod(local_s, _DAY_S)
     first = _day_at_or_after(cron, day)
@@ -35,7 +35,7 @@ def at_or_after(cron: Cron, local_s: int) -> int | None:
 
 
 def days_in(cron: Cron, year: int, month: int) -> int:
-    """The days of a month that match the day fields, as bits. The fields for month and year are not considered."""
+    """Return the days of a month that match the day fields, as a bit set. The month and year fields are ignored."""
     first = date(year, month, 1).toordinal() % 7
     last = month_length(year, month)
     whole = (2 << last) - 2
@@ -48,17 +48,17 @@ def days_in(cron: Cron, year: int, month: int) -> int:
     for each in cron.weekday_rules:
         of_the_kind = _on_weekdays(1 << each.weekday, first) & whole
         weekdays |= of_the_kind & (127 << (last - 6) if each.nth is None else 127 << (each.nth * 7 - 6))
-    # Vixie's rule: with a star in one of the two fields a day must match both, else either.
+    # Vixie cron's rule: if either field is a star, a day must match both fields. Otherwise one is enough.
     return days & weekdays if cron.days.is_star or cron.weekdays.is_star else days | weekdays
 
 
 def month_length(year: int, month: int) -> int:
-    """Days in a month of the Gregorian calendar."""
+    """Return the number of days in a month of the Gregorian calendar."""
     return _MONTH_DAYS[month] + (month == 2 and year % 4 == 0 and (year % 100 != 0 or year % 400 == 0))
 
 
 def _day_at_or_after(cron: Cron, day: int) -> int | None:
-    """The first day, counted from 1970-01-01, that the expression names and that is not before `day`."""
+    """Return the first matching day at or after `day`. Days are counted from 1970-01-01."""
     start = date.fromordinal(day + _EPOCH_DAY)
     year, month, least = start.year, start.month, start.day
     while year <= YEAR_LAST:
@@ -81,7 +81,7 @@ def _day_at_or_after(cron: Cron, day: int) -> int | None:
 
 
 def _time_at_or_after(cron: Cron, second: int) -> int | None:
-    """The first time of the day, in seconds, that the expression names and that is not before `second`."""
+    """Return the first matching time of day at or after `second`, in seconds since midnight."""
     hour, minute, second = second // 3600, second // 60 % 60, second % 60
     if cron.hours.bits >> hour & 1:
         if cron.minutes.bits >> minute & 1:
@@ -98,7 +98,10 @@ def _time_at_or_after(cron: Cron, second: int) -> int | None:
 
 
 def _nearest_weekday(day: int, first: int, last: int) -> int:
-    """Monday to Friday nearest to `day`, within the month that begins on the weekday `first` and has `last` days."""
+    """Return the day from Monday to Friday that is nearest to `day` within the same month.
+
+    The month starts on the weekday `first` and has `last` days.
+    """
     match (first + day - 1) % 7:
         case 6:
             return day - 1 if day > 1 else 3
@@ -109,7 +112,10 @@ def _nearest_weekday(day: int, first: int, last: int) -> int:
 
 
 def _on_weekdays(bits: int, first: int) -> int:
-    """The days of a month on the weekdays in `bits`, as bits up to 35. The 1st falls on the weekday `first`."""
+    """Return the days of a month that fall on the weekdays in `bits`, as a bit set up to day 35.
+
+    The month starts on the weekday `first`.
+    """
     return ((bits >> first | bits << (7 - first)) & 127) * _EVERY_WEEK << 1
 
 

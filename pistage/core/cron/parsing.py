@@ -1,4 +1,4 @@
-"""Parses crontab expressions, or says which field is wrong."""
+"""Parser for cron expressions (classic, with seconds, and Quartz), with errors that name the invalid field."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _SHOWN_CHARS_MAX = 40
 
 
 class _LongStepError(CronError):
-    """A step that is too long for Quartz. `place` is its field, counted from the seconds."""
+    """A step that exceeds Quartz's maximum. `place` is the index of its field, with the seconds at 0."""
 
     def __init__(self, message: str, place: int, step: int) -> None:
         super().__init__(message, "a step begins anew with each value of the next larger field")
@@ -36,7 +36,10 @@ class _LongStepError(CronError):
 
 
 class _Shape(Frozen, kw_only=False):
-    """The valid terms of a field. Only Quartz has ranges that wrap around, `/5` for `*/5`, and a maximum for steps."""
+    """The name and valid values of a cron field.
+
+    Only Quartz has ranges that wrap around, `/5` for `*/5`, and a maximum step.
+    """
 
     name: str
     least: int
@@ -77,16 +80,16 @@ _EVERY_WEEKDAY = Field(bits=127, is_star=True)
 
 
 def parse_cron(text: str) -> Cron:
-    """Parse an expression; CronError names the field that is wrong, or says that it would never fire.
+    """Parse a cron expression. Raise CronError if a field is invalid or the expression would never fire.
 
-    Five fields and macros are classic cron, where `?` for a day means `*`, as in Kubernetes. Six fields begin with
-    seconds. Seven, or any `?`, `L`, `W` or `#`, are Quartz. Quartz's own parser refuses lists with `L` or `#` and
-    requires a `?` beside any day; this one is less strict, since the meaning is clear.
+    Five fields and macros are classic cron, where `?` in a day field means `*`, as in Kubernetes. Six fields start with
+    seconds. Seven fields, or any `?`, `L`, `W` or `#`, mean Quartz. Quartz's own parser rejects lists with `L` or `#`
+    and requires `?` in the other day field. This parser is less strict, since the meaning is clear.
     """
     if len(text) > _CHARS_MAX:
         raise CronError(f"the crontab has {len(text)} characters; at most {_CHARS_MAX} are read")
     written = text.strip(_BLANK)
-    # Only ASCII is converted: some other letters become S or K in upper case, and could name a day.
+    # Convert only ASCII: some other letters become S or K in upper case and could then spell a day.
     expression = written.upper() if written.isascii() else written
     if expression.startswith("@"):
         macro = _MACROS.get(expression.lower())
@@ -123,10 +126,10 @@ def parse_cron(text: str) -> Cron:
 
 
 def _check_that_it_is_only_a_time(written: str, parts: list[str]) -> None:
-    """CronError for what else the lines of a crontab have: a zone before the time, or a command behind it."""
+    """Raise CronError if the expression has other parts of a crontab line: a leading time zone or a command."""
     if parts and parts[0].startswith(("TZ=", "CRON_TZ=")):
         raise CronError(f"'{_shown(written)}' begins with a time zone", "give that as 'timezone', or by --timezone")
-    if any(re.match(r"/[^\d,]|\./|~", part) for part in parts[5:]):  # `/2` is a step of Quartz
+    if any(re.match(r"/[^\d,]|\./|~", part) for part in parts[5:]):  # `/2` is a Quartz step, not a path
         raise CronError(f"'{_shown(written)}' has a command behind its five fields", "write only these fields here")
 
 
@@ -135,19 +138,19 @@ def _shown(text: str) -> str:
 
 
 def _is_quartz(parts: list[str]) -> bool:
-    """Whether a day field has a character that only Quartz knows, apart from names such as WED and JUL."""
+    """Return whether a day field has a Quartz-only character, ignoring names such as WED and JUL."""
     bare = re.sub(r"[A-Z]{3}", "", " ".join((parts[-3], parts[-1]) if len(parts) == 5 else (parts[3], parts[5])))
     return any(char in bare for char in "?LW#")
 
 
 def _with_seconds(parts: list[str]) -> list[str]:
-    """Five fields in the form of Quartz. Days of the week become names, since Quartz counts them from 1."""
+    """Convert five fields to Quartz form. Days of the week become names, since Quartz numbers them from 1."""
     days = re.sub(r"(?<![#/0-9])[0-7](?![0-9])", lambda day: _DAYS[int(day[0]) % 7], parts[4])
     return ["0", *parts[:4], "?" if days == "*" else days]
 
 
 def _hint_to_write(parts: list[str]) -> str | None:
-    """The hint to write these fields; None if they would be wrong, too."""
+    """Return a hint that suggests these fields, or None if they are also invalid."""
     expression = " ".join(parts)
     try:
         parse_cron(expression)
@@ -170,7 +173,7 @@ def _classic(text: str, parts: list[str]) -> Cron:
         hours=hours,
         days=days,
         months=months,
-        # Sunday is 0 and 7.
+        # Both 0 and 7 mean Sunday.
         weekdays=Field(bits=(weekdays.bits | weekdays.bits >> 7) & 127, is_star=weekdays.is_star),
         years=_EVERY_YEAR,
     )
@@ -297,9 +300,10 @@ def _weekdays(part: str) -> tuple[Field, tuple[WeekdayRule, ...]]:
 
 
 def _check_that_it_fires(cron: Cron, parts: list[str]) -> None:
-    """Refuse an expression that no day matches, such as 30 February, or 29 February in years that have none.
+    """Reject an expression that matches no day, such as 30 February, or 29 February in non-leap years.
 
-    There are fourteen kinds of years, by length and first weekday, and 28 years in a row contain them all.
+    There are fourteen kinds of year, by length and first weekday, and any 28 consecutive years from 2000 to 2099
+    contain them all.
     """
     kinds: set[tuple[int, int]] = set()
     for year in cron.years.values or range(2000, 2028):

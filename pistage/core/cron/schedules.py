@@ -1,4 +1,4 @@
-"""Schedules of definitions, and which of their times fire, were missed, or are still to come."""
+"""Cron schedules of pipelines: overlap and catch-up policies, jitter, and which times are due or were missed."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from pistage.core.cron.zones import zone_named
 from pistage.core.field_versions import Since
 from pistage.value import Frozen, field
 
-#: A time this recent fires even without catching up: the masters may have been electing a leader.
+#: A time this recent fires even without catch-up, since the masters may have been electing a leader.
 LATE_MS: Final = 60_000
-#: Missed times are counted up to here; beyond that the exact number does not matter.
+#: Missed times are counted up to this limit. Beyond it, the exact number does not matter.
 COUNTED_MAX: Final = 100
 CAUGHT_UP_MAX: Final = 1_000
 CAUGHT_UP_DEFAULT: Final = 100
@@ -27,27 +27,28 @@ JITTER_MAX_MS: Final = 24 * 3_600_000
 
 
 class Overlap(StrEnum):
-    """What happens when a schedule fires while a run of it has not ended."""
+    """The policy for a schedule that fires while one of its earlier runs is unfinished."""
 
-    SKIP = "skip"  # no run; the schedule's history says so
-    QUEUE = "queue"  # the new run waits until the others have ended
-    CANCEL_OLD = "cancel-old"  # the others are cancelled, and the new run starts once they have ended
+    SKIP = "skip"  # start no run, and record the skip in the schedule's history
+    QUEUE = "queue"  # the new run waits for the earlier runs to finish
+    CANCEL_OLD = "cancel-old"  # cancel the earlier runs, and start the new run once they have finished
 
 
 class CatchUp(StrEnum):
-    """Which times fire afterwards that passed while no master could start them."""
+    """The policy for scheduled times that passed while no master could start runs: which of them still fire."""
 
-    NONE = "none"  # none, except the last one if it is at most LATE_MS ago
+    NONE = "none"  # only the last time, and only if it is at most LATE_MS old
     LAST = "last"
     ALL = "all"
 
 
 class Schedule(Frozen):
-    """When a definition runs, and how overlapping and missed times are handled.
+    """A cron schedule: when a pipeline runs, and how overlapping runs and missed times are handled.
 
-    Catching up fires at most the latest `limit` times, and none older than `window_ms`. Every time fires late by up to
-    `jitter_ms`, always by the same amount for one schedule. With `is_once` the schedule is paused after its first run.
-    `parameters` are given to each run; `written` has them as they were written: see `core.values.parameters.to_stored`.
+    Catch-up fires at most the latest `limit` times, and none older than `window_ms`. Every time is delayed by up to
+    `jitter_ms`; the delay is constant for each schedule. With `is_once`, the schedule is paused after its first run.
+    `parameters` are passed to each run, and `written` holds their original spelling (see
+    `core.values.parameters.to_stored`).
     """
 
     cron: str
@@ -64,18 +65,21 @@ class Schedule(Frozen):
 
     @property
     def catch_up_bounds(self) -> tuple[int, int]:
-        """The `limit` and `window_ms` that apply. For `all`, release 0.3.0 stored the defaults of the other modes."""
+        """Return the effective `limit` and `window_ms`.
+
+        For the mode `all`, release 0.3.0 stored the defaults of the other modes, so those are replaced.
+        """
         bounds = (self.limit, self.window_ms)
         return default_bounds(self.catch_up) if bounds == default_bounds(CatchUp.NONE) else bounds
 
 
 def default_bounds(mode: CatchUp) -> tuple[int, int]:
-    """The default `limit` and `window_ms` of a mode: `all` reaches as far as is allowed."""
+    """Return the default `limit` and `window_ms` of a catch-up mode. `all` defaults to the maximums."""
     return (CAUGHT_UP_MAX, WINDOW_MAX_MS) if mode is CatchUp.ALL else (CAUGHT_UP_DEFAULT, WINDOW_DEFAULT_MS)
 
 
 class Missed(Frozen, kw_only=False):
-    """Consecutive times of a schedule that do not fire. `count` is None for more than COUNTED_MAX."""
+    """A series of consecutive scheduled times that were missed. `count` is None if it exceeds COUNTED_MAX."""
 
     first: int
     last: int
@@ -83,14 +87,14 @@ class Missed(Frozen, kw_only=False):
 
 
 class Due(Frozen, kw_only=False):
-    """The times to decide now: missed ones, then those that fire, in order. Milliseconds UTC."""
+    """The scheduled times that have come due: the missed times, followed by those to run, in milliseconds UTC."""
 
     missed: Missed | None = None
     fires: tuple[int, ...] = ()
 
 
 class Timer(Frozen, kw_only=False):
-    """Computes the times of a schedule, with its expression parsed and its delay by jitter."""
+    """A schedule with its parsed expression, time zone and jitter delay, which computes when runs are due."""
 
     schedule: Schedule
     cron: Cron
@@ -99,23 +103,26 @@ class Timer(Frozen, kw_only=False):
 
     @classmethod
     def of(cls, schedule: Schedule, share: float) -> Timer:
-        """Its times are delayed by `share`, from 0 to 1, of the jitter. CronError if cron or time zone are invalid."""
+        """Create a timer that delays each time by the fraction `share` (0 to 1) of the schedule's jitter.
+
+        Raise CronError if the expression or the time zone is invalid.
+        """
         delay_ms = int(schedule.jitter_ms * share)
         return cls(schedule, parse_cron(schedule.cron), zone_named(schedule.timezone), delay_ms)
 
     def next_due(self, decided_until: int) -> int | None:
-        """When the first time after `decided_until` fires, with its delay; None if there is none."""
+        """Return when the first time after `decided_until` fires, including the jitter delay, or None."""
         nominal = next_after(self.cron, self.zone, decided_until)
         return None if nominal is None else nominal + self.delay_ms
 
     def due(self, decided_until: int, now: int) -> Due:
-        """Decide the times after `decided_until` that are due by `now`."""
+        """Split the times after `decided_until` that are due by `now` into missed times and times to run."""
         until = now - self.delay_ms
         first = next_after(self.cron, self.zone, decided_until)
         if first is None or first > until:
             return Due()
         second = next_after(self.cron, self.zone, first)
-        is_alone = second is None or second > until  # nearly always
+        is_alone = second is None or second > until  # the usual case
         last = first if is_alone else last_between(self.cron, self.zone, first, until)
         assert last is not None, "the first is not the last"
         limit, window_ms = self.schedule.catch_up_bounds
@@ -134,7 +141,7 @@ class Timer(Frozen, kw_only=False):
         return Due(self._missed(decided_until, fires[0] - 1 if fires else last), fires)
 
     def _latest(self, after: int, last: int, limit: int) -> tuple[int, ...]:
-        """The latest times after `after` and up to `last`, at most `limit` of them."""
+        """Return the latest `limit` scheduled times in (`after`, `last`]."""
         span = 60_000
         while True:
             since = max(after, last - span)

@@ -1,4 +1,4 @@
-"""Warns of steps that do not mean what they seem to: `*/90` minutes fires every hour, `*/45` twice an hour."""
+"""Warnings about misleading cron steps: in the minute field, `*/90` fires every hour and `*/45` twice an hour."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 from pistage.core.cron.expressions import Cron, Dialect
 from pistage.value import Frozen
 
-#: Name, number of values, and the larger unit in which steps start again; from the seconds on.
+#: For each field, starting with seconds: its name, its number of values, and the unit at which a step restarts.
 _FIELDS: Final = (
     ("second", 60, "minute"),
     ("minute", 60, "hour"),
@@ -20,18 +20,21 @@ _FIELDS: Final = (
 )
 _UNITS: Final = ("seconds", "minutes", "hours", "days", "months", "days")
 _DAYS: Final = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
-_INSTEAD_MAX: Final = 4  # crontabs suggested for one interval; more would be impractical
+_INSTEAD_MAX: Final = 4  # maximum number of expressions suggested for one interval; more would be impractical
 
 
 class CronRemark(Frozen, kw_only=False):
-    """What a field really does, and what to write for the probable intention."""
+    """A warning about a cron field: what it actually does, and how to write what was probably intended."""
 
     message: str
     hint: str
 
 
 def remarks_on(cron: Cron) -> tuple[CronRemark, ...]:
-    """A remark for each field whose step exceeds half its range: it fires once or twice, not at that interval."""
+    """Return a warning for each field whose step exceeds half its range.
+
+    Such a field fires once or twice per cycle, not at the interval of the step.
+    """
     parts = cron.text.upper().split()
     if len(parts) == 5:
         parts = ["0", *parts]
@@ -43,7 +46,7 @@ def remarks_on(cron: Cron) -> tuple[CronRemark, ...]:
         found = re.fullmatch(r"(\*|[0-9A-Z]*)/([0-9]+)", part)
         if found is None or 2 * (step := int(found[2])) <= size or step == size:
             continue
-        # Names of days are read alike in every dialect, their numbers are not.
+        # Day names mean the same in every dialect, but day numbers do not.
         values = [_DAYS[value] if place == 5 else value for value in sorted(field.values)]
         fires = " and ".join(map(str, values)) + (" alone" if len(values) == 1 else "")
         plain = [*parts[:place], ",".join(map(str, values)), *parts[place + 1 :]]
@@ -59,9 +62,10 @@ def remarks_on(cron: Cron) -> tuple[CronRemark, ...]:
 
 
 def instead_of(parts: Sequence[str], place: int, step: int, dialect: Dialect = Dialect.QUARTZ) -> str | None:
-    """A hint with crontabs that together fire every `step` seconds or minutes; None if more than a few are needed.
+    """Return a hint with cron expressions that together fire every `step` seconds or minutes.
 
-    `parts` begin with the seconds; `place` is the index of the field with the step.
+    Return None if more than a few expressions are needed. `parts` starts with the seconds, and `place` is the index of
+    the field with the step.
     """
     if place > 1 or parts[place + 1] != "*":
         return None
@@ -82,7 +86,7 @@ def instead_of(parts: Sequence[str], place: int, step: int, dialect: Dialect = D
 
 
 def _spaced_field(values: Sequence[int], size: int) -> str:
-    """The text of a field for equally spaced values."""
+    """Format equally spaced values as a cron field."""
     if len(values) == 1:
         return str(values[0])
     gap = values[1] - values[0]

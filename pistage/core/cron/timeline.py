@@ -1,6 +1,6 @@
-"""Divides the past of a schedule into periods: the intervals that runs have stored, and the gaps between them.
+"""The history of a schedule as a series of periods: the data intervals stored by runs, and the gaps between them.
 
-Stored periods never change. The present cron expression divides only the gaps, so that all periods are disjoint and
+Stored periods never change. The current cron expression divides only the gaps, so all periods are disjoint and
 contiguous, and a daily schedule has one period for each date. Instants are milliseconds UTC.
 """
 
@@ -25,7 +25,7 @@ from pistage.value import Frozen, replace
 
 #: The start of an interval that has no previous time, and an instant after every scheduled time.
 BEGINNING, END = -1, 1 << 62
-#: After a change of zone, a period can end this far outside of its date in the present zone.
+#: After a time zone change, a period can end this far outside its date in the current zone.
 DRIFT_MS: Final = 3 * 86_400_000
 _SECOND_MS, _HOUR_MS = 1_000, 3_600_000
 _DAY: Final = timedelta(days=1)
@@ -79,7 +79,7 @@ class Recurrence(Frozen, kw_only=False):
 
 
 class Period(Frozen, kw_only=False):
-    """The interval (since, nominal] and the date of one run, stored or still missing, with its result."""
+    """The interval (since, nominal] and the date covered by one scheduled run, past or missing, with its result."""
 
     since: int
     nominal: int
@@ -89,7 +89,10 @@ class Period(Frozen, kw_only=False):
     run_id: str = ""
 
     def scheduled_time(self, schedule_id: str, *, is_backfill: bool = False, is_stored: bool = True) -> ScheduledTime:
-        """Return the logical date of a run for this period. Without `is_stored`, masters of version 5 can read it."""
+        """Return the logical date of a run for this period.
+
+        If `is_stored` is false, omit the fields that masters of version 5 cannot read.
+        """
         zone = self.recurrence.timezone
         time = ScheduledTime(
             at=days.local_time(self.nominal, zone),
@@ -104,10 +107,10 @@ class Period(Frozen, kw_only=False):
 
 
 class Timeline:
-    """The periods of a schedule. `stored` is a consecutive part of its history, in order.
+    """The periods of a schedule, computed from `stored`, a consecutive and ordered part of its history.
 
-    Answers hold between the first and the last stored period, and beyond them where the history ends too.
-    `retimed_at` is when the expression or the zone last changed. Results up to `forgotten_until` were deleted.
+    Results are valid between the first and the last stored period, and beyond them if the history also ends there.
+    `retimed_at` is when the expression or the time zone last changed. Results up to `forgotten_until` were deleted.
     """
 
     def __init__(
@@ -115,7 +118,7 @@ class Timeline:
     ) -> None:
         self.recurrence, self.stored = Recurrence(schedule.cron, schedule.timezone), list(stored)
         self._retimed_at, self._forgotten_until = retimed_at, forgotten_until
-        self._is_once = schedule.is_once  # it may be armed again for a date that has run
+        self._is_once = schedule.is_once  # a one-time schedule may be re-enabled for a date that already ran
 
     def periods(self, first: date, last: date, *, after: int = BEGINNING, until: int = END) -> Iterator[Period]:
         """Yield the periods of the dates from `first` to `last` that end in (after, until], in order."""
@@ -129,7 +132,7 @@ class Timeline:
             yield from (one for one in found if first <= one.day <= last and after < one.nominal <= until)
 
     def regular_period(self, time: int) -> Period | None:
-        """Return the period of the regular run at a time; None if other runs cover its date or its interval."""
+        """Return the period of the regular run at `time`, or None if other runs cover its date or its interval."""
         day = self.recurrence.date_of(time)
         period = next(self.periods(day, day, after=time - 1, until=time), None)
         left, _ = self._neighbors(bisect_left(self.stored, time, key=lambda one: one.nominal))
@@ -137,7 +140,7 @@ class Timeline:
             return period
         if left.recurrence == self.recurrence:
             return period
-        # The times in between were never due. The run takes them over, unless the old expression missed a date.
+        # The times in between were never due. This run covers them, unless the old expression missed a date.
         following = left.recurrence.next_time(left.recurrence.bounds(left.day, left.day)[1] - 1)
         is_seamless = following == END or left.recurrence.date_of(following) >= day
         return replace(period, since=left.nominal) if is_seamless else period
@@ -149,9 +152,9 @@ class Timeline:
             self.stored.insert(index, period)
 
     def gaps(self, after: int, until: int, count: int | None = None) -> list[Period]:
-        """Return what did not succeed since the first run, or since `after`. Adjacent equal results are merged.
+        """Return the periods that did not succeed since the first run, or since `after`.
 
-        With `count`, only that many of the latest gaps are computed.
+        Adjacent periods with the same result are merged. With `count`, only that many of the latest gaps are computed.
         """
         found: list[Period] = []
         for index in range(len(self.stored), -1, -1):
@@ -176,7 +179,7 @@ class Timeline:
         return self.stored[index - 1] if index else None, self.stored[index] if index < len(self.stored) else None
 
     def _divide(self, left: Period | None, right: Period | None, after: int, until: int) -> Iterator[Period]:
-        """Yield the periods of a gap that end in (after, until], and those at its two ends."""
+        """Yield the periods between `left` and `right` that end in (after, until], plus those at the gap's two ends."""
         low, high = left.nominal if left else BEGINNING, right.since if right else END
         if low >= high:
             return
@@ -204,9 +207,10 @@ class Timeline:
                 since = nominal
 
     def _start_of_gap(self, left: Period, right: Period | None) -> tuple[list[tuple[int, date]], int]:
-        """Return the ends and dates of the first periods of a gap, and the instant after which its times count.
+        """Return the ends and dates of the first periods of a gap, and the instant after which regular times apply.
 
-        A daily time is dropped if `left` has its date. A later date whose time `left` covers gets one second.
+        A daily time is dropped if `left` already has its date. A later date whose time falls within `left` gets a
+        period of one second.
         """
         head: list[tuple[int, date]] = []
         start, shown = left.nominal, self.recurrence.local_date(left.nominal)
@@ -222,9 +226,10 @@ class Timeline:
     def _end_of_gap(
         self, left: Period | None, right: Period, start: int, head: list[tuple[int, date]]
     ) -> tuple[list[tuple[int, date]], int]:
-        """Return the ends and dates of the last periods of a gap, and the instant up to which its other times count.
+        """Return the ends and dates of the last periods of a gap, and the instant up to which regular times apply.
 
-        A daily time is dropped if `right` has its date. An earlier date whose time `right` covers ends with the gap.
+        A daily time is dropped if `right` already has its date. An earlier date whose time falls within `right` gets a
+        period that ends with the gap.
         """
         stop, shown = right.since, self.recurrence.local_date(right.since)
         tail: list[tuple[int, date]] = []
@@ -251,13 +256,13 @@ class Timeline:
 
 
 def inferred_period(nominal: int, recurrence: Recurrence, earlier: Sequence[Period]) -> Period:
-    """Infer the period of a result that has only an instant, from the expression and the periods before it."""
+    """Infer the period of a result that was stored with only an instant, using the expression and earlier periods."""
     low = earlier[-1].nominal if earlier else BEGINNING
     if earlier and recurrence.next_time(low) == nominal:
         return Period(low, nominal, recurrence.date_of(nominal), recurrence)
     time = recurrence.last_time(BEGINNING, nominal)
     since = recurrence.last_time(BEGINNING, time - 1)
-    if time != nominal and since != BEGINNING:  # another expression made it: assume the same length
+    if time != nominal and since != BEGINNING:  # created under another expression: assume the same length
         since += nominal - time
         since = low if earlier and since - low <= min(_HOUR_MS, (nominal - since) // 2) else since
     return Period(max(since, low), nominal, recurrence.date_of(nominal), recurrence)
@@ -272,7 +277,7 @@ def _is_daily(period: Period) -> bool:
 
 
 def _first_date(period: Period) -> date:
-    """Return the first date that a period stands for: a weekly one includes the six dates before its own."""
+    """Return the first date that a period covers. A weekly period includes the six dates before its own."""
     if (time := _only_time(period.recurrence, period.day)) is None:
         return period.day
     return period.recurrence.date_of(period.recurrence.last_time(BEGINNING, time - 1)) + _DAY
@@ -280,7 +285,7 @@ def _first_date(period: Period) -> date:
 
 @lru_cache(maxsize=4096)  # thousands of schedules may share an expression, and fire together
 def _only_time(recurrence: Recurrence, day: date) -> int | None:
-    """Return the time of a date that has exactly one."""
+    """Return the scheduled time on `day` if there is exactly one, otherwise None."""
     times = (time for time in recurrence.times(*recurrence.bounds(day, day)) if recurrence.date_of(time) == day)
     first = next(times, None)
     return first if next(times, None) is None else None

@@ -16,13 +16,13 @@ from pistage.core.cron.expressions import CronError
 
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_+-]*(?:/[A-Za-z0-9_+-]+){0,2}")
 _NAME_CHARS_MAX = 60
-#: Files beside the zones: this machine's own zone, and zones that count leap seconds.
+#: Files in the zone database that are not usable zones: the machine's local zone and leap-second variants.
 _NOT_ZONES = re.compile(r"localtime|posixrules|Factory|(?:posix|right)/.*")
 
 
-@lru_cache(maxsize=1024)  # more than there are zones: each is read from the disk once
+@lru_cache(maxsize=1024)  # larger than the number of zones, so each is read from disk once
 def zone_named(name: str) -> ZoneInfo:
-    """The time zone called `name` in the IANA database; CronError if there is none."""
+    """Return the IANA time zone called `name`, or raise CronError."""
     try:
         if len(name) < _NAME_CHARS_MAX and _NAME.fullmatch(name) and not _NOT_ZONES.fullmatch(name):
             return ZoneInfo(name)
@@ -35,15 +35,15 @@ def zone_named(name: str) -> ZoneInfo:
 
 
 def offset_at(zone: ZoneInfo, at_s: int) -> int:
-    """The offset at an instant in seconds: local time minus UTC."""
+    """Return the UTC offset (local time minus UTC) at an instant, in seconds."""
     return _seconds(datetime.fromtimestamp(at_s, zone))
 
 
 def first_shown(zone: ZoneInfo, local_s: int) -> int:
-    """The first instant at which the clocks show `local_s` or later.
+    """Return the first instant at which the local clock shows `local_s` or later.
 
-    If the clocks are put back and show it twice, this is the first instant; if they are put forward over it, the
-    instant of the change. A later local time never gives an earlier instant.
+    For a repeated local time, this is its first occurrence. For a skipped one, it is the instant of the clock change. A
+    later local time never gives an earlier instant.
     """
     shown = datetime(1970, 1, 1, tzinfo=zone) + timedelta(seconds=local_s)
     before, after = _seconds(shown), _seconds(shown.replace(fold=1))
@@ -54,7 +54,7 @@ def first_shown(zone: ZoneInfo, local_s: int) -> int:
 
 
 def furthest_shown(zone: ZoneInfo, at_s: int) -> int:
-    """The latest local time that the clocks have shown up to an instant, including times before they were put back."""
+    """Return the latest local time reached up to the instant `at_s`, even if the clock has since been set back."""
     now = datetime.fromtimestamp(at_s, zone)
     offset = _seconds(now)
     if not now.fold:
@@ -65,9 +65,9 @@ def furthest_shown(zone: ZoneInfo, at_s: int) -> int:
 
 
 def change_between(zone: ZoneInfo, from_s: int, until_s: int) -> int | None:
-    """The instant of the clock change after `from_s` and not after `until_s`; None if both have the same offset.
+    """Return the instant of the clock change in (`from_s`, `until_s`], or None if both have the same offset.
 
-    The two must be less than six days apart, so that there is at most one change between them.
+    The two instants must be less than six days apart, so that there is at most one change between them.
     """
     offset = offset_at(zone, from_s)
     if offset_at(zone, until_s) == offset:

@@ -1,24 +1,29 @@
-"""Definitions: the text of a document in, a plan or a list of findings with their places out.
+"""The pipeline file ("definition") compiler: turns the source of a file into a plan or a list of diagnostics.
 
-`make_plan` prepares a document to run, `lint` checks one while it is written, `document_name` gives the name under
-which it is registered. `declared_inputs` with `check_inputs`, and `inputs_schema`, say which inputs a definition takes.
+`make_plan` prepares a file to run, `lint` checks a file while it is being written, and `document_name` returns the name
+under which it is registered. `declared_inputs`, `check_inputs` and `inputs_schema` describe a pipeline's inputs.
+
+`source` parses the file, `keys` declares the valid keys, and `readers`, `inputs` and `repository` read their values
+with the helpers in `document`. `templates` renders expressions, `planner` builds the plan, and `importers` converts the
+files of other tools. See docs/reference/pipeline-syntax.md.
 
 Rules of the language that are easy to miss:
+
 - Templates are rendered in `image`, `run`, `command`, `entrypoint`, `on`, `when`, `concurrency`, the values of `with`,
-  and in every text of the settings that tasks and steps inherit. They are not rendered in names, keys, `dep`, `needs`,
-  `from`, `async`, `priority` and `queue`, nor in `script` with the keys beside it, nor anywhere in pipeline JSON.
-- A `script` for which no image is set, and which no container precedes, runs in the image of its language.
-- Settings take precedence in this order: beside a `dep`, the step, its group, its definition, then the caller's group
-  and definition. Variables, mounts, networks and resources are overridden one by one. Constraints on agents add up.
-- `timeout` and `retry` of a group or a definition apply to its task. Those of a step, and of an action used by a `dep`,
-  apply to each step, where `retry` repeats the step in its container.
-- An action used by a `dep` does not pass keys of tasks (`cleanup_timeout`, `retry.memory`) or of runs (`priority`,
-  `notify`) on to the caller. Templates in `notify` do not see the parameters.
-- A `concurrency` group is named after its definition unless it has a name, so it may have any name a definition may.
-- `image` of a group, or of a definition with `uses`, applies to first steps that get no image from anywhere nearer.
-- Null means absent everywhere, also in `with`: a null there declares a parameter that must be given.
+  and in every string of the settings that tasks and steps inherit. They are not rendered in names, keys, `dep`,
+  `needs`, `from`, `async`, `priority` and `queue`, in `script` and its related keys, or anywhere in pipeline JSON.
+- A `script` that has no image and follows no container runs in the default image of its language.
+- Settings take precedence in this order: next to a `dep`, the step, its group, its pipeline file, then the caller's
+  group and file. Variables, mounts, networks and resources are overridden individually. Agent constraints accumulate.
+- `timeout` and `retry` on a group or a file apply to its task. On a step, or on an action called with `dep`, they apply
+  to each step, and `retry` repeats the step in its container.
+- An action called with `dep` does not pass task keys (`cleanup_timeout`, `retry.memory`) or run keys (`priority`,
+  `notify`) on to the caller. Templates in `notify` cannot read the parameters.
+- An unnamed `concurrency` group takes the name of its pipeline, so any pipeline name is a valid group name.
+- `image` on a group, or on a file with `uses`, applies to first steps that get no image from a closer level.
+- Null means absent everywhere. In `with`, a null declares a required parameter.
 - `inputs/__init__.py` describes `inputs`.
-- A condition is false for false, null, 0, an empty value, and the text `false`.
+- A condition is false for false, null, 0, an empty value, and the string `false`.
 """
 
 from pistage.core.definition.document.findings import Finding

@@ -1,4 +1,4 @@
-"""The declaration of a key, and the levels of a document: kinds of mappings, each with the keys that it takes."""
+"""Types that declare the keys of a pipeline file and the levels (kinds of mapping) at which each key is valid."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from pistage.core.plans.plan import Plan, Step, Task
 from pistage.core.values.nodes import MapNode, Node
 from pistage.value import Frozen
 
-#: How keys begin that say nothing to the program: notes of an author, and where an editor finds the schema.
+#: Prefixes of keys that Pistage ignores: the author's `x-` extensions, and `$schema` for editors.
 NOTE: Final = r"x-|\$schema$"
 
 Schema = dict[str, Any]
-#: Checks the value of a key, whose name is the third argument. After an error it returns None or a default.
+#: Validates the value of a key; the third argument is the key's name. After an error, returns None or a default.
 Reader = Callable[[DocumentReport, Node, str], Any]
-#: A class of the plan, and the name of one of its fields.
+#: A plan class and the name of one of its fields.
 PlanField = tuple[type[Plan | Task | Step], str]
 
 
 class Where(Flag):
-    """Where a key can stand: in the dialect with `run` and `uses`, or in pipeline JSON."""
+    """The levels at which a key is allowed, in the `run`/`uses` syntax or in pipeline JSON."""
 
     INSIDE_A_KEY = 0
     DEFINITION = auto()
@@ -34,37 +34,41 @@ class Where(Flag):
 
 
 class KeySpec(Frozen, kw_only=False):
-    """One key. A key inside another, such as `limit` of `retry`, has a name, help, a schema and spellings only."""
+    """The declaration of a pipeline key: its schema, its documentation, where it is valid and how it is read.
+
+    A nested key, such as `limit` in `retry`, has only a name, help, a schema and spellings.
+    """
 
     name: str
-    help: str  # for editors and the manual
+    help: str  # shown in editors and the manual
     schema: Schema
     places: Where = Where.INSIDE_A_KEY
-    read: Reader | None = None  # None: the planner reads it, since it needs other keys or parameters for that
-    sets: PlanField | None = None  # gets the value; None with `read`: `SharedSettings` has a field for it
+    read: Reader | None = None  # None if the planner reads the key, because it depends on other keys or parameters
+    # Field that receives the value; if None and `read` is set, it goes to `SharedSettings`.
+    sets: PlanField | None = None
     more: str = ""  # Markdown that follows the help in the manual
-    json_name: str = ""  # its name in pipeline JSON, where `name` is accepted, too
-    spellings: tuple[str, ...] = ()  # other names; the dialect with `run` and `uses` has none for its own keys
-    home: str = ""  # where it belongs, for the finding about it in another place; with `read` the places say so
-    is_minor: bool = False  # in another place it is a warning, not an error: a run without it does no harm
-    reaches_in: bool = True  # with `sets`: a caller could get at an action's secrets by it; see `isolation`
+    json_name: str = ""  # the key's name in pipeline JSON, which also accepts `name`
+    spellings: tuple[str, ...] = ()  # aliases; the `run`/`uses` syntax has none for its own keys
+    home: str = ""  # where the key belongs, for the diagnostic if it is misplaced; with `read`, derived from `places`
+    is_minor: bool = False  # if misplaced, warn instead of failing, because ignoring the key is harmless
+    reaches_in: bool = True  # with `sets`: a caller could use the key to reach an action's secrets; see `isolation`
 
 
 class Level(Frozen):
-    """A kind of mapping in a document: its name for messages, and the names and declarations of its keys.
+    """A kind of mapping in a pipeline file, such as a task or a step, with its name for messages and its valid keys.
 
-    `has_work` is true for definitions, tasks and steps, where other tools have keys for when and where work runs.
+    `has_work` is true for files, tasks and steps, where other tools have keys that control when and where work runs.
     """
 
     what: str
     keys: frozenset[str]
     declared: tuple[KeySpec, ...] = ()
     has_work: bool = False
-    is_pipeline: bool = False  # of the JSON dialect
+    is_pipeline: bool = False  # whether the level belongs to pipeline JSON
 
 
 def level_of(what: str, *declared: KeySpec, has_work: bool = False, is_pipeline: bool = False) -> Level:
-    """The level with these keys. Of two with one name the later counts."""
+    """Build a level from key declarations. If two keys have the same name, the later one wins."""
     named = {key.name: key for key in declared}
     return Level(
         what=what, keys=frozenset(named), declared=tuple(named.values()), has_work=has_work, is_pipeline=is_pipeline
@@ -72,12 +76,12 @@ def level_of(what: str, *declared: KeySpec, has_work: bool = False, is_pipeline:
 
 
 def spellings_of(keys: Iterable[KeySpec]) -> tuple[tuple[str, ...], ...]:
-    """A row for each key that has other spellings, with its name first."""
+    """Return a tuple of the name and aliases for each key that has aliases."""
     return tuple(dict.fromkeys((key.name, *key.spellings) for key in keys if key.spellings))
 
 
 def read_keys(report: DocumentReport, node: MapNode, keys: Iterable[KeySpec]) -> Iterator[tuple[KeySpec, Any]]:
-    """Those of the keys that have a reader and a sound value in the mapping, each with that value."""
+    """Yield (key, value) for each of `keys` that has a reader and a valid value in the mapping."""
     for key in keys:
         if key.name in node.entries and key.read is not None and (item := node.get(key.name)) is not None:
             value = key.read(report, item, key.name)

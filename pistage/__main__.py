@@ -1,4 +1,4 @@
-"""The program: `pistage` and `python -m pistage` start here."""
+"""Entry point of the `pistage` command and of `python -m pistage`."""
 
 import sys
 from collections.abc import Sequence
@@ -7,7 +7,7 @@ from pistage.cli import root
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    """Run the program and exit with its exit code. Where no verb can work, say so in one line."""
+    """Run the CLI and exit with its exit code. On a platform that is not Unix, print a one-line error instead."""
     try:
         import fcntl  # noqa: F401, PLC0415 - every Unix has it
     except ImportError:

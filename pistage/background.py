@@ -1,4 +1,6 @@
-"""Background work with an owner: tasks that end with a block, threads that are always waited for, futures that fail."""
+"""Structured concurrency helpers for asyncio: background tasks that are scoped to a block, and threads that are always
+awaited.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +14,11 @@ T = TypeVar("T")
 
 @asynccontextmanager
 async def running(*services: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
-    """Run `services` while the block runs and cancel them at its end.
+    """Run `services` in the background during the `async with` block, and cancel them when it exits.
 
-    The first service that fails cancels the block. That error, or the block's own, is raised as it is and not in an
-    ExceptionGroup: the caller of `async with Master(...)` should meet the error that happened.
+    If a service fails, the block is cancelled. The first error of a service, or the block's own error, is raised
+    directly instead of in an `ExceptionGroup`, so that the caller of `async with Master(...)` can catch the original
+    exception.
     """
     block_error: BaseException | None = None
     try:
@@ -23,7 +26,7 @@ async def running(*services: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
             tasks = [group.create_task(service) for service in services]
             try:
                 yield
-            except BaseException as error:  # raised again below
+            except BaseException as error:  # re-raised below
                 block_error = error
             for task in tasks:
                 task.cancel()
@@ -34,11 +37,15 @@ async def running(*services: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
 
 
 async def together(*jobs: Coroutine[Any, Any, object]) -> None:
-    """Run `jobs` at one time, to their ends. The first error cancels the others, and is raised as it is."""
+    """Run `jobs` concurrently and wait for all of them.
+
+    If a job fails, cancel the others and raise its error unwrapped.
+    """
     try:
         async with asyncio.TaskGroup() as group:
-            # A group that fails while it waits at its end leaves this task marked as cancelled (before Python 3.13),
-            # and in 3.11.2 its next `asyncio.timeout` then raises CancelledError.
+            # Wait inside the block. Before Python 3.13, a `TaskGroup` that fails while waiting in `__aexit__` leaves
+            # the current task marked as cancelled, and in 3.11.2 the task's next `asyncio.timeout` then raises
+            # `CancelledError`.
             if tasks := [group.create_task(job) for job in jobs]:
                 await asyncio.wait(tasks)
     except ExceptionGroup as errors:
@@ -46,14 +53,18 @@ async def together(*jobs: Coroutine[Any, Any, object]) -> None:
 
 
 async def all_of(jobs: Iterable[Awaitable[Any]]) -> None:
-    """Run jobs at one time, each to its end whatever the others do; then raise the first error."""
+    """Run `jobs` concurrently and let each finish even if others fail. Then raise the first error, if any."""
     for outcome in await asyncio.gather(*jobs, return_exceptions=True):
         if isinstance(outcome, BaseException):
             raise outcome
 
 
 def begin_in(group: asyncio.TaskGroup, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-    """Begin a task of the group. CancelledError if the group is ending, which its tasks may meet while they end."""
+    """Start `work` as a task in `group`.
+
+    Raise `CancelledError` if the group is already shutting down, which can happen when one of its tasks starts more
+    work during its cleanup.
+    """
     try:
         return group.create_task(work)
     except RuntimeError:
@@ -62,10 +73,10 @@ def begin_in(group: asyncio.TaskGroup, work: Coroutine[Any, Any, T]) -> asyncio.
 
 
 async def finish_even_if_cancelled(work: asyncio.Future[T], *, discard: Callable[[T], object] | None = None) -> T:
-    """Await `work`. If the caller is cancelled, wait for `work` to finish first, then re-raise.
+    """Await `work`. If the caller is cancelled, wait for `work` to finish first, then re-raise the cancellation.
 
-    For threads and requests, which cannot be interrupted: once this returns or raises, what `work` used may be closed
-    or removed. After a cancellation its result goes to `discard`.
+    Use this for threads and requests, which cannot be interrupted. Once this function returns or raises, it is safe to
+    close or remove the resources that `work` used. After a cancellation, the result of `work` is passed to `discard`.
     """
     try:
         return await asyncio.shield(work)
@@ -79,12 +90,15 @@ async def finish_even_if_cancelled(work: asyncio.Future[T], *, discard: Callable
 
 
 async def run_in_thread(work: Callable[..., T], *arguments: Any) -> T:
-    """`asyncio.to_thread` that returns only when the thread is done, even if the caller is cancelled."""
+    """Run `work` in a thread like `asyncio.to_thread`, but wait for the thread even if the caller is cancelled."""
     return await finish_even_if_cancelled(asyncio.get_running_loop().run_in_executor(None, work, *arguments))
 
 
 def fail_future(future: asyncio.Future[Any], error: Exception) -> None:
-    """Set `error` unless `future` is done. Marked as retrieved, so that asyncio logs nothing if nobody awaits it."""
+    """Set `error` on `future` unless it is already done.
+
+    The exception is marked as retrieved, so asyncio logs no warning if the future is never awaited.
+    """
     if not future.done():
         future.set_exception(error)
         future.exception()

@@ -1,4 +1,4 @@
-"""The error type of Pistage, its codes with their HTTP statuses and exit codes, and suggestions for misspelt words."""
+"""`PistageError`, its error codes with their HTTP statuses and exit codes, and "did you mean" suggestions for typos."""
 
 from __future__ import annotations
 
@@ -8,25 +8,25 @@ from enum import StrEnum
 
 
 class Code(StrEnum):
-    """The kind of an error; the same words are used in Python, in JSON and on the command line."""
+    """The category of an error. The same codes are used in Python, in JSON responses and on the command line."""
 
-    INVALID = "invalid"  # the document or the request is wrong; retrying does not help
+    INVALID = "invalid"  # the pipeline file or the request is invalid; retrying does not help
     USAGE = "usage"  # the command line or the configuration is wrong
     UNAUTHENTICATED = "unauthenticated"
     FORBIDDEN = "forbidden"
     NOT_FOUND = "not_found"
-    GONE = "gone"  # the credential of a one-task agent that is retired
-    CONFLICT = "conflict"  # the state does not allow it, or an idempotency key was reused with another body
+    GONE = "gone"  # the credential belongs to a single-task agent that has been retired
+    CONFLICT = "conflict"  # not allowed in the current state, or an idempotency key was reused with another body
     STALE_FENCE = "stale_fence"  # a report about an attempt that is no longer the task's current one
     TOO_LARGE = "too_large"
-    UNPLACEABLE = "unplaceable"  # no agent could ever run it
+    UNPLACEABLE = "unplaceable"  # no agent could ever run the task
     UNAVAILABLE = "unavailable"  # no leader, unreachable, or not ready; retrying may help
     TIMEOUT = "timeout"
     STORAGE = "storage"  # the disk is full or failing
     INTERNAL = "internal"  # a bug in Pistage
 
 
-#: Errors that may go away by themselves: the same request may succeed later.
+#: Errors that may resolve themselves, so the same request may succeed later.
 TRANSIENT_CODES: frozenset[Code] = frozenset({Code.UNAVAILABLE, Code.STORAGE, Code.TIMEOUT})
 
 
@@ -37,8 +37,8 @@ class _Mapping:
         self.http, self.exit = http, exit
 
 
-#: One row a code. Exit codes are those of the command line: 0 ok, 1 run failed, 2 usage, 3 cancelled,
-#: 4 not allowed, 5 not found, 6 cannot be placed, 7 no leader or unreachable, 8 wait timed out.
+#: The HTTP status and CLI exit code of each error code. Exit codes: 0 ok, 1 run failed, 2 usage, 3 cancelled, 4 not
+#: allowed, 5 not found, 6 cannot be placed, 7 no leader or unreachable, 8 wait timed out.
 TABLE: dict[Code, _Mapping] = {
     Code.INVALID: _Mapping(422, 2),
     Code.USAGE: _Mapping(400, 2),
@@ -58,10 +58,10 @@ TABLE: dict[Code, _Mapping] = {
 
 
 class PistageError(Exception):
-    """An error that a caller can act on: what was expected, what was found, and what to do.
+    """An error that the caller can act on: it states what was expected, what was found, and what to do.
 
-    `message` is one sentence; `hint`, if any, says what to do next; `details` has JSON values, such as a list of
-    findings, that are sent along over HTTP.
+    `message` is one sentence. The optional `hint` suggests the next step. `details` holds JSON values, such as a list
+    of diagnostics, that are included in the HTTP response.
     """
 
     def __init__(
@@ -90,7 +90,7 @@ class PistageError(Exception):
         return TABLE[self.code].exit
 
     def to_problem(self) -> dict[str, object]:
-        """The error as an RFC 9457 problem+json body."""
+        """Return the error as an RFC 9457 problem+json body."""
         problem: dict[str, object] = {
             "type": f"urn:pistage:error:{self.code}",
             "title": self.code.replace("_", " "),
@@ -104,7 +104,7 @@ class PistageError(Exception):
 
     @classmethod
     def from_problem(cls, problem: dict[str, object]) -> PistageError:
-        """The error that a problem+json body describes; an unknown code becomes `internal`."""
+        """Build an error from a problem+json body. An unknown error code becomes `internal`."""
         standard = {"type", "title", "status", "code", "detail", "hint"}
         code = problem.get("code")
         known = code if isinstance(code, str) and code in set(Code) else Code.INTERNAL
@@ -123,10 +123,11 @@ _CHARS_MAX = 100
 
 
 def closest_match(word: str, known: Iterable[str]) -> str | None:
-    """The known word of which `word` is probably a misspelling; None if there is none.
+    """Return the entry of `known` that `word` is probably a misspelling of, or None.
 
-    A misspelling differs in case and separators only, or in one letter, in long words two. Words with different digits
-    never match. There are no guesses for short words, nor for writing systems in which one character may be a word.
+    A misspelling differs only in case and separators, or by one letter (two in long words). Words with different digits
+    never match. Letter differences are not tolerated in short words, or in writing systems where one character can be a
+    word.
     """
     written = re.sub(_SEPARATORS, "", word[:_CHARS_MAX]).lower()
     digits = re.sub(_DIGITS, "", written)
@@ -141,7 +142,7 @@ def closest_match(word: str, known: Iterable[str]) -> str | None:
 
 
 def _is_within(one: str, other: str, typos: int) -> bool:
-    """Whether the words differ by at most `typos` missing, additional, wrong or swapped letters."""
+    """Return whether two words differ by at most `typos` missing, extra, wrong or swapped letters."""
     if abs(len(one) - len(other)) > typos:
         return False
     same = next((at for at, pair in enumerate(zip(one, other, strict=False)) if pair[0] != pair[1]), None)

@@ -1,4 +1,7 @@
-"""Reads files that people write. Errors contain the name of the file, never its content."""
+"""Reading of user-supplied files: text, YAML settings, tokens, secrets and PEM certificates.
+
+Error messages contain the name of the file, but never its content.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +20,10 @@ if TYPE_CHECKING:
 
     from pistage.core.values.nodes import MapNode
 
-_MAPPING_BYTES_MAX: Final = 8 << 20  # as much as a request may have
+_MAPPING_BYTES_MAX: Final = 8 << 20  # same as the size limit of a request
 _PEM_HINT: Final = "a certificate begins with -----BEGIN CERTIFICATE-----"
-#: Findings that quote a value which begins with a sign of YAML. In these files it is most likely a password.
+#: Codes of the diagnostics that quote a value starting with a YAML indicator character. In these files such a value is
+#: most likely a password, so the message is replaced.
 _UNQUOTED: Final = frozenset({"alias", "anchor", "tag", "unquoted-template"})
 _NEEDS_QUOTES: Final = (
     "this value starts with a character that has a meaning in YAML",
@@ -28,15 +32,16 @@ _NEEDS_QUOTES: Final = (
 
 
 def read_text(file: str | Path, *, what: str = "", code: Code = Code.NOT_FOUND) -> str:
-    """The text of a file; `-` is standard input. PistageError `code` if it cannot be read, `invalid` if it is no text.
+    """Read a text file, or standard input if `file` is `-`.
 
-    `what` describes the file in messages, before its name: "the configuration".
+    Raise `PistageError` with `code` if the file cannot be read, and with `invalid` if it is not text. `what` precedes
+    the file name in messages, for example "the configuration".
     """
     return decoded(read_bytes(file, what=what, code=code), file, what=what)
 
 
 def read_bytes(file: str | Path, *, what: str = "", code: Code = Code.NOT_FOUND, bytes_max: int = -1) -> bytes:
-    """The bytes of a file, at most `bytes_max`; `-` is standard input. PistageError `code` if it cannot be read."""
+    """Read at most `bytes_max` bytes from a file (`-` is standard input). Raise `PistageError` with `code` on failure."""
     try:
         with os.fdopen(os.dup(0), "rb") if str(file) == "-" else Path(file).open("rb") as stream:
             return stream.read(bytes_max)
@@ -45,7 +50,7 @@ def read_bytes(file: str | Path, *, what: str = "", code: Code = Code.NOT_FOUND,
 
 
 def decoded(data: bytes, file: str | Path, *, what: str = "", is_code: bool = False) -> str:
-    """Decode the content of a file. With `is_code` a script may declare its encoding."""
+    """Decode the content of a file. If `is_code` is set, the file is a script and may declare its own encoding."""
     try:
         return decode_source(data) if is_code else decode_text(data)
     except NoTextError as error:
@@ -56,9 +61,10 @@ def decoded(data: bytes, file: str | Path, *, what: str = "", is_code: bool = Fa
 def read_mapping(
     file: str | Path, *, what: str = "", code: Code = Code.USAGE, warn: Callable[[str], object] | None = None
 ) -> MapNode | None:
-    """The mapping in a YAML or JSON file, None for an empty one; PistageError `code` says what is wrong, and where.
+    """Read the mapping in a YAML or JSON file, or return None if the file is empty.
 
-    `warn` is called with a message for each text that its author probably meant otherwise.
+    Errors are raised as `PistageError` with `code`, and give the line and column. `warn` is called with a message for
+    each value that probably does not mean what its author intended.
     """
     from pistage.core.values.documents import read_tree
     from pistage.core.values.nodes import MapNode, UnreadableError
@@ -87,7 +93,7 @@ def read_mapping(
 
 
 def read_secret(file: str | Path, *, what: str = "") -> str:
-    """The token or secret in a file, without blanks around it; PistageError `usage` if the file is empty."""
+    """Read a token or secret from a file and strip surrounding whitespace. Raise a `usage` error if the file is empty."""
     text = strip_invisible(read_text(file, what=what, code=Code.USAGE))
     if not text:
         raise PistageError(Code.USAGE, f"{display_name(file, what)} is empty", hint="write it into the file")
@@ -95,7 +101,7 @@ def read_secret(file: str | Path, *, what: str = "") -> str:
 
 
 def checked_token(token: str, what: str = "the token") -> str:
-    """The token, if a header can hold it; else PistageError `usage`."""
+    """Return `token` if it is valid in an HTTP header. Otherwise raise a `usage` error."""
     if "\n" in token:
         raise PistageError(Code.USAGE, f"{what} has more than one line", hint="keep the one that is the token")
     if control := next((char for char in token if (char < " " and char != "\t") or char == "\x7f"), ""):
@@ -108,25 +114,28 @@ def checked_token(token: str, what: str = "the token") -> str:
 
 
 def read_token_file(file: str | Path, *, what: str = "the token file") -> str:
-    """The token in a file; PistageError as from `read_secret` and `checked_token`."""
+    """Read a token from a file. Raise `PistageError` if the file is empty or the token is not valid in an HTTP header."""
     return checked_token(read_secret(file, what=what), display_name(file, what))
 
 
 def read_certificates(file: str | Path, *, what: str = "") -> str:
-    """The certificates in a PEM file; PistageError `usage` if it cannot be read, or has none."""
+    """Read the certificates in a PEM file. Raise a `usage` error if the file is unreadable or has no certificate."""
     if not (found := certificates_in(read_bytes(file, what=what, code=Code.USAGE))):
         raise PistageError(Code.USAGE, f"{display_name(file, what)} has no certificate", hint=_PEM_HINT)
     return found
 
 
 def tls_trusting(bundle: str | bytes, *, what: str = "the CA certificate", code: Code = Code.USAGE) -> ssl.SSLContext:
-    """TLS that trusts only the certificates in a PEM text, or the system's if it is empty. PistageError `code`."""
+    """Create a TLS client context that trusts only the certificates in the PEM string `bundle`.
+
+    An empty `bundle` selects the system's trust store. Raise `PistageError` with `code` if it is not valid PEM.
+    """
     import ssl
 
     if not bundle:
         return ssl.create_default_context()
     with suppress(ssl.SSLError):
-        if "TRUSTED CERTIFICATE" in (found := certificates_in(bundle)):  # as in Red Hat's bundles
+        if "TRUSTED CERTIFICATE" in (found := certificates_in(bundle)):  # used in Red Hat's CA bundles
             with _in_memory(found) as file:
                 return ssl.create_default_context(cafile=file)
         if found:
@@ -135,30 +144,36 @@ def tls_trusting(bundle: str | bytes, *, what: str = "the CA certificate", code:
 
 
 def tls_trusting_file(file: Path | None, *, what: str) -> ssl.SSLContext:
-    """The same for a file, if there is one. PistageError `usage`."""
+    """Create a TLS client context that trusts only the certificates in `file`, or the system's if `file` is None.
+
+    Raise a `usage` error if the file is unreadable or invalid.
+    """
     if file is None:
         return tls_trusting("")
     return tls_trusting(read_certificates(file, what=what), what=display_name(file, what))
 
 
 def load_key_pair(context: ssl.SSLContext, certificates: bytes, key: bytes) -> None:
-    """Let TLS present a chain of certificates, from the contents of two PEM files. OSError if they are of no use."""
+    """Load a certificate chain and its private key, both given as PEM, into `context`.
+
+    Raise `OSError` if they are invalid.
+    """
     with _in_memory(certificates_in(certificates) + pem_in(key, "PRIVATE KEY")) as file:
-        context.load_cert_chain(file, password="")  # else OpenSSL asks for one at the terminal
+        context.load_cert_chain(file, password="")  # without a password, OpenSSL prompts on the terminal
 
 
 def display_name(file: str | Path, what: str = "") -> str:
-    """The name of a file for a message, whatever bytes it contains."""
+    """Return a file name that is safe to print in a message, even if it is not valid UTF-8."""
     name = "standard input" if str(file) == "-" else str(file).encode("utf-8", "replace").decode()
     return f"{what} {name}".lstrip()
 
 
 @contextmanager
 def _in_memory(text: str) -> Iterator[str]:
-    """The path of a file that is on no disk, for what `ssl` takes only from a file."""
+    """Yield the path of an in-memory file that contains `text`, for `ssl` functions that only accept a path."""
     import tempfile
 
-    has_memfd = hasattr(os, "memfd_create")  # Python as conda builds it has not
+    has_memfd = hasattr(os, "memfd_create")  # missing in conda's builds of Python
     with os.fdopen(os.memfd_create("pem"), "wb") if has_memfd else tempfile.TemporaryFile(dir="/dev/shm") as file:
         file.write(text.encode())
         file.flush()

@@ -1,7 +1,7 @@
-"""Validates what people and other programs write: settings, request bodies and documents of other servers.
+"""Validation of external input: settings, request bodies and responses of other servers.
 
-msgspec checks types. Alone it stops short of what such input needs: it has no validators for single fields, leaves the
-keys of mappings out of paths, does not say which keys were given, and lets `$` match before a final newline.
+msgspec checks the types, and this module adds what msgspec lacks: validators for single fields, mapping keys in error
+paths, a record of which keys were supplied, and patterns whose `$` does not match before a final newline.
 """
 
 from __future__ import annotations
@@ -42,7 +42,10 @@ _TYPE_WORDS: Final = {
 
 
 class InvalidValueError(ValueError):
-    """The first mistake in a value. `path` leads to it; `known` are the keys that exist, if its last one does not."""
+    """The first validation error in a value.
+
+    `path` locates the invalid part. If the error is an unknown key, `known` lists the valid keys.
+    """
 
     def __init__(self, problem: str, path: tuple[str | int, ...] = (), known: Collection[str] | None = None) -> None:
         super().__init__(problem)
@@ -50,7 +53,7 @@ class InvalidValueError(ValueError):
 
     @property
     def where(self) -> str:
-        """The path as text, such as `runs[3].with`."""
+        """Return the path as a string, such as `runs[3].with`."""
         return "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in self.path).removeprefix(".")
 
     def __str__(self) -> str:
@@ -58,33 +61,39 @@ class InvalidValueError(ValueError):
 
 
 class BeforeValidator(Frozen, kw_only=False):
-    """In `Annotated`: converts what was given, before its type is checked. It refuses by ValueError."""
+    """`Annotated` metadata that converts the raw input before its type is checked.
+
+    It rejects input by raising `ValueError`.
+    """
 
     convert: _Reader
 
 
 class AfterValidator(Frozen, kw_only=False):
-    """In `Annotated`: checks or converts a value of the right type. It refuses by ValueError."""
+    """`Annotated` metadata that checks or converts a value after the type check.
+
+    It rejects input by raising `ValueError`.
+    """
 
     convert: _Reader
 
 
 class FirstOf(Frozen, kw_only=False):
-    """In `Annotated`: the keys that a field may have in a document. The first one that is there counts."""
+    """`Annotated` metadata that lists alternative input keys for a field. The first key that is present is used."""
 
     keys: tuple[str, ...]
 
 
 class ModelField(Frozen):
-    """What help texts and the manual show of a field. `alias` is its key, if that is not its name.
+    """Metadata of a model field, for help output and the manual.
 
-    `description` is the string in its `Annotated`.
+    `alias` is the field's input key if that differs from its name. `description` is the string in its `Annotated` type.
     """
 
     annotation: Any
     alias: str | None
     description: str | None
-    notes: tuple[object, ...]  # of `Annotated`, also those of the type beside None
+    notes: tuple[object, ...]  # `Annotated` metadata, including that of `X` in `X | None`
 
 
 class _Validating(KeywordOnly, type):
@@ -98,17 +107,17 @@ class _Validating(KeywordOnly, type):
 
 
 class Model(Frozen, metaclass=_Validating, dict=True):
-    """A value that is validated when it is made, also by its constructor: InvalidValueError.
+    """Base class of immutable values that are validated on creation. Even the constructor raises `InvalidValueError`.
 
-    Its methods keep the names that they had in releases, which used pydantic.
+    The methods have pydantic's names because earlier releases used pydantic.
     """
 
-    #: Whether numbers and booleans may be given as strings.
+    #: Whether numbers and booleans are also accepted as strings.
     is_lax: ClassVar[bool] = True
 
     @classmethod
     def model_validate(cls, given: object) -> Self:
-        """Make one from a mapping with its keys."""
+        """Validate a mapping and build an instance from it."""
         return validated(cls, given)
 
     @classmethod
@@ -117,11 +126,14 @@ class Model(Frozen, metaclass=_Validating, dict=True):
 
     @cached_property
     def model_fields_set(self) -> set[str]:
-        """The fields that were given. A copy by `replace` knows only which differ from their defaults."""
+        """Return the names of the fields that were explicitly supplied.
+
+        For a copy made with `replace`, these are the fields that differ from their defaults.
+        """
         return {name for name, value in asdict(self).items() if value != default_of(type(self), name)}
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None) -> Self:
-        """A copy with changes, which are not validated."""
+        """Return a copy with the changes in `update`, which are not validated."""
         made = replace(self, **(update or {}))
         vars(made)["model_fields_set"] = self.model_fields_set | set(update or ())
         return made
@@ -134,7 +146,10 @@ class Model(Frozen, metaclass=_Validating, dict=True):
         exclude_unset: bool = False,
         exclude_none: bool = False,
     ) -> dict[str, Any]:
-        """The fields by their names, with a dict for each model in them. With `mode` "json" all is as JSON has it."""
+        """Return the fields as a dict, with nested models converted recursively.
+
+        With `mode="json"`, use only JSON types.
+        """
 
         def dumped(value: Any) -> Any:
             if isinstance(value, Model):
@@ -153,16 +168,16 @@ class Model(Frozen, metaclass=_Validating, dict=True):
 
 
 def validated(kind: type[T], given: object) -> T:
-    """The value of type `kind` that `given` describes; else InvalidValueError."""
+    """Validate `given` and convert it to the type `kind`. Raise `InvalidValueError` if it is invalid."""
     made: T = _reader(kind, True)(given)  # type: ignore[arg-type]  # types are hashable
     return made
 
 
 def validated_json(kind: type[T], text: str | bytes) -> T:
-    """The same for JSON."""
+    """Parse JSON, validate it and convert it to the type `kind`. Raise `InvalidValueError` if it is invalid."""
     try:
         given = msgspec.json.decode(text)
-    except (msgspec.DecodeError, ValueError, RecursionError):  # in msgspec 0.20 the first is no ValueError
+    except (msgspec.DecodeError, ValueError, RecursionError):  # in msgspec 0.20, `DecodeError` is not a `ValueError`
         raise InvalidValueError("expected JSON") from None
     return validated(kind, given)
 
@@ -236,9 +251,10 @@ def _read_plain(hint: Any, is_lax: bool, given: Any) -> Any:
         return given if isinstance(given, Path) else Path(_read_plain(str, False, given))
     if is_lax and hint in (bool, int, float):
         given = _from_text(hint, given)
-    if not isinstance(given, bool):  # msgspec takes no subclass of a number, such as one that keeps its spelling
+    if not isinstance(given, bool):  # msgspec rejects subclasses of numbers, such as those that preserve their spelling
         given = int(given) if isinstance(given, int) else float(given) if isinstance(given, float) else given
-    if hint is float and isinstance(given, int) and abs(given) > sys.float_info.max:  # msgspec 0.20 fails at it
+    # Msgspec 0.20 cannot handle such an integer.
+    if hint is float and isinstance(given, int) and abs(given) > sys.float_info.max:
         raise InvalidValueError("expected a finite number")
     try:
         value = msgspec.convert(given, hint)
@@ -250,7 +266,10 @@ def _read_plain(hint: Any, is_lax: bool, given: Any) -> Any:
 
 
 def _from_text(hint: type, given: Any) -> Any:
-    """What a flag or a variable means as a boolean or a number; `given` itself if it means none."""
+    """Parse the value of a CLI option or environment variable as a boolean or number.
+
+    Return it unchanged if that fails.
+    """
     if hint is bool:
         return _TRUTH.get(str(given).lower(), given) if isinstance(given, str | int) else given
     if isinstance(given, str | int) and str(given).isascii():
@@ -260,7 +279,7 @@ def _from_text(hint: type, given: Any) -> Any:
 
 
 def _expectation(hint: Any, message: str) -> str:
-    """msgspec's message in the words of JSON and YAML. It never quotes the value, which may be a secret."""
+    """Reword a msgspec error in JSON and YAML terms. The result never quotes the value, which may be a secret."""
     if choices := get_args(hint) if get_origin(hint) is Literal else hint if isinstance(hint, EnumType) else ():
         return f"expected one of {', '.join(map(str, choices))}"
     if found := re.fullmatch(r"Expected `([\w |]+)`, got `\w+`", message):
@@ -288,7 +307,7 @@ def _constrained(limits: Meta, value: Any) -> Any:
 
 @cache
 def _readers_of(kind: Any) -> list[tuple[str, tuple[str, ...], _Reader, bool]]:
-    """Name, keys and reader of each field, and whether it is required."""
+    """Return a tuple for each field of a model: its name, its input keys, its reader, and whether it is required."""
     readers = []
     for one in fields(kind):
         keys = next((note.keys for note in _notes_of(one.type) if isinstance(note, FirstOf)), (one.encode_name,))

@@ -1,7 +1,8 @@
-"""The base classes of values. They are `msgspec.Struct`s, whose classes take far less time to build than dataclasses.
+"""Base classes for value objects, built on `msgspec.Struct`, whose classes are much faster to create than dataclasses.
 
-Fields are keyword-only, unless a class says `kw_only=False`. Comparisons and the hash leave out the fields that it
-names in `not_compared="one another"`. `asdict` and `astuple` leave inner values as they are; see `codec.to_plain`.
+Fields are keyword-only unless a class sets `kw_only=False`. Fields listed in the class option `not_compared="one
+another"` are excluded from comparisons and the hash. `asdict` and `astuple` do not convert nested values; use
+`codec.to_plain` for that.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from msgspec import NODEFAULT, Struct, StructMeta, field
 from msgspec.structs import asdict, astuple, fields
 
 if TYPE_CHECKING:
-    from dataclasses import replace  # it has the same signature, and mypy checks the names and types of its changes
+    from dataclasses import replace  # same signature, and mypy checks the names and types of its arguments
 else:
     from msgspec.structs import replace
 
@@ -45,10 +46,10 @@ __all__ = [
 
 _T = TypeVar("_T")
 _HIDDEN: Final = object()
-_fields_once: Final[Any] = cache(fields)  # it evaluates all annotations
+_fields_once: Final[Any] = cache(fields)  # cached because `fields` evaluates all annotations
 
-#: The type of a field that holds a secret. `repr` leaves the field out, so that no log or traceback shows it. It
-#: must be outermost: `Hidden[str | None]`.
+#: Marks a field that holds a secret. `repr` omits the field, so that it appears in no log or traceback. `Hidden` must
+#: be the outermost type: `Hidden[str | None]`.
 Hidden: TypeAlias = Annotated[_T, _HIDDEN]
 
 
@@ -61,7 +62,7 @@ def _comparisons(key: Callable[[Any], Any], *, is_ordered: bool) -> dict[str, An
 
 
 class KeywordOnly(StructMeta):
-    """Makes `kw_only` the default, which msgspec does not inherit, and adds `not_compared`."""
+    """Metaclass that makes `kw_only` the default (msgspec does not inherit it) and adds the option `not_compared`."""
 
     def __new__(mcs, name: str, bases: tuple[type, ...], namespace: dict[str, Any], **options: Any) -> KeywordOnly:
         options.setdefault("kw_only", True)
@@ -75,7 +76,10 @@ class KeywordOnly(StructMeta):
 
 
 class _OfKind(KeywordOnly):
-    """Shows the tag as the attribute `kind`, and accepts it as an argument. Keeps `since` as `first_version`."""
+    """Metaclass of `Tagged`. It exposes the tag as the attribute `kind` and accepts `kind` as a constructor argument.
+
+    The class option `since` is stored as `first_version`.
+    """
 
     def __new__(mcs, name: str, bases: tuple[type, ...], namespace: dict[str, Any], **options: Any) -> Any:
         tagged = {"kind": options["tag"]} if "tag" in options else {}
@@ -85,7 +89,7 @@ class _OfKind(KeywordOnly):
     def __call__(cls: Any, *arguments: Any, kind: str | None = None, **named: Any) -> Any:
         if kind is None or kind == cls.__struct_config__.tag:
             return super().__call__(*arguments, **named)
-        family = cls if cls.__base__ is Tagged else cls.__base__  # such as `Block`, which has a class for each kind
+        family = cls if cls.__base__ is Tagged else cls.__base__  # such as `Block`, which has a subclass per kind
         for member in family.__subclasses__():
             if member.kind == kind:
                 return member(*arguments, **named)
@@ -93,14 +97,16 @@ class _OfKind(KeywordOnly):
 
 
 class _DataclassFields:
-    """Released classes were dataclasses, so programs may still pass them to the functions of `dataclasses`."""
+    """Descriptor that lets the functions of `dataclasses` accept value objects, which were dataclasses in earlier
+    releases.
+    """
 
     def __get__(self, instance: object, kind: type[Struct]) -> Any:
         return dataclass_fields_of(kind)
 
 
 class _Shown:
-    """What both base classes share."""
+    """Mixin of `Frozen` and `Mutable`: a `repr` that omits secrets, and compatibility with `dataclasses`."""
 
     __slots__ = ()
     __dataclass_fields__: ClassVar[Any] = _DataclassFields()
@@ -115,37 +121,43 @@ class _Shown:
 
 @dataclass_transform(field_specifiers=(field,), kw_only_default=True, frozen_default=True)
 class Frozen(_Shown, Struct, metaclass=KeywordOnly, frozen=True):
-    """An immutable value. `replace` makes a copy with changes."""
+    """Base class of immutable value objects. Use `replace` to make a modified copy."""
 
 
 @dataclass_transform(field_specifiers=(field,), kw_only_default=True)
 class Mutable(_Shown, Struct, metaclass=KeywordOnly):
-    """Fields that their owner changes."""
+    """Base class of value objects whose fields can be modified in place."""
 
 
 class Tagged(Frozen, metaclass=_OfKind, tag_field="kind"):
-    """A member of a union. `class Ping(Tagged, tag="ping")` is stored and sent with `kind` as its first key."""
+    """Base class for the members of a tagged union.
+
+    `class Ping(Tagged, tag="ping")` is serialized with `"kind": "ping"` as its first key.
+    """
 
     kind: ClassVar[str]
-    #: The version of the commands that brought it: `class Ping(Tagged, tag="ping", since=4)`.
+    #: The Raft command version that introduced the class: `class Ping(Tagged, tag="ping", since=4)`.
     first_version: ClassVar[int]
 
 
 def default_of(kind: type[Struct], name: str) -> Any:
-    """The default of a field; `msgspec.NODEFAULT` if it has none."""
+    """Return the default value of a field, or `msgspec.NODEFAULT` if it has none."""
     found = next(one for one in _fields_once(kind) if one.name == name)
     return found.default if found.default_factory is NODEFAULT else found.default_factory()
 
 
 @cache
 def shown_fields(kind: Any) -> tuple[str, ...]:
-    """The names of the fields that are not `Hidden`."""
+    """Return the names of the fields that are not marked `Hidden`."""
     hints = {name: hint for base in reversed(kind.__mro__) for name, hint in get_annotations(base).items()}
     return tuple(name for name in kind.__struct_fields__ if not _is_hidden(hints[name]))
 
 
 def _is_hidden(hint: object) -> bool:
-    """Annotations are not evaluated: some name what only mypy imports, and `repr` must not fail."""
+    """Return whether an annotation is `Hidden[...]`, without evaluating it.
+
+    Some annotations use names that are only imported for mypy, and `repr` must not fail on them.
+    """
     return hint.startswith("Hidden[") if isinstance(hint, str) else _HIDDEN in getattr(hint, "__metadata__", ())
 
 
@@ -161,7 +173,7 @@ def dataclass_fields_of(kind: type[Struct]) -> dict[str, Any]:
             given = {"default": one.default, "default_factory": one.default_factory}
             defaults: Any = {key: value for key, value in given.items() if value is not NODEFAULT}
             described.append((one.name, one.type, dataclasses.field(repr=one.name in shown_fields(kind), **defaults)))
-    except NameError:  # a type that only mypy imports
+    except NameError:  # an annotation uses a type that is only imported for mypy
         described += kind.__struct_fields__
     like = dataclasses.make_dataclass(kind.__name__, described, kw_only=True)
     return {one.name: one for one in dataclasses.fields(like)}

@@ -1,4 +1,4 @@
-"""Who may do what: roles, accounts, their credentials, and projects."""
+"""The data model of access control: roles, users, service accounts, API tokens, browser sessions and (strict) projects."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from pistage.errors import Code, PistageError
 from pistage.value import Frozen, field
 
 DEFAULT_PROJECT: Final = "default"
-#: Owners that are no users: who shows the cluster's token, who needs none, and who shows nothing.
+#: Identities that are not users: a caller with the cluster token, a local caller that needs no token, and a caller
+#: without credentials.
 CLUSTER, LOCAL, ANONYMOUS = "cluster", "local", "anonymous"
 RESERVED_NAMES: Final = frozenset({CLUSTER, LOCAL, ANONYMOUS, "restore"})
 _USER_NAME: Final = re.compile(r"[a-z0-9][a-z0-9._@-]{0,63}")
@@ -19,7 +20,7 @@ _PROJECT_NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,49}")
 
 
 class Role(StrEnum):
-    """What a member may do in a project. Each role includes those before it."""
+    """The role of a project member. Each role includes the permissions of the roles listed before it."""
 
     VIEWER = auto()
     RUNNER = auto()
@@ -31,7 +32,7 @@ class Role(StrEnum):
         return _RANKS[self]
 
     def includes(self, other: Role) -> bool:
-        """Whether this role may do all that `other` may."""
+        """Return whether this role has all the permissions of `other`."""
         return self.rank >= other.rank
 
 
@@ -39,31 +40,35 @@ _RANKS: Final = {role: rank for rank, role in enumerate(Role)}
 
 
 class UserKind(StrEnum):
-    """How a user logs in."""
+    """The way in which a user logs in."""
 
     LOCAL = auto()  # with a password
     SSO = auto()
-    SERVICE = auto()  # never: it only has tokens
+    SERVICE = auto()  # a service account, which only has API tokens and cannot log in
 
 
 class Account(Frozen):
-    """A user, with the roles that were given by hand and by groups of single sign-on."""
+    """A user account, with the roles that were assigned directly or through single sign-on groups."""
 
     name: str
     kind: UserKind
     is_operator: bool = False
-    roles: Mapping[str, Role] = field(default_factory=dict)  # by project
+    roles: Mapping[str, Role] = field(default_factory=dict)  # keyed by project name
     groups: tuple[str, ...] = ()
-    groups_until: int | None = None  # when they lapse in strict projects, milliseconds UTC
+    groups_until: int | None = None  # when the groups expire in strict projects, in milliseconds UTC
     former_names: tuple[str, ...] = ()
 
     def role_in(self, project: str) -> Role | None:
-        """The role in a project. An operator is an admin of all."""
+        """Return the user's role in a project. A cluster administrator ("operator") is an admin of every project."""
         return Role.ADMIN if self.is_operator else self.roles.get(project)
 
 
 class Token(Frozen):
-    """A user's token. `project` and `role` narrow what the user has at the time of a request; None narrows nothing."""
+    """An API token of a user.
+
+    The token has the permissions that the user has at the time of a request, restricted to `project` and `role`. None
+    means no restriction.
+    """
 
     id: str
     digest: str  # SHA-256 of the whole token
@@ -71,32 +76,32 @@ class Token(Frozen):
     project: str | None
     role: Role | None
     ends_at: int  # milliseconds UTC
-    used_at: int | None  # to within some minutes
-    makers: tuple[str, ...] = ()  # who made it, or a token by which it was made
+    used_at: int | None  # accurate to a few minutes
+    makers: tuple[str, ...] = ()  # the users who created this token, or a token that was used to create it
 
     @property
     def is_narrowed(self) -> bool:
         return self.project is not None or self.role is not None
 
     def narrow(self, project: str, role: Role | None) -> Role | None:
-        """What is left of the user's role in a project."""
+        """Return the effective role in `project` after applying the token's restrictions to the user's `role`."""
         if role is None or self.project not in {None, project}:
             return None
         return role if self.role is None or self.role.includes(role) else self.role
 
 
 class Session(Frozen):
-    """A browser that is logged in."""
+    """The login session of a browser."""
 
-    digest: str  # of the secret in its cookie
+    digest: str  # hash of the secret in the session cookie
     owner: str  # a user, or `CLUSTER`
-    used_at: int  # milliseconds UTC, to within some minutes
+    used_at: int  # milliseconds UTC, accurate to a few minutes
     ends_at: int
-    is_invited: bool = False  # it began with an invitation, and may set a password without the current one
+    is_invited: bool = False  # started from an invitation link, so it may set a password without the current one
 
 
 class Project(Frozen):
-    """A project. Anybody may read the runs of a public one."""
+    """A project and its access settings. Anyone can read the runs of a public project."""
 
     name: str
     is_public: bool = False
@@ -104,7 +109,10 @@ class Project(Frozen):
 
 
 def refuse_bad_project_name(name: str) -> None:
-    """PistageError `invalid` unless a new project can have this name, which is safe in any path, URL or command."""
+    """Raise an `invalid` error unless `name` is valid for a new project.
+
+    Valid names are safe in paths, URLs and commands.
+    """
     if not _PROJECT_NAME.fullmatch(name):
         raise PistageError(
             Code.INVALID,
@@ -114,12 +122,15 @@ def refuse_bad_project_name(name: str) -> None:
 
 
 def is_user_name(name: str) -> bool:
-    """Whether a user can have this name."""
+    """Return whether `name` is a valid user name."""
     return name not in RESERVED_NAMES and _USER_NAME.fullmatch(name) is not None
 
 
 def refuse_bad_user_name(name: str) -> None:
-    """PistageError `invalid` unless a user can have this name. No two such names look alike."""
+    """Raise an `invalid` error unless `name` is a valid user name.
+
+    Only lowercase ASCII is allowed, to prevent lookalikes.
+    """
     if name in RESERVED_NAMES:
         raise PistageError(Code.INVALID, f"the name {name!r} is reserved", hint="choose another")
     if not _USER_NAME.fullmatch(name):

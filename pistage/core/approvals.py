@@ -1,4 +1,4 @@
-"""Who may decide on an approval, and whose approval a secret accepts."""
+"""Rules for manual approvals: which users may approve or reject a task, and which approvals a bound secret accepts."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from pistage.core.access import CLUSTER, DEFAULT_PROJECT, LOCAL, Account, Role, 
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen
 
-#: How an item of `by` is written, for hints.
+#: The valid forms of an entry in `by`, for use in hints.
 APPROVERS: Final = "the name of a user, role:runner, role:editor, role:admin or group:GROUP"
-#: The variable that every step of an approved task has. Agents are told nothing else of an approval.
+#: The environment variable that is set in every step of an approved task. Agents learn nothing else about an approval.
 APPROVED_BY: Final = "APPROVED_BY"
 _ROLE, _GROUP = "role:", "group:"
 _ROLES: Final = {_ROLE + role: role for role in Role if role.includes(Role.RUNNER)}
@@ -22,36 +22,43 @@ _NAMED_MAX: Final = 10
 
 
 class ApprovalState(StrEnum):
-    """What became of an approval."""
+    """The state of an approval request."""
 
     WAITING = "waiting"
     APPROVED = "approved"
     REJECTED = "rejected"
     EXPIRED = "expired"
-    WITHDRAWN = "withdrawn"  # its task ended for another reason, such as a cancel
+    WITHDRAWN = "withdrawn"  # the task finished for another reason, such as cancellation
 
 
 class ApprovalTerms(Frozen):
-    """What limits who decides: `by` and `self` of the definition, who started the run, and the task's secrets."""
+    """The restrictions on who may decide an approval.
+
+    They come from the keys `by` and `self` in the pipeline file, from the users who started the run, and from the
+    task's secrets.
+    """
 
     by: tuple[str, ...] = ()
     allows_self: bool = False
     starters: tuple[str, ...] = ()
     secrets: tuple[str, ...] = ()
-    is_of_fork: bool = False  # it is for the commit of a fork, whose author is its starter
+    is_of_fork: bool = False  # the approval is for a fork's commit, whose author counts as having started the run
 
 
 class Approver(Frozen):
-    """Somebody at the time of a decision. `kind` is None for an owner that is no user."""
+    """The identity, role and groups of a caller at the time of an approval decision.
+
+    `kind` is None if the caller is not a user, as with the cluster token.
+    """
 
     name: str
     kind: UserKind | None = None
-    role: Role | None = None  # in the project of the run
+    role: Role | None = None  # role in the run's project
     groups: tuple[str, ...] = ()
     former_names: tuple[str, ...] = ()
 
     def is_named_in(self, names: Iterable[str]) -> bool:
-        """Whether one of these is their name, or was before a rename."""
+        """Return whether `names` contains the approver's current name or a former name."""
         return not {self.name, *self.former_names}.isdisjoint(names)
 
     @property
@@ -59,17 +66,20 @@ class Approver(Frozen):
         return self.kind not in {None, UserKind.SERVICE}
 
     def has(self, role: Role) -> bool:
-        """Whether they have this role, or a higher one."""
+        """Return whether the approver has `role` or a higher role."""
         return self.role is not None and self.role.includes(role)
 
     def is_among(self, by: Sequence[str]) -> bool:
-        """Whether one item of `by` names them, a role that they have, or a group of theirs."""
+        """Return whether an entry of `by` matches the approver's name, role or one of their groups."""
         names = {self.name, *self.former_names, *(_GROUP + group for group in self.groups)}
         return not names.union(word for word, role in _ROLES.items() if self.has(role)).isdisjoint(by)
 
 
 def approver_of(name: str, account: Account | None, project: str, role_max: Role) -> Approver:
-    """The owner `name` with its account, if it has one. `role_max` is the most that its credential allows."""
+    """Build the `Approver` for the caller `name`, whose account may be None.
+
+    The role is capped at `role_max`, the highest role that the caller's credential allows.
+    """
     if account is None:
         return Approver(name=name)
     role = account.role_in(project)
@@ -82,9 +92,10 @@ def approver_of(name: str, account: Account | None, project: str, role_max: Role
 def refusal_of(
     who: Approver, terms: ApprovalTerms, demands: Mapping[str, Sequence[str]], *, has_people: bool
 ) -> PistageError | None:
-    """Why somebody may not decide; None if they may. `demands` has `approved_by` of the task's secrets, by name.
+    """Return the error that explains why `who` may not decide an approval, or None if they may.
 
-    In a cluster without people its token decides, whatever the definition says. That meets no demand of a secret.
+    `demands` maps the names of the task's secrets to their `approved_by` lists. In a cluster without human users, the
+    cluster token may decide regardless of the pipeline file, but it never satisfies a secret's `approved_by`.
     """
     if (has_people or who.name not in {CLUSTER, LOCAL}) and (refusal := _refusal_by_definition(who, terms)) is not None:
         return refusal
@@ -116,22 +127,25 @@ def _refusal_by_definition(who: Approver, terms: ApprovalTerms) -> PistageError 
 
 
 def meets_demand(who: Approver, terms: ApprovalTerms, approved_by: Sequence[str]) -> bool:
-    """Whether their approval is one that a secret demands. The definition's `by` and `self` have no say in that."""
+    """Return whether an approval by `who` satisfies a secret's `approved_by` list.
+
+    The keys `by` and `self` in the pipeline file have no effect on this check.
+    """
     return who.is_person and not who.is_named_in(terms.starters) and who.is_among(approved_by)
 
 
 def needs_second_person(terms: ApprovalTerms, demands: Mapping[str, Sequence[str]]) -> bool:
-    """Whether it matters who started the run."""
+    """Return whether the approver must be someone other than the users who started the run."""
     return bool(demands) or not terms.allows_self
 
 
 def demand_text(secret: str, approved_by: Sequence[str]) -> str:
-    """What a secret demands, in words."""
+    """Describe the approval that a secret requires."""
     return f"the secret {secret!r} demands an approval by {_one_of(approved_by)}, other than who started the run"
 
 
 def waiting_text(terms: ApprovalTerms, demands: Mapping[str, Sequence[str]], *, has_people: bool) -> str:
-    """For whom a task waits, to follow its name."""
+    """Describe whose approval a task is waiting for. The result is meant to follow the task's name in a sentence."""
     whom = f" by {_one_of(terms.by) or 'a runner'}"
     whom += "" if terms.allows_self or not terms.starters else f" (not {_one_of(terms.starters)})"
     parts = [f"waits for an approval{whom if has_people else ''}", *(demand_text(*one) for one in demands.items())]
@@ -143,7 +157,7 @@ def _one_of(names: Sequence[str]) -> str:
 
 
 def is_approver(text: str) -> bool:
-    """Whether a text can be an item of `by`."""
+    """Return whether `text` is a valid entry of `by`: a user name, `role:ROLE` or `group:GROUP`."""
     if text.startswith(_ROLE):
         return text in _ROLES
     if text.startswith(_GROUP):
@@ -157,12 +171,12 @@ def is_approver(text: str) -> bool:
 
 
 def approve_command(project: str, pipeline: str, number: int, task: str) -> str:
-    """What to type to approve a task."""
+    """Return the `pistage approve` command line that approves a task."""
     what = f"{pipeline}#{number}/{task}"
     flags = [] if project == DEFAULT_PROJECT else ["--project", project]
     return shlex.join(["pistage", "approve", *flags, *(["--"] if what.startswith("-") else []), what])
 
 
 def variables_of(approver: str, inputs: Mapping[str, str]) -> dict[str, str]:
-    """The environment variables that an approval gives to the steps of its task."""
+    """Return the environment variables that an approval passes to the steps of its task."""
     return {APPROVED_BY: approver} | {f"APPROVAL_{name.upper()}": text for name, text in inputs.items()}

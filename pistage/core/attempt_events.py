@@ -1,7 +1,7 @@
-"""What agents report about their attempts.
+"""The events that agents report about task attempts, such as the start and result of each step.
 
-The command `RecordEvents` takes these events into the Raft log, so the meaning of a released one never changes. They
-stand outside `pistage.core.commands`, so that an agent starts without importing every command.
+The Raft command `RecordEvents` writes these events to the Raft log, so the meaning of a released event must never
+change. They are defined outside `pistage.core.commands` so that an agent can start without importing every command.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from pistage.core.plans.reuse import ObservedInputs
 from pistage.core.usage import StepUsage
 from pistage.value import Tagged
 
-# Reports of agents are validated before they are proposed: a command in the log that cannot be applied would stop the
-# master at every start. The events check these types when they are made or read.
-Ended = Result  # of a terminal state
-AttemptEnded = Result  # the same, and not skipped
+# Agents' reports are validated before they are proposed, because a command in the Raft log that cannot be applied would
+# stop the master at every start. The events check the following types when they are created or decoded.
+Ended = Result  # a result with a terminal state
+AttemptEnded = Result  # a result with a terminal state other than skipped
 OutputsText = str  # a JSON object, or ""
 
 
@@ -33,29 +33,34 @@ def _check_ended(result: Result) -> None:
 
 
 class Accepted(Tagged, tag="accepted"):
-    """The agent has written the assignment to its journal, and will run it."""
+    """Event: the agent has written the assignment to its journal and will run the attempt."""
 
     at: Instant
     attempt_id: str
     fence: int
     runtime: str = ""
-    notes: tuple[str, ...] = ()  # notes for people, such as "images were not used"
+    notes: tuple[str, ...] = ()  # notes for users, such as "images were not used"
 
 
 class AttemptWaits(Tagged, tag="attempt_waits", since=4):
-    """The attempt waits for a place that its runtime does not have yet. `reason` says why; "" once it has one."""
+    """Event: the attempt is waiting for capacity in its runtime.
+
+    `reason` explains why, and is "" when the wait is over.
+    """
 
     at: Instant
     attempt_id: str
     fence: int
     reason: str
-    is_pull: Annotated[bool, Since(5)] = False  # it waits for an image instead, also after its first step
+    # Waiting for an image instead, which can also happen after the first step.
+    is_pull: Annotated[bool, Since(5)] = False
 
 
 class ImageResolved(Tagged, tag="image_resolved", since=6):
-    """The attempt has chosen an image for `name`. `digest` is "" if no registry is known to have it.
+    """Event: the attempt resolved the image `name` to `digest`, which is "" if no registry is known to have the image.
 
-    With `is_shared`, it waits for the answer, and uses the digest of the first job of its matrix.
+    If `is_shared` is set, the attempt waits for the master's response and uses the digest that the first job of its
+    matrix resolved.
     """
 
     at: Instant
@@ -67,9 +72,9 @@ class ImageResolved(Tagged, tag="image_resolved", since=6):
 
 
 class StepStarted(Tagged, tag="step_started"):
-    """A step started. `container` is the id of its container, "" if there is none.
+    """Event: a step started. `container` is the ID of its container, or "" if it has none.
 
-    `note` tells of pulls and of its cache, and that of the first step of the checkout.
+    `note` reports on image pulls and the step's cache. For the first step, it also reports on the checkout.
     """
 
     at: Instant
@@ -80,12 +85,15 @@ class StepStarted(Tagged, tag="step_started"):
     note: str = ""
 
 
-#: The holds of an attempt are counted from 1, over all its steps.
+#: The number of a debugging pause ("hold") within an attempt. Pauses are counted from 1, across all steps.
 HoldNumber = Annotated[int, Meta(ge=1, le=HOLDS_MAX)]
 
 
 class StepHeld(Tagged, tag="step_held", since=4):
-    """A step has failed with `result`. It does not end, and its container stays, at most `until` then."""
+    """Event: a step failed with `result` and is paused for debugging.
+
+    The step does not finish yet, and its container is retained until the time `until` at the latest.
+    """
 
     at: Instant
     attempt_id: str
@@ -98,7 +106,10 @@ class StepHeld(Tagged, tag="step_held", since=4):
 
 
 class HoldEnded(Tagged, tag="hold_ended", since=4):
-    """The step of a hold runs again, or goes on to its end. `by` is the person who said so, "" if nobody did."""
+    """Event: a paused step runs again or proceeds to finish.
+
+    `by` is the user who ended the pause, or "" if no user did.
+    """
 
     at: Instant
     attempt_id: str
@@ -109,7 +120,11 @@ class HoldEnded(Tagged, tag="hold_ended", since=4):
 
 
 class ShellOpened(Tagged, tag="shell_opened", since=4):
-    """`by` gets a first shell in the attempt. That is news only to masters that went back to before `MarkDebugged`."""
+    """Event: the user `by` opened their first debug shell in the attempt.
+
+    Masters normally know this already. The event only matters if their state was rolled back to before the
+    `MarkDebugged` command.
+    """
 
     at: Instant
     attempt_id: str
@@ -119,7 +134,7 @@ class ShellOpened(Tagged, tag="shell_opened", since=4):
 
 
 class StepFinished(Tagged, tag="step_finished"):
-    """A step ended or was skipped. `stdout` and `stderr` have the size and hash of its output."""
+    """Event: a step finished or was skipped. `stdout` and `stderr` give the size and hash of its logs."""
 
     at: Instant
     attempt_id: str
@@ -128,24 +143,25 @@ class StepFinished(Tagged, tag="step_finished"):
     result: Ended
     stdout: StreamEnd | None = None
     stderr: StreamEnd | None = None
-    usage: StepUsage | None = None  # of all its commands
+    usage: StepUsage | None = None  # total for all the step's commands
 
     def __post_init__(self) -> None:
         _check_ended(self.result)
 
 
 class Finished(Tagged, tag="finished"):
-    """The attempt ended, and the agent has verified that its processes are gone."""
+    """Event: the attempt finished, and the agent has verified that its processes are gone."""
 
     at: Instant
     attempt_id: str
     fence: int
     result: AttemptEnded
-    outputs: OutputsText = ""  # JSON: what its steps left, by name
-    reports: OutputsText = ""  # JSON: what the reports of its tests say
-    notes: tuple[str, ...] = ()  # for people, such as "the cache was not stored: …"
-    observed: Annotated[ObservedInputs | None, Since(5)] = None  # without it, a task with `reuse` leaves no result
-    is_returned: Annotated[bool, Since(5)] = False  # no step has begun, so another agent may have the task
+    outputs: OutputsText = ""  # JSON: the outputs that the steps wrote, by name
+    reports: OutputsText = ""  # JSON: the summary of the test reports
+    notes: tuple[str, ...] = ()  # notes for users, such as "the cache was not stored: …"
+    # If None, a task with `reuse` stores no reusable result.
+    observed: Annotated[ObservedInputs | None, Since(5)] = None
+    is_returned: Annotated[bool, Since(5)] = False  # no step has started, so the task can move to another agent
 
     def __post_init__(self) -> None:
         _check_ended(self.result)
@@ -156,9 +172,10 @@ class Finished(Tagged, tag="finished"):
 
 
 class ArtifactStored(Tagged, tag="artifact_stored", since=2):
-    """An artifact is on the masters' disks. `bundle` is the SHA-256 of the index of its files, in hex.
+    """Event: an artifact has been stored on the masters' disks.
 
-    It is kept for `keep_ms`, or as long as the output of its run.
+    `bundle` is the hex SHA-256 of its file index. The artifact is retained for `keep_ms`, or by default as long as the
+    logs of its run.
     """
 
     at: Instant
@@ -172,7 +189,10 @@ class ArtifactStored(Tagged, tag="artifact_stored", since=2):
 
 
 class CacheStored(Tagged, tag="cache_stored", since=2):
-    """The cache of a step is on the masters' disks, for later runs; `files_hash` is that of the files that it names."""
+    """Event: a step's cache has been stored on the masters' disks for later runs.
+
+    `files_hash` is the hash of the files that the cache's definition names.
+    """
 
     at: Instant
     attempt_id: str

@@ -1,4 +1,4 @@
-"""Changes of the state that matter to the scheduler. The leader's view of the cluster follows them."""
+"""State changes that are relevant to the scheduler. The leader applies them to its in-memory view of the cluster."""
 
 from __future__ import annotations
 
@@ -9,19 +9,20 @@ from pistage.core.model import AgentInfo
 from pistage.core.quotas import Quota
 from pistage.value import Frozen
 
-#: A task: the id of its run, and its position in it.
+#: Identifies a task by its run ID and its position in the run.
 TaskId = tuple[str, int]
 Placing = Literal["spread", "pack"]
-#: The state of a one-task agent: before its first assignment, and after it.
+#: The state of a single-task agent: "fresh" before its first assignment, "spent" after it.
 Once = Literal["fresh", "spent"]
 
 
 class WaitingTask(Frozen):
-    """A queued task. Times are milliseconds UTC.
+    """A queued task as the scheduler sees it. Times are in milliseconds UTC.
 
-    `created_at` is that of its run, and orders the waiting tasks. The task may be placed from `ready_at` on, and has
-    waited too long at `expires_at`. `demand` is the JSON of its Demand. `group` is the concurrency group of its run,
-    and `group_limit` the number of runs of the group that may run. `tried_on` has the agents of earlier attempts.
+    `created_at` is the creation time of the run, and orders the waiting tasks. The task can be placed from `ready_at`,
+    and times out in the queue at `expires_at`. `demand` is its `Demand` as JSON. `group` is the run's concurrency
+    group, and `group_limit` is how many runs of that group may run at once. `tried_on` holds the agents of earlier
+    attempts.
     """
 
     run_id: str
@@ -41,8 +42,8 @@ class WaitingTask(Frozen):
     is_untrusted: bool = False
     is_backfill: bool = False
     project: str = DEFAULT_PROJECT
-    refused_by: frozenset[str] = frozenset()  # agents that cannot start it
-    returned_by: str | None = None  # the agent that gave back its last attempt
+    refused_by: frozenset[str] = frozenset()  # agents that cannot start the task
+    returned_by: str | None = None  # the agent that handed back the last attempt
 
     @property
     def id(self) -> TaskId:
@@ -50,27 +51,27 @@ class WaitingTask(Frozen):
 
 
 class TaskQueued(Frozen, kw_only=False):
-    """A task waits for a place, or something about a waiting task has changed."""
+    """Scheduler event: a task was queued, or a queued task was updated."""
 
     task: WaitingTask
 
 
 class TaskUnqueued(Frozen, kw_only=False):
-    """A task no longer waits: it was cancelled, skipped or expired."""
+    """Scheduler event: a task left the queue because it was cancelled, skipped or expired."""
 
     run_id: str
     position: int
 
 
 class RunReprioritised(Frozen, kw_only=False):
-    """A run, and so all its waiting tasks, has a new priority."""
+    """Scheduler event: the priority of a run, and so of all its queued tasks, changed."""
 
     run_id: str
     priority: int
 
 
 class AttemptBegun(Frozen):
-    """A task was placed on an agent, where these resources are reserved until the attempt ends."""
+    """Scheduler event: a task was placed on an agent. The listed resources are reserved until the attempt finishes."""
 
     attempt_id: str
     agent_id: str
@@ -82,24 +83,28 @@ class AttemptBegun(Frozen):
     memory_bytes: int
     gpus: int
     project: str = DEFAULT_PROJECT
-    has_volumes: bool = False  # they stay on the agent until the run ends
+    has_volumes: bool = False  # volumes remain on the agent until the run finishes
 
 
 class AttemptEnded(Frozen, kw_only=False):
-    """An attempt ended, and its reserved resources are free again."""
+    """Scheduler event: an attempt finished, which releases its reserved resources."""
 
     attempt_id: str
 
 
 class AttemptReturned(Frozen, kw_only=False):
-    """An attempt that has ended was given back, and has left no volumes on its agent."""
+    """Scheduler event: an agent handed back a finished attempt, which left no volumes on that agent."""
 
     run_id: str
     attempt_id: str
 
 
 class GangBound(Frozen, kw_only=False):
-    """An attempt of a gang was returned, so the gang has the agent of an earlier attempt again, or none."""
+    """Scheduler event: the agent of a group of co-located tasks (a "gang") was reset because an attempt was handed
+    back.
+
+    `agent_id` is the agent of an earlier attempt in the group, or None if there is none.
+    """
 
     run_id: str
     gang: str
@@ -107,23 +112,29 @@ class GangBound(Frozen, kw_only=False):
 
 
 class RunBegun(Frozen, kw_only=False):
-    """A run started. Until its end it counts towards the limits of its queue, its group and its project."""
+    """Scheduler event: a run started.
+
+    Until it finishes, it counts towards its queue, concurrency group and project limits.
+    """
 
     run_id: str
     queue: str
     group: str | None
     project: str = DEFAULT_PROJECT
-    is_apart: bool = False  # it is untrusted or of a backfill, and so takes no place of another run
+    is_apart: bool = False  # an untrusted or backfill run, which does not take the slot of an ordinary run
 
 
 class RunEnded(Frozen, kw_only=False):
-    """A run ended, and no longer counts towards any limit."""
+    """Scheduler event: a run finished and stops counting towards any limit."""
 
     run_id: str
 
 
 class AgentChanged(Frozen):
-    """The current state of an agent. `reason` says why it is lost or draining. Without `projects` it is shared."""
+    """Scheduler event with the current state of an agent.
+
+    `reason` explains why the agent is lost or draining. If `projects` is None, the agent is shared by all projects.
+    """
 
     info: AgentInfo
     epoch: int
@@ -136,13 +147,13 @@ class AgentChanged(Frozen):
 
 
 class AgentRemoved(Frozen, kw_only=False):
-    """An agent was removed from the cluster."""
+    """Scheduler event: an agent was removed from the cluster."""
 
     agent_id: str
 
 
 class QueueSettings(Frozen):
-    """The settings of a queue: its priority, how many of its runs may run at one time, and how tasks are placed."""
+    """The settings of a queue: its priority, its limit on concurrent runs, and its strategy for choosing agents."""
 
     name: str
     priority: int = 0
@@ -151,19 +162,22 @@ class QueueSettings(Frozen):
 
 
 class QueueChanged(Frozen, kw_only=False):
-    """A queue has new settings."""
+    """Scheduler event: the settings of a queue changed."""
 
     queue: QueueSettings
 
 
 class QueuesCounted(Frozen, kw_only=False):
-    """How the limits of queues count runs: for each project, or, before projects are kept apart, all together."""
+    """Scheduler event that sets whether queue limits count runs per project or across all projects.
+
+    Runs are counted across all projects in a cluster that does not isolate projects yet.
+    """
 
     is_by_project: bool
 
 
 class ProjectChanged(Frozen):
-    """A project has new settings."""
+    """Scheduler event: the quota of a project or its use of shared agents changed."""
 
     name: str
     quota: Quota
@@ -171,11 +185,11 @@ class ProjectChanged(Frozen):
 
 
 class StoredChanged(Frozen, kw_only=False):
-    """The size of a project's output, artifacts and caches has changed."""
+    """Scheduler event: the total size of a project's logs, artifacts and caches changed."""
 
     project: str
     stored_bytes: int
-    untrusted_bytes: int = 0  # the part that untrusted runs left
+    untrusted_bytes: int = 0  # the part of `stored_bytes` that belongs to untrusted runs
 
 
 Change = (

@@ -1,7 +1,7 @@
-"""Compares the clocks of machines by round trips, and agrees on the time that they use.
+"""Clock skew detection: measures other machines' clocks by round trips, and chooses which clock to trust.
 
-A clock is described by its *base*: the time it showed when this machine was started. The base is constant while both
-clocks run, and changes when one of them is set. All times are milliseconds, wall clock times UTC.
+A clock is described by its *base*: the time that it showed when this machine booted. The base is constant while both
+clocks run normally, and changes when one of them is set. All times are in milliseconds, and wall clock times are UTC.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ from typing import Final
 from pistage.core import limits
 from pistage.value import Frozen
 
-#: How long a reading is valid. If a master is down, its clock may be set without notice.
+#: How long a reading stays valid. While a master is down, its clock may be changed without the others noticing.
 READING_MS: Final = 3_600_000
 _FRESH_MS: Final = 60_000
-#: How long a clock that was set must stay unchanged before it is trusted, if there is no majority to ask.
+#: How long a clock that jumped must be stable before it is trusted, if there is no majority to compare it with.
 SETTLING_MS: Final = 10_000
-#: How long a base must have been in use before anything is deleted because of it.
+#: How long a base must have been in use before data is deleted on the strength of it.
 _SURE_AFTER_MS: Final = 3_600_000
-#: How long after the start of a machine its clock may still be wrong, until NTP sets it.
+#: How long after boot a machine's clock may still be wrong because NTP has not set it yet.
 STARTING_MS: Final = 120_000
 
 
 class Reading(Frozen, kw_only=False):
-    """The base of another clock, measured by a round trip at `at_ms`, with an error of at most `error_ms`."""
+    """A measurement of another machine's clock: its base at the time `at_ms`, with an error of at most `error_ms`."""
 
     base_ms: int
     error_ms: int
@@ -32,9 +32,10 @@ class Reading(Frozen, kw_only=False):
 
 
 def measure(sent_ms: int, heard_ms: int, answered_ms: int, received_ms: int) -> Reading:
-    """Measure another clock by a request that was sent and answered at these times since this machine's start.
+    """Estimate another machine's clock from the timestamps of one request and its response.
 
-    `heard_ms` and `answered_ms` are when the other machine received the request and answered it, by the measured clock.
+    `sent_ms` and `received_ms` are local times since boot. `heard_ms` and `answered_ms` are the times at which the
+    other machine received the request and responded, by its own clock.
     """
     on_the_way = max(0, (received_ms - sent_ms) - (answered_ms - heard_ms))
     base_ms = (heard_ms + answered_ms - sent_ms - received_ms) // 2
@@ -42,7 +43,7 @@ def measure(sent_ms: int, heard_ms: int, answered_ms: int, received_ms: int) -> 
 
 
 def preferred_reading(known: Reading | None, new: Reading) -> Reading:
-    """The better of two readings: the more exact one, unless it is old or the clock was set since."""
+    """Return the more precise of two readings, or `new` if `known` is stale or the clock has been set since."""
     if known is None or new.at_ms - known.at_ms > _FRESH_MS:
         return new
     was_set = abs(new.base_ms - known.base_ms) > new.error_ms + known.error_ms
@@ -50,21 +51,21 @@ def preferred_reading(known: Reading | None, new: Reading) -> Reading:
 
 
 class ClockAgreement:
-    """Chooses the base that a machine uses: its own, unless a majority of the clocks it knows disagrees.
+    """Chooses the clock base that a machine uses: its own, unless a majority of the known clocks disagrees.
 
-    Without a majority, a clock that was set is trusted once it has stayed unchanged for a while. `held` is the base in
-    use before, if the machine has not been restarted since.
+    Without a majority, a clock that jumped is trusted once it has been stable for `SETTLING_MS`. `held` is the base
+    that was previously in use, if the machine has not rebooted since.
     """
 
     def __init__(self, held: int | None = None) -> None:
         self._held = held
-        self._set_to: tuple[int, int] | None = None  # a base that is not trusted yet, and since when it was seen
+        self._set_to: tuple[int, int] | None = None  # a base that is not trusted yet, and when it was first seen
         self._is_by_majority = False
 
     def look(self, own: int, others: Collection[int], now_ms: int, *, witness: int | None = None) -> int:
-        """The base to use now, `now_ms` after the machine's start.
+        """Compare the clocks and return the base to use at `now_ms` after boot.
 
-        `witness` decides at first if two clocks differ and there is no third one.
+        On the first call, `witness` breaks the tie if two clocks differ and there is no third.
         """
         clocks = sorted((own, *others))
         middles = clocks[(len(clocks) - 1) // 2], clocks[len(clocks) // 2]
@@ -82,14 +83,16 @@ class ClockAgreement:
         return self._held
 
     def is_sure(self, now_ms: int) -> bool:
-        """Whether the last result is certain enough to declare an earlier time wrong."""
+        """Return whether the last chosen base is reliable enough to declare an earlier timestamp wrong."""
         return self._is_by_majority or (self._set_to is None and now_ms > STARTING_MS)
 
 
 class ConservativeBase:
-    """A base for irreversible decisions: it follows a clock that jumps ahead only after an hour.
+    """A clock base for irreversible decisions, such as deletions.
 
-    So times computed with it have certainly passed.
+    It follows a forward jump of the clock only after an hour.
+
+    A time computed from this base has therefore certainly passed.
     """
 
     def __init__(self, base_ms: int) -> None:
@@ -97,7 +100,7 @@ class ConservativeBase:
         self._ahead_since: int | None = None
 
     def follow(self, base_ms: int, now_ms: int) -> None:
-        """Report the base in use, `now_ms` after the machine's start."""
+        """Update this base from `base_ms`, the base that is in use at `now_ms` after boot."""
         is_ahead = base_ms > self.base_ms + limits.CLOCK_OFF_MS
         if is_ahead and self._ahead_since is None:
             self._ahead_since = now_ms

@@ -1,6 +1,7 @@
-"""Converts values to plain ones (dict, list, str, int, float, bool, bytes, None) and JSON, and back.
+"""Serialization of value objects to and from JSON and built-in types (dict, list, str, int, float, bool, bytes, None).
 
-Values are validated when they are read. They are written by their own class, so `kind` only documents what is written.
+Values are validated when they are decoded. Encoding depends only on the value's own class, so the `kind` argument of
+the encoders merely documents the type.
 """
 
 from __future__ import annotations
@@ -15,17 +16,18 @@ import msgspec
 from pistage.errors import Code, PistageError
 from pistage.value import Tagged
 
-# Made once: json.dumps makes a new encoder for each call with options. Not msgspec's, which writes 1e-05 as 1e-5.
+# Shared because `json.dumps` creates a new encoder for each call with options. msgspec's encoder is not used because it
+# writes 1e-05 as 1e-5.
 _CANONICAL = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False)
 
 
 def to_plain(kind: Any, value: Any) -> Any:
-    """`value` as plain values; `bytes` stay bytes."""
+    """Convert `value` to built-in types. `bytes` values are left as bytes."""
     return msgspec.to_builtins(value, builtin_types=(bytes,), enc_hook=_as_builtin)
 
 
 def from_plain(kind: Any, plain: Any) -> Any:
-    """The instance of `kind` that `plain` describes; PistageError `invalid` names the first field that is wrong."""
+    """Convert built-in types to an instance of `kind`. Raise an `invalid` error that names the first invalid field."""
     try:
         return msgspec.convert(plain, _readable(kind), strict=False)
     except (msgspec.ValidationError, RecursionError) as error:
@@ -33,22 +35,22 @@ def from_plain(kind: Any, plain: Any) -> Any:
 
 
 def to_json(kind: Any, value: Any) -> str:
-    """`value` as canonical JSON: the same value gives the same text on every machine."""
+    """Encode `value` as canonical JSON, which is identical for equal values on every machine."""
     return canonical_json(to_plain(kind, value))
 
 
 def canonical_json(plain: object) -> str:
-    """Plain values as JSON without spaces, keys sorted."""
+    """Encode built-in types as JSON with sorted keys and no spaces."""
     return _CANONICAL.encode(plain)
 
 
 def to_jsonable(kind: Any, value: Any) -> Any:
-    """`value` as plain values that JSON gives back the same: with lists for tuples."""
+    """Convert `value` to built-in types that survive a JSON round trip unchanged, with lists instead of tuples."""
     return json.loads(json.dumps(to_plain(kind, value)))
 
 
 def from_json(kind: Any, text: str | bytes) -> Any:
-    """Read what `to_json` wrote; PistageError `internal` if it is not valid any more."""
+    """Decode JSON that `to_json` produced. Raise an `internal` error if it is invalid."""
     try:
         return msgspec.json.decode(text, type=_readable(kind), strict=False)
     except (msgspec.DecodeError, ValueError, TypeError, RecursionError) as error:  # also if it is not UTF-8, or no text
@@ -56,7 +58,7 @@ def from_json(kind: Any, text: str | bytes) -> Any:
 
 
 def from_json_or_none(kind: Any, text: str | bytes) -> Any:
-    """Like `from_json`, but None if the text is invalid: one damaged row must not affect others."""
+    """Decode JSON like `from_json`, but return None if it is invalid, so that one corrupt row does not affect others."""
     try:
         return from_json(kind, text)
     except PistageError:
@@ -64,13 +66,13 @@ def from_json_or_none(kind: Any, text: str | bytes) -> Any:
 
 
 def _readable(kind: Any) -> Any:
-    """A class with a subclass for each kind is read as their union."""
+    """Return the type to decode as. The base class of a tagged union is replaced by the union of its subclasses."""
     is_family = isinstance(kind, type(Tagged)) and not hasattr(kind, "kind")
     return reduce(or_, kind.__subclasses__()) if is_family else kind
 
 
 def _as_builtin(value: object) -> object:
-    """msgspec itself takes no subclass of these types."""
+    """Convert an instance of a subclass of str, int or float to its base type, since msgspec rejects such subclasses."""
     if isinstance(value, str):
         return str.__str__(value)
     if isinstance(value, int | float):

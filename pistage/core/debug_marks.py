@@ -1,4 +1,7 @@
-"""The mark of a run that somebody had a shell in: it may hold what neither its definition nor its commit says."""
+"""The marker on a run in which a user opened a debug shell.
+
+Such a run may contain changes that come from neither its pipeline file nor its commit.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +10,10 @@ from pistage.value import Frozen
 
 
 class DebugMark(Frozen):
-    """Who had a shell, and when and where the first one was. `run` is a title, such as CI#12.
+    """Records which users opened a debug shell, and the time, run and task of the first shell.
 
-    `is_of_cause`: its run comes after one with the mark, so no retry is rid of it.
+    `run` is a run title, such as CI#12. `is_of_cause` means that the mark was inherited from an upstream run, so
+    retrying does not remove it.
     """
 
     by: tuple[str, ...]
@@ -20,11 +24,11 @@ class DebugMark(Frozen):
 
     @property
     def text(self) -> str:
-        """In words."""
+        """Return a sentence that describes the mark."""
         return f"{', '.join(self.by)} had a shell in {self.run}"
 
 
 def mark_in(column: str | None) -> DebugMark | None:
-    """The mark in the column `debugged` of a run."""
+    """Decode the `debugged` column of a run."""
     mark: DebugMark | None = None if column is None else codec.from_json(DebugMark, column)
     return mark

@@ -1,6 +1,7 @@
-"""What a task requires of an agent, and the reasons why an agent cannot take it.
+"""A task's requirements on its agent (resources, labels, runtime features), and the reasons why an agent does not
+match.
 
-Tasks with equal requirements have a demand with equal JSON, by which the scheduler groups them.
+Equal requirements encode to identical JSON, which the scheduler uses to group tasks.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ _FEATURES: Final = {
     Feature.TAGS: "the key pull",
     Feature.SERVICES: "shm_size, and ports, user, volumes, secrets and resources of services",
 }
-#: Why an agent that refuses a trait does not take a task.
+#: For each trait, the reason to show when an agent that does not support the trait cannot take a task.
 REFUSALS: Final[Mapping[str, str]] = {
     Trait.BINDS: "cannot mount directories of a machine",
     Trait.NETWORKS: "has no networks between tasks",
@@ -54,32 +55,32 @@ REFUSALS: Final[Mapping[str, str]] = {
     Trait.USERS: "runs each container as one user, given by number and not root (kubernetes_security)",
     Trait.SAME_PORTS: "runs the services of a task in one network, where each needs ports of its own",
 }
-#: Features that an agent has only with a program of its machine.
+#: Features that require a program to be installed on the agent's machine.
 PROGRAMS: Final = {Feature.CHECKOUT: "git", Feature.LFS: "git-lfs"}
 
 
 class Demand(Frozen):
     """The resources to reserve for a task, and the properties that its agent must have.
 
-    `whole` is what the agent must have in total. For a task of a gang it is the most that any task of the gang asks
-    for, because they all run on the same agent. `constraints` are those of the whole gang, too.
+    `whole` is the minimum total capacity of the agent. Co-located tasks all run on the same agent, so for them `whole`
+    is the largest request in the group, and `constraints` covers the whole group.
     """
 
     resources: Resources
     whole: Resources
     needs_images: bool = False
     needs_containers: bool = False
-    languages: tuple[str, ...] = ()  # of its scripts: an agent without images needs interpreters for all of them
-    installs: tuple[str, ...] = ()  # of these, the ones whose scripts have requirements
-    lacks_image: bool = False  # none is set, and none is known for the language of its commands
+    languages: tuple[str, ...] = ()  # script languages; an agent without images needs an interpreter for each
+    installs: tuple[str, ...] = ()  # the languages whose scripts declare packages to install
+    lacks_image: bool = False  # no image is set, and the language of the commands has no default image
     constraints: tuple[Constraint, ...] = ()
     features: tuple[Feature, ...] = ()
-    traits: tuple[str, ...] = ()  # names of `Trait`
-    is_untrusted: bool = False  # of its run, so it is set where the demand is read
+    traits: tuple[str, ...] = ()  # values of `Trait`
+    is_untrusted: bool = False  # a property of the run, so it is filled in when the demand is loaded
 
 
 def demands_of(plan: Plan) -> list[str]:
-    """The demand of each task of the plan, in their order, as JSON."""
+    """Return the JSON-encoded `Demand` of each task in the plan, in task order."""
     gangs: dict[str, list[Task]] = {}
     for task in plan.tasks:
         if task.gang is not None:
@@ -100,25 +101,28 @@ def demand_with(
     event: str | None = None,
     needs_dates: bool = False,
 ) -> Demand:
-    """The demand of a task with more constraints on its agent than its plan has. `gang` are the others of its gang."""
+    """Return the demand of a task with extra agent `constraints`.
+
+    `gang` lists the other tasks that are co-located with it.
+    """
     task = replace(task, constraints=(*task.constraints, *constraints))
     of_run = _features_of_run(is_of_commit=is_of_commit, event=event)
     return _demand(task, [task, *gang], of_run | {Feature.DATES} if needs_dates else of_run)
 
 
 def to_json(demand: Demand) -> str:
-    """The demand as JSON. Equal demands give equal texts."""
+    """Encode a demand as JSON. Equal demands produce identical strings."""
     return codec.to_json(Demand, demand)
 
 
 def from_json(text: str) -> Demand:
-    """Read what `to_json` wrote; PistageError `internal` if it is not valid any more."""
+    """Decode a demand that `to_json` encoded. Raise an `internal` error if it is invalid."""
     demand: Demand = codec.from_json(Demand, text)
     return demand
 
 
 def with_memory(demand: Demand, memory_bytes: int) -> Demand:
-    """The same demand for another amount of memory."""
+    """Return a copy of `demand` that requests `memory_bytes` of memory."""
     return replace(
         demand,
         resources=replace(demand.resources, memory_bytes=memory_bytes),
@@ -127,18 +131,18 @@ def with_memory(demand: Demand, memory_bytes: int) -> Demand:
 
 
 def with_hold(demand: Demand, *, is_held: bool) -> Demand:
-    """The same demand for a task that may be held, or may not."""
+    """Return a copy of `demand` that requires, or does not require, an agent that can pause failed steps."""
     others = set(demand.features) - {Feature.HOLD}
     return replace(demand, features=tuple(sorted(others | {Feature.HOLD} if is_held else others)))
 
 
 def has_inner_secrets(task: Task) -> bool:
-    """Whether a step of the task has a secret inside a list or a mapping."""
+    """Return whether any step of the task uses a secret inside a list or a mapping."""
     return any(INSIDE in secret.variable for step in task.steps() for secret in step.secrets)
 
 
 def traits_of(task: Task) -> Iterator[Trait]:
-    """What a task by itself asks for that not every runtime with images can give."""
+    """Yield the capabilities that this task needs and that some container runtimes lack, ignoring co-located tasks."""
     if any(mount.kind == "bind" for one in task.containers for mount in one.mounts):
         yield Trait.BINDS
     if sum(context.resources.gpus for context in task.contexts) > task.resources.gpus:
@@ -151,7 +155,7 @@ def traits_of(task: Task) -> Iterator[Trait]:
     listening += [each.local for one in task.services for each in one.ports if each.local != each.target]
     if len(set(listening)) < len(listening):
         yield Trait.SAME_PORTS
-    # Only root can put a link in the place of what an image has.
+    # Only root can replace a path in the image with a symbolic link.
     users = {f"service {one.name}": {"root" if one.links else one.user or ""} for one in task.services}
     for step in task.steps():
         users.setdefault(step.context, set()).add(step.user or "")
@@ -231,7 +235,7 @@ def _features_of(task: Task) -> Iterator[Feature]:  # noqa: PLR0912 - one branch
 
 
 def mismatches(demand: Demand, info: AgentInfo) -> Iterator[str]:
-    """The reasons, in words, why this agent can never take the demand, however idle it is."""
+    """Yield a message for each reason why this agent can never run a task with `demand`, even when it is idle."""
     yield from mismatches_except_size(demand, info)
     want, whole = demand.whole, info.capacity
     if (want.cpus_milli or 0) > whole.cpus_milli:
@@ -245,7 +249,7 @@ def mismatches(demand: Demand, info: AgentInfo) -> Iterator[str]:
 
 
 def mismatches_except_size(demand: Demand, info: AgentInfo) -> Iterator[str]:
-    """The same without the reasons that depend on the agent's size."""
+    """Yield the reasons why this agent can never run a task with `demand`, except those about the agent's capacity."""
     has_engine = not WITH_IMAGES.isdisjoint(info.runtimes)
     if demand.needs_images and not has_engine and not info.ignores_images:
         yield "has no engine to run images with, and ignore_images is not set"
@@ -274,7 +278,7 @@ def _lack_of(feature: Feature, info: AgentInfo) -> str:
 
 
 def is_large_enough(demand: Demand, whole: Capacity) -> bool:
-    """Whether an agent of this size can take the demand when it is idle."""
+    """Return whether an idle agent with the capacity `whole` has enough resources for `demand`."""
     want = demand.whole
     return (
         (want.cpus_milli or 0) <= whole.cpus_milli
@@ -285,12 +289,12 @@ def is_large_enough(demand: Demand, whole: Capacity) -> bool:
 
 
 def gib(size: int) -> str:
-    """Bytes in GiB, for people; small amounts get more digits."""
+    """Format a number of bytes in GiB, with more decimals for small sizes."""
     return f"{size / GIB:.1f}" if size >= GIB // 10 or not size else f"{size / GIB:.3f}"
 
 
 def is_met(constraint: Constraint, labels: Mapping[str, str]) -> bool:
-    """Whether an agent with `labels` meets the constraint."""
+    """Return whether an agent with `labels` satisfies the label constraint."""
     match constraint.operator:
         case "in":
             return labels.get(constraint.key) in constraint.values
@@ -303,7 +307,7 @@ def is_met(constraint: Constraint, labels: Mapping[str, str]) -> bool:
 
 
 def constraint_text(constraint: Constraint) -> str:
-    """The constraint as it is written in a definition."""
+    """Format a label constraint as it is written in a pipeline file."""
     match constraint.operator:
         case "in" if len(constraint.values) == 1:
             return f"{constraint.key}={constraint.values[0]}"

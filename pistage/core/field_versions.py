@@ -1,4 +1,8 @@
-"""Marks the fields that a later version of the commands brought, and finds the version that a value needs."""
+"""Versioning of the fields in Raft commands, for clusters whose masters run different releases.
+
+`Since` marks a field with the command version that introduced it, and `versions_in` finds the versions that a value
+requires.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +15,10 @@ from pistage.value import Frozen, default_of, fields
 
 
 class Since(Frozen, kw_only=False):
-    """In `Annotated`: older masters would ignore the field, so any value but its default needs this version.
+    """`Annotated` metadata that gives the Raft command version in which a field was introduced.
 
-    With `is_new`, only the values for which that holds need it.
+    Older masters would ignore the field, so any non-default value requires this version. If `is_new` is set, only the
+    values for which it returns true require it.
     """
 
     version: int
@@ -21,7 +26,7 @@ class Since(Frozen, kw_only=False):
 
 
 def versions_in(value: object) -> Iterator[int]:
-    """The version of each class and each marked field that is used in `value`, at any depth."""
+    """Yield the command version of each class and each `Since` field that is used in `value`, at any depth."""
     inner: list[Any] = [value]
     for one in inner:
         if isinstance(one, Frozen):

@@ -1,4 +1,4 @@
-"""What masters and verbs say alike about holds."""
+"""A hint about pausing failed steps for debugging ("holds"), shared by the master and the CLI."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import shlex
 
 
 def hint_without_hold(title: str, state: str) -> str:
-    """What to do about a run or a task in this `state` that is not held; `title` is that of the run."""
+    """Return the hint for a run or task in `state` that has no paused step. `title` is the title of the run."""
     if state in {"failed", "lost"}:
         return f"pistage retry --failed --hold 30m {shlex.quote(title)} holds a step that fails"
     return f"see pistage why {shlex.quote(title)}"

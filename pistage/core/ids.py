@@ -1,4 +1,4 @@
-"""Makes and checks ids: ULIDs in lower case, ordered by time. They never contain text of users."""
+"""Generation and validation of IDs, which are lowercase ULIDs that sort by time and never contain user input."""
 
 from __future__ import annotations
 
@@ -12,17 +12,19 @@ _PATTERN = re.compile(r"[0-7][0-9a-hjkmnp-tv-z]{25}")
 
 
 def make_id(at_ms: int, entropy: bytes) -> str:
-    """A ULID (https://github.com/ulid/spec) of 26 characters from milliseconds UTC and 10 random bytes."""
+    """Build a 26-character ULID (https://github.com/ulid/spec) from a time in milliseconds UTC and 10 random bytes."""
     if len(entropy) != 10:
         raise ValueError(f"expected 10 bytes of entropy, got {len(entropy)}")
     return from_bytes(((at_ms << 80) | int.from_bytes(entropy, "big")).to_bytes(16, "big"))
 
 
 def next_id(last: str, at_ms: int, entropy: bytes) -> str:
-    """Like `make_id`, but greater than `last` (if that is not ""), even within a millisecond or after a clock step.
+    """Return a new ID that is greater than `last` (unless that is ""), even within one millisecond or after a clock
+    step.
 
-    Ids serve as keys, so it follows `last` by a random 72-bit step, not by 1 as in the ULID specification. A `last`
-    more than ID_AHEAD_MAX_MS ahead came from a wrong clock and is ignored: searches by time rely on the time in ids.
+    IDs serve as keys, so the increment over `last` is a random 72-bit number, not 1 as in the ULID specification. A
+    `last` that is more than `ID_AHEAD_MAX_MS` in the future came from a wrong clock and is ignored, because searches by
+    time rely on the timestamps in IDs.
     """
     fresh = make_id(at_ms, entropy)
     if fresh > last or time_of(last) > at_ms + limits.ID_AHEAD_MAX_MS:
@@ -31,7 +33,7 @@ def next_id(last: str, at_ms: int, entropy: bytes) -> str:
 
 
 def to_bytes(text: str) -> bytes:
-    """The 16 bytes of an id; ValueError if `text` is none."""
+    """Return the 16-byte form of an ID. Raise `ValueError` if `text` is not an ID."""
     if not is_id(text):
         raise ValueError(f"not a ULID in lower case: {text!r}")
     number = 0
@@ -41,16 +43,16 @@ def to_bytes(text: str) -> bytes:
 
 
 def from_bytes(raw: bytes) -> str:
-    """The id with these 16 bytes."""
+    """Convert the 16-byte form of an ID to its string form."""
     number = int.from_bytes(raw, "big")
     return "".join([_PAIRS[(number >> shift) & 1023] for shift in range(120, -1, -10)])
 
 
 def time_of(text: str) -> int:
-    """When the id was made, in milliseconds UTC; ValueError if `text` is none."""
+    """Return the creation time of an ID in milliseconds UTC. Raise `ValueError` if `text` is not an ID."""
     return int.from_bytes(to_bytes(text)[:6], "big")
 
 
 def is_id(text: str) -> bool:
-    """Whether `text` has the form of an id, which is safe in the names of files and of containers."""
+    """Return whether `text` is a well-formed ID, and therefore safe in file names and container names."""
     return _PATTERN.fullmatch(text) is not None

@@ -1,4 +1,6 @@
-"""The types of requests and answers of the HTTP API, for client and master. Import them from their modules.
+"""Request and response types of the HTTP API, shared by the client and the master.
 
-Answers are TypedDicts, in a module for each subject. Times are RFC 3339 text, and a newer master may add keys.
+Responses are `TypedDict` classes, in one module per subject; import them from those modules. The models of request
+bodies are in `requests`. The OpenAPI document is generated from both, including their docstrings. Times are RFC 3339
+strings, and a newer master may add keys. See docs/reference/api.md.
 """

@@ -1,4 +1,4 @@
-"""Answers about users, their tokens, and the members of a project. Only a new token shows its secret."""
+"""API response types for users, API tokens and project members. A token's secret is returned only when it is created."""
 
 from __future__ import annotations
 
@@ -6,77 +6,80 @@ from typing import NotRequired, TypedDict
 
 
 class LinkedAccount(TypedDict, total=False):
-    """An account of a user at a forge, or at the provider of single sign-on."""
+    """A user's account at a Git provider or at the single sign-on (SSO) provider."""
 
-    provider: str  # the URL of the forge, or the issuer
-    account_id: str  # "" if only the login is known
+    provider: str  # the Git provider's URL, or the SSO issuer
+    account_id: str  # "" if only the login name is known
     logins: list[str]
-    is_sso: bool  # the user logs in with it
+    is_sso: bool  # the user logs in with this account
 
 
 class User(TypedDict, total=False):
-    """A person or a service account."""
+    """A user account, which belongs to a person or is a service account."""
 
     name: str
     kind: str  # local, sso or service
     is_operator: bool
-    is_operator_by_group: bool  # a group of single sign-on makes them one
+    is_operator_by_group: bool  # an SSO group makes the user a cluster administrator
     has_password: bool
-    roles: dict[str, str]  # by project
-    groups: list[str]  # of single sign-on, at the last login
-    former_names: list[str]  # to which they still answer in approvals
+    roles: dict[str, str]  # the user's role in each project
+    groups: list[str]  # SSO groups at the last login
+    former_names: list[str]  # still match this user in lists of approvers
     accounts: list[LinkedAccount]
-    owner: str  # who added them
+    owner: str  # the user who created this account
     at: str
 
 
 class ListedToken(TypedDict, total=False):
-    """A token without its secret. The cluster's own has the id `cluster`, and neither user, maker nor times."""
+    """An API token without its secret. The cluster token has the id `cluster` and no user, creator or timestamps."""
 
     id: str
     name: str
     user: str | None
-    project: str | None  # None: all of its user's
-    role: str | None  # None: whatever its user has
-    owner: str | None  # who made it
+    project: str | None  # None: valid in all of the user's projects
+    role: str | None  # None: the user's own role
+    owner: str | None  # the user who created the token
     at: str | None
     expires_at: str | None
-    used_at: str | None  # None: never
+    used_at: str | None  # None: never used
 
 
 class NewToken(ListedToken, total=False):
-    """A token with its secret, which no other answer has."""
+    """A newly created API token. This is the only response that contains its secret."""
 
     token: str
-    allows: str | None  # now: "operator", or its highest role; None if its user has none there
-    is_shortened: bool  # it expires with the token that made it, sooner than was asked
-    ends_with_groups: bool  # it expires sooner, with a role that a group gives in a strict project
+    allows: str | None  # current access: "operator" or the token's highest role; None if the user has no role there
+    is_shortened: bool  # expires earlier than requested, together with the token that created it
+    ends_with_groups: bool  # expires early because its role in a strict project comes from an SSO group
 
 
 class ProjectMember(TypedDict, total=False):
     """A user's role in a project."""
 
     name: str
-    kind: str  # of the user
+    kind: str  # the kind of user
     project: str
     role: str
-    is_by_group: bool  # a group of single sign-on gives it, so it cannot be removed here
-    is_operator: bool  # and so an admin, whatever the role
+    is_by_group: bool  # the role comes from an SSO group, so it cannot be removed here
+    is_operator: bool  # a cluster administrator has admin rights regardless of `role`
 
 
 class UserDependent(TypedDict, total=False):
-    """Something that acts for a user, or whose credential they have seen. It stops with their role."""
+    """A resource that acts on a user's behalf, or has a credential that the user has seen.
+
+    It stops working when the user loses their role.
+    """
 
     kind: str  # repository, schedule, webhook, after, receiver, run, token, join_token or invitation
-    project: str  # "" for the whole cluster
+    project: str  # "" for a cluster-wide resource
     name: str
     is_transferable: bool
-    url: NotRequired[str]  # of a receiver, without its path
-    secret: NotRequired[str]  # the new one after a transfer; no other answer has it
-    problem: NotRequired[str]  # why the transfer has made no new secret
+    url: NotRequired[str]  # a notification channel's URL, without the path
+    secret: NotRequired[str]  # the new secret after a transfer; no other response contains it
+    problem: NotRequired[str]  # why the transfer did not generate a new secret
 
 
 class UserDependents(TypedDict, total=False):
-    """All that stops when a user leaves, or that was handed over."""
+    """The resources that stop working when a user leaves, or that were transferred to a new owner."""
 
     items: list[UserDependent]

@@ -1,4 +1,4 @@
-"""Answers about approvals."""
+"""API response types for manual approvals of tasks."""
 
 from __future__ import annotations
 
@@ -9,39 +9,39 @@ from pistage.api_types.shells import Debugged
 
 
 class Approval(TypedDict, total=False):
-    """What people were asked before a task could run, and what they said."""
+    """A request for manual approval before a task runs, and the decision on it."""
 
     task: str
-    state: str  # waiting, approved, rejected, expired, or withdrawn if the task ended for another reason
+    state: str  # waiting, approved, rejected, expired, or withdrawn if the task finished for another reason
     message: str
-    by: list[str]  # who may decide; without any, every runner
-    allows_self: bool  # who started the run may
-    secrets: list[str]  # that the task names
-    command: str  # that approves it
+    by: list[str]  # allowed approvers; if empty, anyone with the runner role
+    allows_self: bool  # the user who started the run may approve
+    secrets: list[str]  # the secrets that the task uses
+    command: str  # the CLI command that approves the task
     asked_at: str
     until: str
     decided_at: str | None
     decided_by: str | None
     comment: str
-    inputs: dict[str, str]  # that were given
-    unknown_starter: str  # why not all who started the run are known; "" if they are, or if that does not matter
-    first_approver: str | None  # where that makes it take two
+    inputs: dict[str, str]  # the inputs that the approver supplied
+    unknown_starter: str  # why the run's initiators are not all known; "" if they are known or it does not matter
+    first_approver: str | None  # set if an unknown initiator makes two approvals necessary
 
 
 class WaitingApproval(Approval, RunCaption, total=False):
-    """An approval that waits, with its run, and whether the caller may decide on it."""
+    """A pending approval, with details of its run and whether the caller may approve or reject it."""
 
     run_id: str
     name: str
     number: int
     owner: str
-    debugged: Debugged | None  # of its run
-    git: dict[str, Any] | None  # of its run, as in a list of runs
-    opened_by: str | None  # the login at the forge of who opened the run's pull request; "" if that is not known
-    pushed_by: str | None  # the same of who pushed, if a push made the run
-    environment: str | None  # that its task deploys to
-    reason: str  # for whom it waits, in words
-    demands: dict[str, list[str]]  # whose approval its secrets demand, by their names
-    may_approve: bool  # and reject
-    refusal: str  # why not
-    schema: dict[str, Any] | None  # JSON Schema of its inputs, for a caller who may approve
+    debugged: Debugged | None  # set if a debug shell affected the run
+    git: dict[str, Any] | None  # the run's Git context, as in run lists
+    opened_by: str | None  # Git provider login of the pull request's author; "" if unknown
+    pushed_by: str | None  # Git provider login of the pusher, if a push triggered the run
+    environment: str | None  # the environment that the task deploys to
+    reason: str  # human-readable description of the required approvers
+    demands: dict[str, list[str]]  # the approvers that each of the task's secrets requires, by secret name
+    may_approve: bool  # the caller may approve or reject
+    refusal: str  # why the caller may not approve
+    schema: dict[str, Any] | None  # JSON Schema of the approval's inputs, for a caller who may approve

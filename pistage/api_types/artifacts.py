@@ -1,4 +1,4 @@
-"""Types of the masters' responses about artifacts, for type checkers and readers."""
+"""API response types for artifacts, caches and test reports."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any, TypedDict
 
 
 class Artifact(TypedDict, total=False):
-    """Files that a task left under a name. They stay as long as the output of the run if `kept_until` is None."""
+    """A named set of files that a task uploaded. If `kept_until` is null, it is retained as long as the run's logs."""
 
     task: str
     name: str
@@ -14,18 +14,21 @@ class Artifact(TypedDict, total=False):
     size: int
     stored_at: str
     kept_until: str | None
-    sha256: str  # the same for the same files
+    sha256: str  # identical files produce the same digest
 
 
 class ArtifactEntry(TypedDict, total=False):
-    """A file, directory or link of an artifact. Bytes of its path that are no text are surrogates."""
+    """A file, directory or symbolic link in an artifact.
+
+    Path bytes that are not valid UTF-8 appear as surrogate escapes.
+    """
 
     path: str
     kind: str
     mode: int
     size: int
     modified_at: str
-    target: str | None  # of a link
+    target: str | None  # the target of a symbolic link
 
 
 class ArtifactEntries(Artifact, total=False):
@@ -36,34 +39,38 @@ class ArtifactEntries(Artifact, total=False):
 
 
 class StoredCache(TypedDict, total=False):
-    """A cache. That of a `stranger` is for that one's untrusted runs; one that `is_of_action` for that action alone."""
+    """A stored cache.
+
+    If `stranger` names an external contributor, only that contributor's untrusted runs use the cache. If `is_of_action`
+    is true, only the action that stored the cache uses it.
+    """
 
     pipeline: str
     key: str
-    is_result: bool  # of the task `key`, for `reuse`; its files are that task's artifacts
-    expires_at: str | None  # of a result
+    is_result: bool  # a stored result of the task `key`, for `reuse`; its files are that task's artifacts
+    expires_at: str | None  # set for stored results
     files_hash: str
     is_untrusted: bool
     stranger: str | None
     is_of_action: bool
-    is_apart: bool  # by an approval, or by an action that is not accepted
+    is_apart: bool  # isolated from other caches because of an approval or an action that is not accepted
     repository: str | None
-    ref: str | None  # whose runs store it, such as refs/heads/main or refs/pull/7
-    run_id: str  # that stored it
+    ref: str | None  # the ref whose runs store the cache, such as refs/heads/main or refs/pull/7
+    run_id: str  # the run that stored the cache
     files: int
     size: int
     stored_at: str
-    used_at: str  # or some hours later
+    used_at: str  # the last use may be up to a few hours later than this
 
 
 class RemovedCaches(TypedDict, total=False):
-    """How many caches were removed."""
+    """The number of caches that were removed."""
 
     removed: int
 
 
 class TestReport(TypedDict, total=False):
-    """What the test reports of an attempt say."""
+    """A summary of the test reports from one attempt of a task."""
 
     task: str
     attempt: int

@@ -1,4 +1,4 @@
-"""Answers about the audit trail."""
+"""API response types for the audit log."""
 
 from __future__ import annotations
 
@@ -6,7 +6,11 @@ from typing import Literal, TypedDict
 
 
 class AuditRow(TypedDict, total=False):
-    """Who did what, or was refused. What is not known is "". A row of refusals counts those from `first_at` on."""
+    """An audit log entry: an action that a user performed or was denied.
+
+    Unknown values are empty strings. Repeated denials share one entry, whose `count` covers all of them since
+    `first_at`.
+    """
 
     id: int
     at: str

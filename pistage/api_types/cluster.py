@@ -1,4 +1,4 @@
-"""Answers about masters, agents, queues and the sessions of browsers."""
+"""API response types for masters, agents, join tokens, queues and browser sessions."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pistage.api_types.runs import RunReference
 
 
 class ClusterAnswer(TypedDict, total=False):
-    """The masters of the cluster, and the status of the answering one."""
+    """The list of masters in the cluster, and the status of the master that responded."""
 
     cluster_id: str
     group_id: str
@@ -24,8 +24,8 @@ class ClusterAnswer(TypedDict, total=False):
     command_version: int
     version: str
     loop_lag_ms: int
-    cluster_keys: list[str]  # fingerprints of those that open the secrets
-    is_open_without_tls: bool  # whether other machines can speak plain HTTP to this master
+    cluster_keys: list[str]  # fingerprints of the cluster keys that decrypt secrets
+    is_open_without_tls: bool  # whether other machines can reach this master over plain HTTP
     is_disk_full: bool
     disk_free_bytes: int
     restore: UnconfirmedRestore | None
@@ -34,7 +34,7 @@ class ClusterAnswer(TypedDict, total=False):
 
 
 class MasterOfGroup(TypedDict, total=False):
-    """A master, as the answering one sees it."""
+    """The status of a master in the cluster, as seen by the master that responded."""
 
     id: str
     url: str | None
@@ -44,11 +44,11 @@ class MasterOfGroup(TypedDict, total=False):
     match_index: int | None
     last_heard_ms: float | None
     clock_offset_ms: float | None
-    own: NotRequired[OwnState | None]  # with ?each=1; null if it does not answer
+    own: NotRequired[OwnState | None]  # present with ?each=1; null if the master does not respond
 
 
 class OwnState(TypedDict, total=False):
-    """What a master says of itself."""
+    """The replication progress and disk status that a master reports about itself."""
 
     applied_index: int
     disk_free_bytes: int
@@ -56,14 +56,14 @@ class OwnState(TypedDict, total=False):
 
 
 class Leader(TypedDict, total=False):
-    """The new leader."""
+    """The master that is the leader after a leadership transfer."""
 
     leader: str
     leader_url: str | None
 
 
 class RemovedMaster(TypedDict, total=False):
-    """A removed master, and the remaining ones."""
+    """The master that was removed from the cluster, and the remaining masters."""
 
     removed: Member
     masters: list[MasterOfGroup]
@@ -77,7 +77,10 @@ class Member(TypedDict, total=False):
 
 
 class UnconfirmedRestore(TypedDict, total=False):
-    """A restore or a recovery, of a state whose last change was at `state_at`."""
+    """A restore or recovery that a cluster administrator has not confirmed yet.
+
+    `state_at` is the time of the last change in the restored state.
+    """
 
     at: str
     state_at: str
@@ -85,13 +88,13 @@ class UnconfirmedRestore(TypedDict, total=False):
 
 
 class ConfirmedRestore(TypedDict):
-    """Whether there was a restore to confirm."""
+    """The result of confirming a restore. `is_new` is false if there was no restore to confirm."""
 
     is_new: bool
 
 
 class TaskOnAgent(TypedDict, total=False):
-    """A task that holds a slot of an agent."""
+    """A task that occupies a slot on an agent."""
 
     project: str
     run: RunReference
@@ -100,35 +103,35 @@ class TaskOnAgent(TypedDict, total=False):
 
 
 class Agent(TypedDict, total=False):
-    """An agent as the cluster knows it."""
+    """An agent's status, capabilities and resource usage, as recorded by the cluster."""
 
     id: str
     name: str
     state: str
     reason: str
     is_connected: bool
-    refusal: NotRequired[str]  # why it takes no work now, although it is connected
+    refusal: NotRequired[str]  # why the agent accepts no work although it is connected
     is_draining: bool
-    is_invited: bool  # it joined by an invitation, which can be revoked
-    once: NotRequired[str | None]  # of a one-task agent: `fresh`, and `spent` from its first assignment on
-    drain_until: str | None  # when its current work is stopped
+    is_invited: bool  # the agent joined with a join token, so its access can be revoked
+    once: NotRequired[str | None]  # for a one-task agent: `fresh`, or `spent` after its first assignment
+    drain_until: str | None  # when the agent's running tasks will be stopped
     epoch: int
     version: str
     runtimes: list[str]
-    languages: list[str]  # of scripts that run there without an image
-    installs: list[str]  # the languages of which it installs requirements
+    languages: list[str]  # script languages that the agent runs without an image
+    installs: list[str]  # languages for which the agent installs requirements
     ignores_images: bool
     labels: dict[str, str]
-    projects: NotRequired[list[str] | None]  # whose tasks alone it takes; null if it is shared
+    projects: NotRequired[list[str] | None]  # the projects that the agent is dedicated to; null if it is shared
     capacity: dict[str, Any]
     used: dict[str, int]
     last_seen: str | None
     clock_offset_ms: int | None
-    tasks: NotRequired[list[TaskOnAgent]]  # with ?tasks=1
+    tasks: NotRequired[list[TaskOnAgent]]  # present with ?tasks=1
 
 
 class RemovedAgent(TypedDict, total=False):
-    """A removed agent, and the attempts that it lost."""
+    """An agent that was removed, and the attempts that were lost as a result."""
 
     id: str
     name: str
@@ -137,22 +140,23 @@ class RemovedAgent(TypedDict, total=False):
 
 
 class AgentToken(TypedDict):
-    """A line with which new agents join."""
+    """A join token (`line`) with which new agents join the cluster."""
 
     line: str
-    id: NotRequired[str]  # of the invitation, in lists
-    agents: int  # how many may use it
+    id: NotRequired[str]  # identifies the join token in lists
+    agents: int  # how many agents may use the token
     expires_at: str
 
 
 class WaitingWork(TypedDict, total=False):
-    """Tasks that wait only for a machine, with the sums of their reservations."""
+    """A group of tasks that are waiting only for an agent, with their total resource reservations."""
 
     project: str
-    agent: list[str]  # their label selectors
-    agent_size: dict[str, int]  # the least `cpus_milli`, `memory_bytes` and `gpus` of an agent for one of them
+    agent: list[str]  # the tasks' label selectors
+    # Minimum `cpus_milli`, `memory_bytes` and `gpus` that an agent needs for one of the tasks.
+    agent_size: dict[str, int]
     tasks: int
-    agents: int  # the one-task agents that they need: tasks that share volumes or networks need one
+    agents: int  # number of one-task agents needed; tasks that share volumes or networks need only one
     tasks_of_running_runs: int
     cpus_milli: int
     memory_bytes: int
@@ -160,39 +164,39 @@ class WaitingWork(TypedDict, total=False):
 
 
 class FleetDemand(TypedDict, total=False):
-    """All work that waits only for a machine."""
+    """The demand for agents, for autoscaling: all tasks that are waiting only for an agent."""
 
     tasks: int
     items: list[WaitingWork]
 
 
 class ListedInvitation(TypedDict, total=False):
-    """An invitation, without its secret. Of one that has long ended only `id` and `joined` are known."""
+    """A join token, without its secret. For a token that ended long ago, only `id` and `joined` are known."""
 
     id: str
-    is_open: bool  # it lets an agent in
+    is_open: bool  # an agent can still join with this token
     owner: NotRequired[str]
     expires_at: NotRequired[str]
-    ends_with_session: NotRequired[bool]  # a browser made it
-    ends_with_token: NotRequired[str | None]  # the id of the user's token that made it
-    agents: NotRequired[int]  # how many may use it
+    ends_with_session: NotRequired[bool]  # created in a browser session, and expires with it
+    ends_with_token: NotRequired[str | None]  # id of the API token that created this join token
+    agents: NotRequired[int]  # how many agents may use the token
     agents_left: NotRequired[int]
     name: NotRequired[str | None]
     labels: NotRequired[dict[str, str]]
-    projects: NotRequired[list[str] | None]  # to which its agents are given
-    is_once: NotRequired[bool]  # its agents get one task each
-    joined: list[dict[str, str]]  # id and name of the agents that are in by it
+    projects: NotRequired[list[str] | None]  # the projects that its agents are dedicated to
+    is_once: NotRequired[bool]  # each of its agents runs only one task
+    joined: list[dict[str, str]]  # id and name of each agent that joined with this token
 
 
 class RevokedInvitation(TypedDict, total=False):
-    """An invitation that has ended, and the ids of the agents that were revoked with it."""
+    """A revoked join token, and the ids of the agents that were revoked with it."""
 
     id: str
     revoked: list[str]
 
 
 class RevokedAgent(TypedDict, total=False):
-    """An agent that is let in no more."""
+    """An agent whose access to the cluster was revoked."""
 
     id: str
     name: str
@@ -205,14 +209,17 @@ class Queue(TypedDict, total=False):
     priority: int
     limit: int | None
     placing: str
-    allows_untrusted: bool  # the definitions of strangers may name it
-    is_set: bool  # something was said about it
+    allows_untrusted: bool  # pipeline files of external contributors may use this queue
+    is_set: bool  # the queue was configured explicitly
     running: int
     waiting: int
 
 
 class ProjectRole(TypedDict, total=False):
-    """A project that the caller sees, and the caller's role there; none in a public one of others."""
+    """A project that is visible to the caller, and the caller's role in it.
+
+    `role` is null in a public project where the caller is not a member.
+    """
 
     name: str
     role: str | None
@@ -220,11 +227,12 @@ class ProjectRole(TypedDict, total=False):
 
 
 class BrowserSession(TypedDict, total=False):
-    """Who the caller is, and until when: null by the cluster's token, and where nobody needs to log in.
+    """The identity of the caller and the expiry of their session.
 
-    A login answers with the first three keys alone. `kind` is local, sso or service, and null for who is no user.
-    `project` is that of requests which name none. `is_invited` is there, also after a login, while a session that began
-    with an invitation has set no password.
+    `expires_at` is null for the cluster token and for clusters that require no login. The response to a login has only
+    the first three keys. `kind` is local, sso or service, or null if the caller is not a user. `project` is the default
+    project for requests that specify none. `is_invited` is present, also in the response to a login, as long as a
+    session that started from an invitation link has not set a password.
     """
 
     owner: str
@@ -239,8 +247,11 @@ class BrowserSession(TypedDict, total=False):
 
 
 class LoginLink(TypedDict, total=False):
-    """A link that logs in one browser. Where nobody needs to log in it has no end, and works as often as one likes."""
+    """A single-use link that logs in a browser.
+
+    If the cluster requires no login, the link is reusable and never expires.
+    """
 
     url: str
     expires_at: str | None
-    is_public_url: NotRequired[bool]  # it begins with the masters' `public_url`, not with a guess from the request
+    is_public_url: NotRequired[bool]  # the URL is based on the `public_url` setting, not guessed from the request

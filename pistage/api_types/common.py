@@ -1,4 +1,4 @@
-"""What the answers of all subjects share: errors, findings and pages."""
+"""API response types that many routes share: errors, diagnostics and paginated lists."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any, NotRequired, TypedDict
 
 
 class Problem(TypedDict, total=False):
-    """An error, as RFC 9457 has it: what is wrong, and what to do."""
+    """An error response in the RFC 9457 problem details format, with an optional hint on how to fix it."""
 
     type: str
     title: str
@@ -19,27 +19,27 @@ class Problem(TypedDict, total=False):
 
 
 class Finding(TypedDict, total=False):
-    """What is wrong with a definition, or odd: where, and what to do."""
+    """A diagnostic ("finding"): an error or warning about a pipeline file, with its location and a hint."""
 
     severity: str  # error or warning
     code: str
     message: str
     hint: str | None
-    path: str  # the place in the document: uses.main[0].run
-    line: NotRequired[int | None]  # None: of a request that is no document
+    path: str  # location in the pipeline file, such as uses.main[0].run
+    line: NotRequired[int | None]  # None if the diagnostic is about a request, not a pipeline file
     column: NotRequired[int | None]
-    action: NotRequired[str | None]  # whose text it is about; None: the document's own
+    action: NotRequired[str | None]  # the action whose source has the problem; None for the pipeline file itself
 
 
 class Dependent(TypedDict, total=False):
-    """A schedule, webhook, rule or definition that uses an action or a receiver."""
+    """A schedule, webhook, `after` rule or pipeline file that uses an action or a notification channel."""
 
     kind: str
     name: str
 
 
 class Removed(TypedDict, total=False):
-    """The dependents of a removed action or receiver."""
+    """The result of removing an action or a notification channel, with the resources that still refer to it."""
 
     used_by: list[Dependent]
 
@@ -53,9 +53,9 @@ class Page(TypedDict, total=False):
 
 
 class RunCaption(TypedDict, total=False):
-    """What tells a run from others of its pipeline."""
+    """The fields that distinguish a run from other runs of its pipeline: title, parameters and scheduled time."""
 
-    title: str  # "" without the key `title`
-    parameters: dict[str, str]  # the first 10 that it was given, each cut to 100 characters; never a secret one
+    title: str  # "" if the pipeline has no `title` key
+    parameters: dict[str, str]  # the first 10 supplied parameters, each truncated to 100 characters; never secret ones
     parameters_left_out: int
-    scheduled_at: str | None  # the time of a schedule that it is for, with the offset of the schedule's zone
+    scheduled_at: str | None  # the scheduled time that the run is for, with the UTC offset of the schedule's time zone

@@ -1,4 +1,4 @@
-"""Answers about definitions and actions."""
+"""API response types for pipeline files, plans and actions."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class RegisteredAction(TypedDict, total=False):
 
 
 class ListedAction(TypedDict, total=False):
-    """An action in a list."""
+    """A summary of a registered or predefined action, as shown in action lists."""
 
     name: str
     version: int
@@ -28,7 +28,7 @@ class ListedAction(TypedDict, total=False):
     is_accepted: bool
     updated_at: str | None
     owner: NotRequired[str]
-    allows_untrusted: NotRequired[bool]  # of a registered one: the definitions of strangers may use it
+    allows_untrusted: NotRequired[bool]  # for registered actions: pipeline files of external contributors may use it
     about: str
 
 
@@ -43,7 +43,7 @@ class ActionVersion(TypedDict, total=False):
 
 
 class ShownAction(TypedDict, total=False):
-    """An action with its text."""
+    """A registered or predefined action with its source text."""
 
     name: str
     version: int
@@ -54,7 +54,7 @@ class ShownAction(TypedDict, total=False):
 
 
 class ShownExample(TypedDict, total=False):
-    """A definition that is shipped to start from."""
+    """An example pipeline file that ships with Pistage as a starting point."""
 
     name: str
     file: str
@@ -63,7 +63,7 @@ class ShownExample(TypedDict, total=False):
 
 
 class Linted(TypedDict, total=False):
-    """The result of checking a definition."""
+    """The result of linting a pipeline file."""
 
     name: str | None
     dialect: str | None
@@ -76,23 +76,23 @@ class Linted(TypedDict, total=False):
 
 
 class DeclaredTriggers(TypedDict, total=False):
-    """The schedules that a definition sets up, and the pipelines after which it runs."""
+    """The triggers that a pipeline file declares: its schedules, and the pipelines that it runs after."""
 
     schedules: list[str]
     after: list[str]
 
 
 class ShownPlan(TypedDict, total=False):
-    """The plan of a run, with credentials replaced by stars."""
+    """The plan of a run, with credentials masked by asterisks."""
 
     plan: Plan
 
 
 class Planning(ShownPlan, total=False):
-    """The plan of a definition, with its findings."""
+    """The plan built from a pipeline file, with its diagnostics."""
 
     findings: list[Finding]
 
 
 class JsonDefinition:
-    """The type of a definition in JSON, whose schema comes from `pistage.core.definition.keys.json_schema`."""
+    """A pipeline file in JSON. Its schema comes from `pistage.core.definition.keys.json_schema`."""

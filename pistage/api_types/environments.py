@@ -1,4 +1,4 @@
-"""Answers about environments and their deployments."""
+"""API response types for environments and their deployments."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from typing import TypedDict
 
 
 class Deployment(TypedDict, total=False):
-    """A task with `deploys`."""
+    """A deployment to an environment, performed by a task that has the `deploys` key."""
 
     environment: str
     run_id: str
-    name: str  # of its run
+    name: str  # the run's pipeline name
     number: int
     task: str
     has_run: bool  # false once the run is removed
@@ -19,16 +19,19 @@ class Deployment(TypedDict, total=False):
     repository: str | None
     ref: str | None
     commit: str | None
-    started_by: str  # who pushed, if the Git provider has told; else the owner of the run
+    started_by: str  # the pusher, if the Git provider reported one; otherwise the run's owner
     approved_by: str | None
     is_rollback: bool
-    created_at: str  # of its run
-    begun_at: str | None  # when it took the lock
+    created_at: str  # when the run was created
+    begun_at: str | None  # when the deployment acquired the environment's lock
     finished_at: str | None
 
 
 class DeploymentRule(TypedDict, total=False):
-    """Which repositories may deploy; with patterns, only these of their refs."""
+    """The repositories that may deploy to an environment.
+
+    Branch and tag patterns, if set, restrict which of their refs may deploy.
+    """
 
     repositories: list[str]
     branches: list[str]
@@ -36,24 +39,24 @@ class DeploymentRule(TypedDict, total=False):
 
 
 class Environment(TypedDict, total=False):
-    """What tasks deploy to."""
+    """A deployment target, such as staging or production, with its rule and current deployment."""
 
     name: str
     rule: DeploymentRule | None
-    current: Deployment | None  # the last one that began, whatever its result
+    current: Deployment | None  # the most recently started deployment, regardless of its result
     last_success: Deployment | None
-    waiting: int  # deployments that wait for an approval or for the lock
+    waiting: int  # deployments that are waiting for an approval or for the lock
 
 
 class ShownEnvironment(Environment, total=False):
-    """An environment with its history."""
+    """An environment with its deployment history."""
 
-    history: list[Deployment]  # that of the newest run first
-    rollback_to: Deployment | None  # what a rollback would deploy
+    history: list[Deployment]  # ordered by run, newest first
+    rollback_to: Deployment | None  # the deployment that a rollback would repeat
 
 
 class DeployedCommit(TypedDict, total=False):
-    """A commit that a deployment brings."""
+    """A commit that is included in a deployment."""
 
     commit: str
     author: str
@@ -61,11 +64,11 @@ class DeployedCommit(TypedDict, total=False):
 
 
 class DeploymentChanges(TypedDict, total=False):
-    """The commits of a task with `deploys` that the current deployment of its environment lacks."""
+    """The commits that a task with `deploys` would add to the current deployment of its environment."""
 
     environment: str
     current: Deployment | None
-    is_rollback: bool  # then the commits are those that it takes back
-    commits: list[DeployedCommit]  # the newest first
+    is_rollback: bool  # if true, `commits` lists the commits that the deployment reverts
+    commits: list[DeployedCommit]  # newest first
     has_more: bool
-    problem: str  # why the commits are not known; "" if they are
+    problem: str  # why the commits could not be determined; "" on success

@@ -1,4 +1,4 @@
-"""Types of what masters say of a task that waits, runs or has ended, and why; for `pistage why`."""
+"""API response types that explain why a task is waiting, running or finished, for `pistage why`."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ from pistage.api_types.holds import Hold
 
 
 class NeededTask(TypedDict, total=False):
-    """A task that another waits for."""
+    """A dependency that a task is waiting for, with its state."""
 
     task: str
     state: str
 
 
 class AgentRefusal(TypedDict, total=False):
-    """What stands in a task's way on one agent."""
+    """The reasons why one agent cannot run a task."""
 
     id: str
     name: str
     reasons: list[str]
-    is_own: NotRequired[bool]  # it is given to the task's project
+    is_own: NotRequired[bool]  # the agent is dedicated to the task's project
 
 
 class Turn(TypedDict, total=False):
-    """A place in a queue."""
+    """The position of a waiting task in its queue."""
 
     place: int
     count: int
@@ -33,20 +33,20 @@ class Turn(TypedDict, total=False):
 
 
 class Waiting(TypedDict, total=False):
-    """What a queued task waits for."""
+    """The reasons why a queued task has not started yet."""
 
     since: str
     until: str | None
     holds: list[str]
     turn: Turn | None
     is_placeable: bool
-    agents: list[AgentRefusal]  # those that take tasks of its project
-    other_agents: NotRequired[str]  # why others do not
+    agents: list[AgentRefusal]  # agents that accept tasks of this project
+    other_agents: NotRequired[str]  # why the other agents do not accept them
     brief: str
 
 
 class Running(TypedDict, total=False):
-    """Where a task runs."""
+    """The agent and attempt of a running task."""
 
     agent_id: str
     agent_name: str | None
@@ -54,11 +54,11 @@ class Running(TypedDict, total=False):
     is_accepted: bool
     is_connected: bool  # whether the agent has a session with the leader
     since: str | None
-    background_steps: list[str]  # `async` steps that it still waits for, once all others have ended
+    background_steps: list[str]  # `async` steps that are still running after all other steps have finished
 
 
 class Cancellation(TypedDict, total=False):
-    """Who cancelled a task, or the whole run."""
+    """The cancellation of a task or of its whole run: when, by whom and why."""
 
     at: str
     by: str | None
@@ -67,12 +67,12 @@ class Cancellation(TypedDict, total=False):
 
 
 class AttemptHead(TypedDict, total=False):
-    """Where an attempt ran, when, and how it ended."""
+    """A summary of one attempt of a task: its agent, start and finish times, and result."""
 
     number: int
     agent_id: str
     agent_name: str | None
-    is_returned: bool  # its agent gave it back before a step began, so it used no retry
+    is_returned: bool  # the agent returned the task before any step started, so no retry was used
     state: str
     failure: str | None
     exit_code: int | None
@@ -82,22 +82,22 @@ class AttemptHead(TypedDict, total=False):
 
 
 class ExplainedAttempt(AttemptHead, total=False):
-    """An attempt, and what followed it."""
+    """An attempt of a task, with details of the retry that followed it, if any."""
 
     retried_at: str | None
-    memory_bytes_then: int | None  # what the next one was given, where that was more
+    memory_bytes_then: int | None  # the memory given to the next attempt, if it was increased
 
 
 class TaskReuse(TypedDict, total=False):
-    """What became of the `reuse` of a task. A hit shows the attempts of the run `kept_from`."""
+    """The outcome of a task's result reuse lookup. On a hit, the task shows the attempts of the run in `kept_from`."""
 
     is_hit: bool
-    reason: str  # of a miss, such as the inputs that have changed
-    saved_s: float | None  # by a hit: for how long the task ran there
+    reason: str  # the reason for a miss, such as which inputs changed
+    saved_s: float | None  # time saved by a hit: the task's duration in the earlier run
 
 
 class ExplainedTask(TypedDict, total=False):
-    """A task, and why it is where it is."""
+    """A task with an explanation of its current state."""
 
     name: str
     state: str
@@ -109,6 +109,6 @@ class ExplainedTask(TypedDict, total=False):
     waiting: Waiting | None
     approval: Approval | None
     running: Running | None
-    holds: list[Hold]  # of the steps that are held now
+    holds: list[Hold]  # steps that are currently paused after a failure
     cancelled: Cancellation | None
     attempts: list[ExplainedAttempt]

@@ -1,4 +1,4 @@
-"""Answers about forges, and about adding and removing repositories."""
+"""API response types for Git providers ("forges") and for adding and removing repositories."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from pistage.api_types.common import Finding
 
 
 class ListedForge(TypedDict, total=False):
-    """A forge, without its credentials."""
+    """A registered Git provider, without its credentials."""
 
     name: str
     kind: str  # gitea, github or gitlab
     url: str
-    app_id: str | None  # of a GitHub App; None: it has a token
+    app_id: str | None  # the GitHub App's id; None if the provider uses a token
     has_clone_token: bool
     repositories: int
     owner: str
@@ -21,7 +21,7 @@ class ListedForge(TypedDict, total=False):
 
 
 class AddedForge(TypedDict, total=False):
-    """A forge that has taken its credentials."""
+    """The result of adding or updating a Git provider, after it accepted the credentials."""
 
     name: str
     is_new: bool
@@ -29,40 +29,40 @@ class AddedForge(TypedDict, total=False):
 
 
 class AddedHook(TypedDict, total=False):
-    """The hook of a repository, and what came of a test delivery."""
+    """A repository's webhook at its Git provider, and the result of a test delivery."""
 
     url: str
-    is_public_url: bool  # it begins with the masters' `public_url`, not with the address of one of them
+    is_public_url: bool  # the URL is based on the `public_url` setting, not on one master's address
     is_made: bool
     has_arrived: bool
-    problem: str  # why it was not made, or why no delivery has arrived
+    problem: str  # why the webhook was not created, or why no delivery arrived
     hint: str
 
 
 class LintedFile(TypedDict, total=False):
-    """A definition of the default branch."""
+    """A pipeline file on the default branch, with its diagnostics."""
 
     path: str
     findings: list[Finding]
 
 
 class AddedRepository(TypedDict, total=False):
-    """A repository that was added or mended, and what the masters found when they read it."""
+    """A repository that was added or updated, and what the masters found when they read it."""
 
     name: str
     url: str
     is_new: bool
-    moved_from: str  # its former address; "" unless that has changed
+    moved_from: str  # the previous URL; "" unless it changed
     forks: str
-    poll_s: float | None  # None: its hook tells of changes
-    hook: AddedHook | None  # None: it is polled, as was asked
-    problem: str  # why it could not be read; "" if it was
-    branch: str | None  # the default one; None if it is empty or was not read
+    poll_s: float | None  # None if a webhook reports changes
+    hook: AddedHook | None  # None if polling was requested instead
+    problem: str  # why the repository could not be read; "" on success
+    branch: str | None  # the default branch; None if the repository is empty or was not read
     files: list[LintedFile]
     warnings: list[str]
 
 
 class RemovedRepository(TypedDict, total=False):
-    """What is left to do after a repository was removed."""
+    """The result of removing a repository, with warnings about any cleanup that is left to do."""
 
     warnings: list[str]

@@ -1,4 +1,4 @@
-"""Answers about holds."""
+"""API response types for steps that are paused on failure ("holds")."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from typing import TypedDict
 
 
 class Hold(TypedDict, total=False):
-    """A step that has failed and waits in its container, or has waited there."""
+    """A current or past pause of a failed step. While the step is paused, its container stays available for debugging."""
 
-    number: int  # in its attempt
+    number: int  # sequence number within the attempt
     step: str
     step_name: str
     held_at: str
@@ -16,6 +16,6 @@ class Hold(TypedDict, total=False):
     failure: str | None
     exit_code: int | None
     reason: str
-    outcome: str | None  # null while it is held; then resumed, failed, expired, drained or stopped
-    by: str | None  # who resumed it, or let it fail
-    ended_at: str | None  # when its agent went on
+    outcome: str | None  # null while paused; then resumed, failed, expired, drained or stopped
+    by: str | None  # the user who resumed the step or let it fail
+    ended_at: str | None  # when the agent ended the pause

@@ -1,4 +1,4 @@
-"""Answers about logging in: the ways that a cluster offers, and what `pistage login` is told."""
+"""API response types for login: the methods that a cluster offers, and the device login of `pistage login`."""
 
 from __future__ import annotations
 
@@ -6,28 +6,37 @@ from typing import NotRequired, TypedDict
 
 
 class LoginOptions(TypedDict, total=False):
-    """How a person can log in. `sso` is the label of single sign-on, null without it."""
+    """The login methods that the cluster offers.
+
+    `sso` is the label for single sign-on, or null if it is not configured.
+    """
 
     needs_login: bool
-    takes_passwords: bool  # there is a local user
+    takes_passwords: bool  # at least one local user exists
     takes_cluster_token: bool
     sso: str | None
     public_projects: list[str]
 
 
 class NewDeviceLogin(TypedDict, total=False):
-    """A `code` for a person to confirm at the page `path`, and the `secret` with which the terminal gets its token."""
+    """A newly started device login.
+
+    The user confirms `code` on the page at `path`, and the terminal then exchanges `secret` for an API token.
+    """
 
     code: str
     secret: str
     path: str
-    url: NotRequired[str]  # of that page, if the masters have a `public_url`
+    url: NotRequired[str]  # full URL of that page, if `public_url` is set
     expires_in_s: int
     interval_s: float
 
 
 class DeviceLogin(TypedDict, total=False):
-    """A terminal that waits: from where it asked, how long ago, and for which project; null is all of the user's."""
+    """A pending device login: the terminal's address, the age of its request, and the requested project.
+
+    A null `project` means all of the user's projects.
+    """
 
     code: str
     address: str
@@ -37,7 +46,7 @@ class DeviceLogin(TypedDict, total=False):
 
 
 class TerminalToken(TypedDict, total=False):
-    """The token that a login gives to a terminal."""
+    """The API token that a terminal receives after a successful login."""
 
     token: str
     id: str

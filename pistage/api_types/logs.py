@@ -1,4 +1,4 @@
-"""The JSON lines of output and of searches in it."""
+"""API response types for step logs and log searches in the JSON Lines format."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ class _Printed(TypedDict, total=False):
 
 
 class PrintedPiece(_Printed, total=False):
-    """Bytes of one stream, as they came: `text`, or `data` in base64 where they are no UTF-8 by themselves."""
+    """A raw chunk of a step's stdout or stderr.
+
+    It has `text`, or base64 `data` if the chunk is not valid UTF-8 on its own.
+    """
 
     number: int
     offset: int
@@ -25,7 +28,7 @@ class PrintedPiece(_Printed, total=False):
 
 
 class PrintedGap(_Printed, total=False):
-    """Missing output, and why it is missing."""
+    """A gap in a step's logs, with the reason why that output is missing."""
 
     number: int
     offset: int
@@ -35,7 +38,7 @@ class PrintedGap(_Printed, total=False):
 
 
 class PrintedLine(_Printed, total=False):
-    """A line of a stream, or a part of a long one. A search over many runs adds the run."""
+    """One log line, or part of a long line. Searches across several runs also identify the run."""
 
     line: int
     text: str
@@ -47,7 +50,7 @@ class PrintedLine(_Printed, total=False):
 
 
 class UnreadRun(TypedDict, total=False):
-    """A run whose output could not be searched, and why."""
+    """A run whose logs could not be searched, with the reason."""
 
     kind: str
     run: str
@@ -57,7 +60,7 @@ class UnreadRun(TypedDict, total=False):
 
 
 class SearchEnd(TypedDict, total=False):
-    """The last object of a search: how many runs were searched, and the cursor to continue."""
+    """The last object in a log search response: the number of runs searched, and the cursor for the next page."""
 
     kind: str
     next: str | None

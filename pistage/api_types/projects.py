@@ -1,4 +1,4 @@
-"""Answers about projects."""
+"""API response types for projects, their quotas and strict mode."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import TypedDict
 
 
 class ProjectQuota(TypedDict, total=False):
-    """The most that a project may use; null is no limit."""
+    """The resource limits of a project. Null means no limit."""
 
     runs: int | None
     cpus_milli: int | None
@@ -16,7 +16,9 @@ class ProjectQuota(TypedDict, total=False):
 
 
 class ProjectUse(TypedDict, total=False):
-    """What a project uses: its running runs, what their tasks reserve, and its output, artifacts and caches."""
+    """A project's current usage: its running runs, the resources that their tasks reserve, and the storage for its
+    logs, artifacts and caches.
+    """
 
     runs: int
     cpus_milli: int
@@ -26,35 +28,35 @@ class ProjectUse(TypedDict, total=False):
 
 
 class ListedProject(TypedDict, total=False):
-    """A project, with its use beside its quota."""
+    """A project with its settings, quota and current usage."""
 
     name: str
-    role: str  # of the caller
+    role: str  # the caller's role
     is_public: bool
     is_strict: bool
-    is_configured: bool  # the setting `projects` names it
-    uses_shared_agents: bool  # those that are given to no project
+    is_configured: bool  # the project is listed in the `projects` setting
+    uses_shared_agents: bool  # may use agents that are not dedicated to any project
     quota: ProjectQuota
     used: ProjectUse
 
 
 class OpenDefault(TypedDict, total=False):
-    """Something of a project that a permissive default leaves open, and that a strict project closes."""
+    """A security risk that the permissive defaults allow in a project, and that making the project strict removes."""
 
     kind: str  # secret, file, forge, agent or member
     name: str
-    risk: str  # without strictness
-    effect: str  # of strictness, with what to do about it
+    risk: str  # the risk while the project is not strict
+    effect: str  # what changes in a strict project, and what to do about it
 
 
 class Strictness(TypedDict, total=False):
-    """What it changes that a project is strict."""
+    """Whether a project is strict, and the resources that strict mode affects."""
 
     is_strict: bool
     items: list[OpenDefault]
 
 
 class PurgedRuns(TypedDict, total=False):
-    """A project that is not empty yet, and how many runs the request has removed."""
+    """The progress of purging a project that is not empty yet: the number of runs that this request removed."""
 
     runs_removed: int

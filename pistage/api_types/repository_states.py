@@ -1,4 +1,4 @@
-"""Answers about how repositories fare."""
+"""API response types for the status of repositories: their refs, pipeline files and deliveries."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from pistage.api_types.secrets import SuspendedBinding
 
 
 class BranchBadge(TypedDict, total=False):
-    """Where the image of a branch's state is. It needs no login."""
+    """The location of a branch's status badge image, which requires no login."""
 
     path: str
-    url: NotRequired[str]  # if the masters have a `public_url`
+    url: NotRequired[str]  # present if `public_url` is set
 
 
 class RepositoryPipeline(TypedDict, total=False):
-    """A pipeline file of a commit."""
+    """A pipeline file in a commit of a repository."""
 
-    name: str  # as its runs have it
+    name: str  # the name that its runs get
     file: str
-    is_manual: bool  # also if its `on` cannot be read: a start then tells why
+    is_manual: bool  # also true if `on` is invalid; starting the pipeline then reports the error
     definition: str
-    schema: dict[str, Any]  # the JSON Schema of its inputs; empty if it has none
-    problem: str  # why its inputs cannot be read
+    schema: dict[str, Any]  # JSON Schema of the inputs; empty if there are none
+    problem: str  # why the inputs could not be read
 
 
 class RepositoryPipelines(TypedDict, total=False):
-    """The pipelines of a commit, with the facts that a manual run of them would have."""
+    """The pipelines in a commit, with the Git context that a manual run of them would have."""
 
     git: RunGit
     is_untrusted: bool
@@ -35,62 +35,63 @@ class RepositoryPipelines(TypedDict, total=False):
 
 
 class RepositoryHead(TypedDict, total=False):
-    """A branch, a tag or an open pull request."""
+    """A branch, tag or open pull request (a "head"), with its latest commit and the state of its runs."""
 
     ref: str
     kind: str  # branch, tag or pull_request
-    name: str  # of a pull request, its number
+    name: str  # for a pull request, its number
     commit: str
     moved_at: str
     pull_request: ShownPullRequest | None
-    state: str | None  # of its runs together; None without any, or if their success proves nothing about `commit`
-    summary: str  # the state in words, or why there is none
-    runs: list[RunHead]  # the newest of each file
+    # Combined state of the runs; None if there are none, or if their success proves nothing about `commit`.
+    state: str | None
+    summary: str  # human-readable state, or why there is none
+    runs: list[RunHead]  # the newest run of each pipeline file
     badge: BranchBadge | None
 
 
 class UnpostedStatus(TypedDict, total=False):
-    """The status of a head's commit that the forge has not taken."""
+    """A commit status for a ref's latest commit that the Git provider has not accepted."""
 
     commit: str
     context: str
     run: str
-    problem: str  # of the last try
+    problem: str  # the error from the last attempt to post it
     is_given_up: bool
 
 
 class RepositoryState(TypedDict, total=False):
-    """A repository, and one of its branches."""
+    """The settings and status of a repository, with the state of one of its branches."""
 
     name: str
-    url: str  # for Git
-    page_url: str  # at its forge; "" without one, as is `forge`
+    url: str  # the Git clone URL
+    page_url: str  # web page at the Git provider; this and `forge` are "" without a provider
     forge: str
     poll_s: float | None
     forks: str
     untrusted_branches: list[str]  # patterns; a strict project adds those of Dependabot and Renovate
-    untrusted_authors: list[str]  # logins at the forge; the same
+    untrusted_authors: list[str]  # Git provider logins; a strict project adds Dependabot and Renovate here too
     owner: str
-    stopped: str  # why it does not act for its owner, and what takes it over; else ""
+    stopped: str  # why the repository stopped acting for its owner, and how to take it over; otherwise ""
     created_at: str
     default_branch: str
-    was_read: bool  # ever
-    problem: str  # why it could not be read at the last try
-    forge_id: str  # by which its forge knows it; "" until that has told
+    was_read: bool  # the repository was read successfully at least once
+    problem: str  # why the last attempt to read it failed
+    forge_id: str  # the repository's id at the Git provider; "" until the provider reports it
     suspended: list[SuspendedBinding]
     unposted: list[UnpostedStatus]  # the newest five
     head: RepositoryHead | None
 
 
 class RepositoryDelivery(TypedDict, total=False):
-    """A move of a head, or a delivery of the forge that moved none."""
+    """An entry in a repository's event history: a ref update, or a webhook delivery that changed no ref."""
 
     number: int
     at: str
-    cause: str  # how the masters came to look
-    ref: str  # "" if no head has moved
+    cause: str  # what made the masters check the repository
+    ref: str  # "" if no ref changed
     kind: str | None
     name: str
-    commit: str  # "" if the head is gone
+    commit: str  # "" if the ref was deleted
     runs: list[RunHead]
-    reason: str  # why files made no run
+    reason: str  # why pipeline files did not start a run

@@ -1,4 +1,4 @@
-"""Answers about runs."""
+"""API response types for runs and their tasks, attempts and steps."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pistage.api_types.shells import Debugged
 
 
 class RunReference(TypedDict, total=False):
-    """A run, as others name it."""
+    """A short reference to a run, used in other responses."""
 
     id: str
     name: str
@@ -21,21 +21,21 @@ class RunReference(TypedDict, total=False):
 
 
 class StartedBy(TypedDict, total=False):
-    """What started a run."""
+    """The trigger or user action that started a run."""
 
     kind: str
     name: str
-    nominal: str | None  # the time of a schedule that the run is for
-    run: str | None  # the run before it
+    nominal: str | None  # the scheduled time that the run is for
+    run: str | None  # the upstream run
     title: NotRequired[str]
 
 
 class ShownPullRequest(TypedDict, total=False):
-    """A request to merge `branch` into `base`."""
+    """A pull request, which proposes to merge `branch` into `base`."""
 
     number: int
     title: str
-    author: str  # the login at the forge
+    author: str  # login at the Git provider
     branch: str
     base: str
     is_fork: bool
@@ -43,37 +43,40 @@ class ShownPullRequest(TypedDict, total=False):
 
 
 class RunGit(TypedDict, total=False):
-    """The commit that a run is of. What does not apply or is not known is ""; addresses are of HTTP or HTTPS."""
+    """The Git context of a run: its repository, ref, commit and event.
+
+    Fields that do not apply or are unknown are empty strings. URLs use HTTP or HTTPS.
+    """
 
     repository: str  # "" for a working tree
     event: str  # push, tag, pull_request, schedule or local
     ref: str
-    branch: str  # of a push or a schedule
+    branch: str  # set for pushes and schedules
     tag: str
     commit: str
     subject: str  # the first line of the message
-    message: NotRequired[str]  # not in lists
-    author: str  # the name in the commit, which its maker chose
-    sender: str  # the login of who pushed
+    message: NotRequired[str]  # omitted in lists
+    author: str  # the author name in the commit, which the committer can choose freely
+    sender: str  # the pusher's login
     file: str
     pull_request: ShownPullRequest | None
-    url: str  # the page of the repository
+    url: str  # the repository's web page
     commit_url: str
 
 
 class ConcurrencyGroup(TypedDict, total=False):
-    """The group of runs that a run belongs to, and how many of them there may be at one time."""
+    """The concurrency group of a run, and how many of the group's runs may be active at once."""
 
     group: str
     limit: int
 
 
 class NoticeOfRun(TypedDict, total=False):
-    """A notice of a run's end, or of an approval: to whom, and what became of it."""
+    """A notification about a finished run or an approval request, with its recipient and delivery state."""
 
     delivery: str
     receiver: str | None
-    url: str | None  # of a receiver without a name, only the host
+    url: str | None  # only the host, for a notification channel without a name
     state: str
     tries: int
     status: int | None
@@ -84,7 +87,7 @@ class NoticeOfRun(TypedDict, total=False):
 
 
 class PlannedStep(TypedDict, total=False):
-    """A step as it is planned."""
+    """A step as it appears in the run's plan."""
 
     id: str
     name: str
@@ -93,40 +96,43 @@ class PlannedStep(TypedDict, total=False):
 
 
 class ShownUsage(TypedDict, total=False):
-    """What a step has used, and what its container reserves; None if that has no limit."""
+    """A step's CPU and memory usage, and its container's reservations.
+
+    A reservation is null if the container has no limit.
+    """
 
     cpu_s: float  # processor time
-    memory_bytes: int  # the most that was resident at one time
+    memory_bytes: int  # peak resident memory
     cpus_reserved: float | None
     memory_reserved_bytes: int | None
-    hint: str  # "" unless the two are far apart, or it came near a limit
+    hint: str  # "" unless usage is far from the reservation or came close to a limit
 
 
 class Step(PlannedStep, total=False):
-    """A step of an attempt."""
+    """The state, result and log sizes of a step in one attempt."""
 
     state: str
     failure: str | None
     exit_code: int | None
     reason: str
     container: str
-    note: str | None  # what was found of its cache
+    note: str | None  # the result of the step's cache lookup
     started_at: str | None
     finished_at: str | None
     stdout_bytes: int | None  # bytes printed
     stderr_bytes: int | None
-    stdout_missing: int | None  # bytes of that which are missing
+    stdout_missing: int | None  # how many of the printed bytes are missing from the logs
     stderr_missing: int | None
     stdout_sha256: str | None
     stderr_sha256: str | None
-    usage: ShownUsage | None  # once it has ended; steps of less than 0.2 s are not measured
+    usage: ShownUsage | None  # set once the step has finished; steps shorter than 0.2 s are not measured
 
 
 class AttemptImage(TypedDict, total=False):
-    """An image of the steps or services of an attempt."""
+    """A container image that an attempt's steps or services used."""
 
     name: str
-    digest: str | None  # null for an image that came from no registry
+    digest: str | None  # null if the image did not come from a registry
 
 
 class Attempt(AttemptHead, total=False):
@@ -138,54 +144,54 @@ class Attempt(AttemptHead, total=False):
     fence: int
     assigned_at: str | None
     steps: list[Step]
-    services: list[Step]  # the logs of each are those of the step with its id
-    holds: list[Hold]  # also those that have ended
+    services: list[Step]  # request a service's logs as if its id were a step id
+    holds: list[Hold]  # current and past pauses
 
 
 class TestCounts(TypedDict, total=False):
-    """How tests ended, and how long all of them took."""
+    """The number of passed, failed and skipped tests, and their total duration."""
 
     passed: int
     failed: int
     skipped: int
     time_s: float
-    is_incomplete: bool  # there, and true, if a report is missing, has no tests, or was not read to its end
+    is_incomplete: bool  # present and true if a report is missing, has no tests, or was not read completely
 
 
 class Task(TypedDict, total=False):
-    """A task of a run."""
+    """A task of a run, with its state, attempts and outputs."""
 
     name: str
     state: str
     reason: str
     kept_from: str | None  # the earlier run whose attempts are shown
-    reuse: TaskReuse | None  # once the leader has looked for an earlier result
+    reuse: TaskReuse | None  # set once the leader has searched for an earlier result
     cancel_reason: str | None
-    cleanup_until: str | None  # when its cleanup after a cancel is ended
+    cleanup_until: str | None  # deadline for cleanup after a cancellation
     queue_timeout_s: float | None
     on_partition: str
-    retry_limits: dict[str, int]  # retries after each kind of failure
-    hold_s: int  # for how long a step that fails is held
-    holds: list[Hold]  # of the steps that are held now; they and the task are `running`
+    retry_limits: dict[str, int]  # allowed retries for each kind of failure
+    hold_s: int  # how long a failed step stays paused
+    holds: list[Hold]  # currently paused steps; both they and the task are in state `running`
     waiting: str  # why a queued task waits
     is_placeable: bool  # whether an existing agent could ever take it
-    background_steps: list[str]  # `async` steps that it still waits for, once all others have ended
+    background_steps: list[str]  # `async` steps that are still running after all other steps have finished
     needs: list[str]
     started_at: str | None
     finished_at: str | None
     attempts: list[Attempt]
     steps: list[PlannedStep]
-    outputs: dict[str, Any]  # what its steps left for later tasks, by name
-    has_more_outputs: bool  # they are too large to be shown with all other tasks: ask for this task alone
-    leg_of: str | None  # the task whose matrix made it
-    matrix: dict[str, Any]  # the values of a leg, by name
-    may_fail: bool  # its failure does not fail the run
-    approval: Approval | None  # once it is asked for; the task is pending while that waits
-    tests: TestCounts | None  # what the reports of its last attempt say
+    outputs: dict[str, Any]  # values that the steps produced for later tasks, by name
+    has_more_outputs: bool  # the outputs are too large to return with all other tasks; request this task alone
+    leg_of: str | None  # for a matrix job, the task that defines the matrix
+    matrix: dict[str, Any]  # a matrix job's values, by name
+    may_fail: bool  # a failure of this task does not fail the run
+    approval: Approval | None  # set once approval is requested; the task is pending until the decision
+    tests: TestCounts | None  # test results from the last attempt's reports
 
 
 class RunHead(RunCaption, total=False):
-    """A run without its tasks, as in lists."""
+    """A summary of a run without its tasks, as shown in run lists."""
 
     id: str
     number: int
@@ -194,44 +200,44 @@ class RunHead(RunCaption, total=False):
     owner: str
     started_by: StartedBy
     git: RunGit | None
-    is_untrusted: bool  # it was made for a stranger
+    is_untrusted: bool  # an external contributor may have caused the run
     debugged: Debugged | None
     state: str
     reason: str
     is_cancelling: bool
-    is_undeployed: bool  # its check has passed: it is cancelled only since a deployment with `approve` did not run
-    awaits_approval: list[str]  # the tasks that wait for one
-    held: list[str]  # the tasks that have a held step
-    awaits_person: bool  # one of these two lists has a task
+    is_undeployed: bool  # the run's check passed; it is cancelled only because a deployment with `approve` did not run
+    awaits_approval: list[str]  # tasks that are waiting for approval
+    held: list[str]  # tasks that have a paused step
+    awaits_person: bool  # `awaits_approval` or `held` is not empty
     priority: int
     queue: str
     concurrency: ConcurrencyGroup | None
-    retry_of: str | None  # the run that it retries
+    retry_of: str | None  # the run that this run retries
     retry_of_number: int | None
     notes: list[str]
-    is_pinned: bool  # its output is kept regardless of retention
-    output_bytes: int | None  # of its steps, once it has ended
+    is_pinned: bool  # the logs are exempt from retention limits
+    output_bytes: int | None  # total size of the step logs, once the run has finished
     output_dropped_at: str | None
     output_dropped_reason: str
     created_at: str
     started_at: str | None
     finished_at: str | None
-    idle_s: float  # how long it only waited for approvals after its start; its duration leaves that out
-    idle_since: str | None  # when such a wait began that has not ended, and is not in `idle_s` yet
-    task_counts: dict[str, int]  # by state
+    idle_s: float  # time after the start spent only waiting for approvals; excluded from the duration
+    idle_since: str | None  # start of an ongoing wait for approval, which `idle_s` does not include yet
+    task_counts: dict[str, int]  # number of tasks in each state
 
 
 class Run(RunHead, total=False):
-    """A run; in lists it comes without `tasks`."""
+    """A run with its tasks and notifications. Run lists omit `tasks`."""
 
     tasks: list[Task]
     notices: list[NoticeOfRun]
-    warnings: NotRequired[list[Finding]]  # about its pipeline file; the response to a submission has more
+    warnings: NotRequired[list[Finding]]  # warnings about the pipeline file; the response to a submission has more
     applied_index: int
 
 
 class Why(RunHead, total=False):
-    """A run whose `tasks` explain their state; `more` is how many tasks were left out."""
+    """A run with an explanation of each task's state. `more` is the number of tasks that were omitted."""
 
     tasks: list[ExplainedTask]
     notices: NotRequired[list[NoticeOfRun]]
@@ -241,14 +247,14 @@ class Why(RunHead, total=False):
 
 
 class MadeRun(TypedDict, total=False):
-    """A run of a batch."""
+    """A run that a batch submission created."""
 
     id: str
     number: int
 
 
 class MadeRuns(TypedDict, total=False):
-    """The runs of a batch, in the order of the request."""
+    """The runs that a batch submission created, in request order."""
 
     items: list[MadeRun]
     warnings: list[Finding]
@@ -256,7 +262,7 @@ class MadeRuns(TypedDict, total=False):
 
 
 class TimedRun(TypedDict, total=False):
-    """When a run began and ended."""
+    """A run's state and its creation, start and finish times."""
 
     id: str
     number: int
@@ -264,27 +270,27 @@ class TimedRun(TypedDict, total=False):
     created_at: str
     started_at: str | None
     finished_at: str | None
-    idle_s: float  # how long it only waited for approvals between these two
+    idle_s: float  # time between start and finish spent only waiting for approvals
     awaits_person: bool
     is_undeployed: bool
 
 
 class PipelineRuns(TypedDict, total=False):
-    """The last runs of a pipeline, the newest first."""
+    """The most recent runs of a pipeline, newest first."""
 
     name: str
     runs: list[TimedRun]
 
 
 class RunEvent(TypedDict, total=False):
-    """An event of a run. Each kind has more keys."""
+    """An event in a run's history. Each `kind` of event has additional keys."""
 
     id: int
     kind: str
     at: str
 
 
-#: What is run: the text of a definition, the name of an action that has this text, or both.
+#: The source of a run: the text of a pipeline file, the name of the action that has this text, or both.
 Source = TypedDict(
     "Source",
     {
@@ -301,15 +307,15 @@ Source = TypedDict(
 
 
 class Retention(TypedDict, total=False):
-    """How long output of a pipeline is kept, with None for no limit, and how much there is."""
+    """A pipeline's retention limits and the current size of its logs. Null means no limit."""
 
-    name: str  # "*" stands for all pipelines without a setting of their own
+    name: str  # "*" represents all pipelines that have no settings of their own
     age_s: float | None
     bytes_max: int | None
     runs_max: int | None
-    history_age_s: float | None  # of the runs themselves
+    history_age_s: float | None  # applies to the run records, not their logs
     history_runs_max: int | None
-    is_set: bool  # something was said about it
-    runs: int  # ended runs that have their output; for "*" of all pipelines
+    is_set: bool  # retention was configured explicitly
+    runs: int  # finished runs that still have logs; for "*", across all pipelines
     output_bytes: int
     warnings: NotRequired[list[Finding]]

@@ -1,4 +1,4 @@
-"""Answers about secrets and the logins of registries. None has a value."""
+"""API response types for secrets and container registry logins. No response contains a secret value."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from typing import TypedDict
 
 
 class SuspendedBinding(TypedDict, total=False):
-    """The binding of a secret to a repository or a branch, which counts for nothing until an admin renews it."""
+    """A secret's binding to a repository or branch that has no effect until an admin renews it."""
 
     secret: str
     repository: str
-    branch: str  # "" for all of the repository
+    branch: str  # "" for the whole repository
     reason: str
 
 
 class ShownSecret(TypedDict, total=False):
-    """A secret without its value, and who may use it."""
+    """A secret's metadata and the restrictions on its use, without its value."""
 
     name: str
     version: int
@@ -27,19 +27,22 @@ class ShownSecret(TypedDict, total=False):
     source: str
     approved_by: list[str]
     repositories: list[str]
-    branches: list[str]  # this and the next are patterns
+    branches: list[str]  # `branches` and `tags` are patterns
     tags: list[str]
     suspended: list[SuspendedBinding]
 
 
 class SealedAnew(TypedDict, total=False):
-    """How many secrets have a new seal."""
+    """The number of secrets that were re-encrypted."""
 
     sealed: int
 
 
 class KeptLogin(TypedDict, total=False):
-    """The login of a registry without its password. `username` is null if this master cannot open it."""
+    """A stored container registry login, without its password.
+
+    `username` is null if this master cannot decrypt the login.
+    """
 
     name: str
     username: str | None

@@ -1,4 +1,4 @@
-"""Answers about shells."""
+"""API response types for debug shells."""
 
 from __future__ import annotations
 
@@ -6,21 +6,21 @@ from typing import TypedDict
 
 
 class Shell(TypedDict, total=False):
-    """A shell that starts when its WebSocket is opened."""
+    """A debug shell, which starts when the client opens its WebSocket."""
 
     id: str
     run_id: str
     task: str
-    step: str  # its id
+    step: str  # the step's id
     step_name: str
     agent_name: str
     runtime: str
 
 
 class Debugged(TypedDict, total=False):
-    """The mark of a run that somebody had a shell in, or that is made from such a run."""
+    """A record that a user opened a debug shell in this run, or in a run that this one is derived from."""
 
     by: list[str]
-    at: str  # this and the following are of the first shell
+    at: str  # `at`, `run` and `task` describe the first shell
     run: str  # such as CI#12
     task: str

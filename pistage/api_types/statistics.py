@@ -1,4 +1,7 @@
-"""Answers about how the last runs of pipelines went. A figure is None where there is too little to make it of."""
+"""API response types for statistics on the recent runs of pipelines.
+
+A statistic is null if there is too little data to compute it.
+"""
 
 from __future__ import annotations
 
@@ -8,34 +11,35 @@ from pistage.api_types.runs import TimedRun
 
 
 class Figures(TypedDict, total=False):
-    """How a pipeline or a task fares."""
+    """The success rate, typical duration and duration trend of a pipeline or task."""
 
     name: str
-    success_rate: float | None  # 0 to 1, of what succeeded, failed or was lost
-    usual_s: float | None  # the median duration of successes; of failures if there are only these
-    change: float | None  # by what share the newer half of the successes takes longer than the older half
+    success_rate: float | None  # 0 to 1, among results that are succeeded, failed or lost
+    usual_s: float | None  # median duration of successes, or of failures if there are no successes
+    change: float | None  # fraction by which the newer half of the successes is slower than the older half
 
 
 class RunOfPipeline(TimedRun, total=False):
-    """One of the last runs of a pipeline."""
+    """A recent run of a pipeline, as counted in its statistics."""
 
-    is_debugged: bool  # somebody had a shell in it, so its result counts for no figure
-    has_hits: bool  # it reused a result, so its duration counts for `usual_with_hits_s` alone
+    is_debugged: bool  # a debug shell was opened in the run, so its result is excluded from statistics
+    has_hits: bool  # the run reused a result, so its duration counts only toward `usual_with_hits_s`
 
 
 class PipelineStatistics(Figures, total=False):
-    """A pipeline by its last runs, the newest first."""
+    """The statistics of a pipeline, with the recent runs that they are based on, newest first."""
 
-    branch: str | None  # whose runs these are; None for all runs of that name
+    branch: str | None  # the branch of these runs; None for all runs of the pipeline
     runs: list[RunOfPipeline]
-    usual_with_hits_s: float | None  # as `usual_s`, of the runs that reused a result; one that ran no task took 0
-    usual_wait_s: float | None  # the median time from the making of a run to its start, without waits for approvals
-    waiting_runs: int  # how many of its runs wait for a person, on any branch
-    next_at: str | None  # of its schedules
+    # Like `usual_s`, for runs that reused a result; a run that executed no task counts as 0.
+    usual_with_hits_s: float | None
+    usual_wait_s: float | None  # median time from a run's creation to its start, excluding waits for approval
+    waiting_runs: int  # runs on any branch that are waiting for a user
+    next_at: str | None  # time of the next scheduled run
 
 
 class ReuseCounts(TypedDict, total=False):
-    """How often tasks with `reuse` took an earlier result, and how often they ran."""
+    """How often tasks with `reuse` reused an earlier result (hits) and how often they had to run (misses)."""
 
     hits: int
     misses: int
@@ -43,23 +47,23 @@ class ReuseCounts(TypedDict, total=False):
 
 
 class TaskInRun(TypedDict, total=False):
-    """How a task ended in the run with this id, and how long all its attempts took."""
+    """A task's result in one run, and the total duration of its attempts. `id` is the run's id."""
 
     id: str
     state: str
     took_s: float | None
-    is_hit: bool  # it reused a result, and counts for `reuse` alone
+    is_hit: bool  # the task reused a result, so it counts only toward `reuse`
 
 
 class TaskTrend(Figures, total=False):
-    """A task in the last runs, the newest first."""
+    """The statistics of a task, with its results in recent runs, newest first."""
 
     runs: list[TaskInRun]
-    reuse: ReuseCounts | None  # None without `reuse`
+    reuse: ReuseCounts | None  # None if the task has no `reuse`
 
 
 class SlowStep(TypedDict, total=False):
-    """A step with its median duration and processor time, and its highest peak of memory."""
+    """One of a pipeline's slowest steps, with its median duration, median CPU time and highest peak memory."""
 
     task: str
     name: str
@@ -69,14 +73,14 @@ class SlowStep(TypedDict, total=False):
 
 
 class NumberedRun(TypedDict, total=False):
-    """A run of the pipeline."""
+    """The id and number of a run."""
 
     id: str
     number: int
 
 
 class FlakyTest(TypedDict, total=False):
-    """A test that failed and then passed on the same code, in so many runs."""
+    """A test that failed and then passed on the same code. `runs` is the number of runs in which this happened."""
 
     name: str
     runs: int
@@ -84,11 +88,14 @@ class FlakyTest(TypedDict, total=False):
 
 
 class PipelineDetails(PipelineStatistics, total=False):
-    """The same with its tasks and its steps, the slowest first. `more_tasks` is how many tasks were left out."""
+    """The statistics of a pipeline, with its tasks and steps, slowest first.
+
+    `more_tasks` is the number of tasks that were omitted.
+    """
 
     tasks: list[TaskTrend]
     more_tasks: int
-    reuse: ReuseCounts | None  # of all tasks, including those that were left out
+    reuse: ReuseCounts | None  # totals for all tasks, including omitted ones
     slowest_steps: list[SlowStep]
     flaky_tests: list[FlakyTest]
     applied_index: int

@@ -1,4 +1,4 @@
-"""Answers about schedules, webhooks, `after` rules and receivers of notices."""
+"""API response types for schedules, backfills, webhooks, `after` rules and notification channels."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from typing import Any, NotRequired, TypedDict
 from pistage.api_types.common import Finding
 from pistage.api_types.runs import RunReference
 
-#: A key that is no name in Python.
+#: `with` is a Python keyword, so it needs the functional syntax.
 _With = TypedDict("_With", {"with": dict[str, Any]}, total=False)
 
 
 class CatchUp(TypedDict, total=False):
-    """Which missed times of a schedule still fire."""
+    """A schedule's catch-up policy, which decides which missed occurrences still run."""
 
     mode: str
     limit: int
@@ -20,7 +20,7 @@ class CatchUp(TypedDict, total=False):
 
 
 class Fire(TypedDict, total=False):
-    """What became of a time of a schedule, or of several that were missed."""
+    """The outcome of one occurrence of a schedule (a "fire"), or of several missed occurrences."""
 
     nominal: str
     until: str | None
@@ -35,7 +35,7 @@ _Range = TypedDict("_Range", {"from": str, "to": str}, total=False)
 
 
 class Backfill(_Range, total=False):
-    """The latest backfill of a schedule: its dates, and how far it is."""
+    """The latest backfill of a schedule, with its date range and progress."""
 
     id: str
     owner: str
@@ -46,20 +46,20 @@ class Backfill(_Range, total=False):
     reason: str
     total: int
     succeeded: int
-    failed: int  # also lost or cancelled
-    running: list[str]  # the ids of its runs that are unfinished, or have unfinished followers
-    last: str | None  # the time of its latest run, in the zone of the schedule
-    times: NotRequired[list[str]]  # of a dry run
+    failed: int  # includes lost and cancelled runs
+    running: list[str]  # ids of its runs that are unfinished or have unfinished downstream runs
+    last: str | None  # scheduled time of its latest run, in the schedule's time zone
+    times: NotRequired[list[str]]  # for a dry run, the occurrences that would run
 
 
 class ScheduleDay(TypedDict, total=False):
-    """A local date of a schedule, and how many of its times have each result."""
+    """One date in a schedule's time zone, with the number of that day's occurrences for each result."""
 
     date: str
-    counts: dict[str, int]  # by missing, running, succeeded, failed, lost, cancelled, removed or unknown
+    counts: dict[str, int]  # keys: missing, running, succeeded, failed, lost, cancelled, removed or unknown
     run: str | None  # the id of the newest run for that day, which may have been removed
     previous: str  # the start of the first interval of that day
-    at: str  # the end of its last interval
+    at: str  # the end of that day's last interval
 
 
 class ScheduleGap(TypedDict, total=False):
@@ -67,12 +67,12 @@ class ScheduleGap(TypedDict, total=False):
 
     previous: str
     at: str
-    date: str  # the date of its first time
+    date: str  # the date of the gap's first occurrence
     state: str  # missing, failed, lost or cancelled
 
 
 class TriggerChange(TypedDict, total=False):
-    """One change that a replacement makes to a schedule or to an `after` rule."""
+    """One change to a schedule or an `after` rule that results from replacing it."""
 
     kind: str  # schedule or after
     name: str
@@ -81,18 +81,18 @@ class TriggerChange(TypedDict, total=False):
 
 
 class Schedule(_With, total=False):
-    """A schedule: what it runs and when, its next times, and the result of its last one."""
+    """A cron schedule: what it runs and when, its next occurrences, and the outcome of the last one."""
 
     id: str
     name: str
     project: str
     definition: str | None
-    repository: str | None  # whose `file` has set it
+    repository: str | None  # the repository in which `file` declares the schedule
     file: str | None
     action: str | None
     start_node: str | None
     owner: str
-    stopped: str  # why it does not act for its owner, and what takes it over; else ""
+    stopped: str  # why the schedule stopped acting for its owner, and how to take it over; otherwise ""
     cron: str
     timezone: str
     overlap: str
@@ -104,29 +104,29 @@ class Schedule(_With, total=False):
     next: list[str]
     last: Fire | None
     backfill: Backfill | None
-    gaps: NotRequired[list[ScheduleGap]]  # the latest ones, oldest first; lists of schedules omit them
+    gaps: NotRequired[list[ScheduleGap]]  # the most recent gaps, oldest first; omitted in schedule lists
     created_at: str
     changed_at: str
     warnings: NotRequired[list[Finding]]
-    changes: NotRequired[list[TriggerChange] | None]  # if it was just set; None if it is new
+    changes: NotRequired[list[TriggerChange] | None]  # present right after the schedule is set; None if it is new
 
 
 class CrontabTimes(TypedDict, total=False):
-    """The next times of a crontab, and what in it may mean something else than it seems to."""
+    """The next occurrences of a cron expression, with warnings about parts that are easy to misread."""
 
     next: list[str]
     warnings: list[Finding]
 
 
 class Delivery(TypedDict, total=False):
-    """A delivery that made a run."""
+    """A webhook delivery that started a run."""
 
     at: str
     run: RunReference
 
 
 class Webhook(_With, total=False):
-    """A webhook: what it runs, and how it uses payloads. `secret` is present only if it was just generated."""
+    """A webhook trigger: what it runs, and how it uses payloads. `secret` is present only if it was just generated."""
 
     id: str
     name: str
@@ -135,7 +135,7 @@ class Webhook(_With, total=False):
     definition: str | None
     action: str | None
     owner: str
-    stopped: str  # why it does not act for its owner, and what takes it over; else ""
+    stopped: str  # why the webhook stopped acting for its owner, and how to take it over; otherwise ""
     inputs: dict[str, str]
     when: dict[str, list[Any]]
     untrusted: bool | dict[str, list[Any]]
@@ -144,7 +144,7 @@ class Webhook(_With, total=False):
     window_s: float
     created_at: str
     changed_at: str
-    deliveries: NotRequired[list[Delivery]]  # the latest that started runs
+    deliveries: NotRequired[list[Delivery]]  # the most recent deliveries that started runs
     is_new: NotRequired[bool]
     secret: NotRequired[str]
     warnings: NotRequired[list[Finding]]
@@ -154,14 +154,19 @@ _WrittenWith = TypedDict("_WrittenWith", {"with": str}, total=False)
 
 
 class WebhookSource(_WrittenWith, total=False):
-    """What a webhook runs. `with` is YAML with a line for each fixed input, as a request may have it."""
+    """The action or pipeline file that a webhook runs.
+
+    `with` is YAML with one line per fixed input, in a form that requests also accept.
+    """
 
     action: str | None
     definition: str | None
 
 
 class DeliveryTaken(TypedDict, total=False):
-    """The result of a delivery: a run, the reason for none, or the id under which it waits for a leader."""
+    """The result of a webhook delivery: the run that it started, the reason it was skipped, or the id under which it is
+    stored until a leader is available.
+    """
 
     run: NotRequired[RunReference]
     is_new: NotRequired[bool]
@@ -171,16 +176,17 @@ class DeliveryTaken(TypedDict, total=False):
 
 
 class AfterRun(TypedDict, total=False):
-    """The pipeline and the final state of the runs that a definition follows."""
+    """The condition of an `after` rule: an upstream pipeline and the final state that its runs must reach."""
 
     pipeline: str
     state: str
-    branches: NotRequired[list[str]]  # these two if it follows others than the default branch of a repository
+    # `branches` and `tags` are present if the rule follows refs other than the default branch.
+    branches: NotRequired[list[str]]
     tags: NotRequired[list[str]]
 
 
 class FollowedRun(TypedDict, total=False):
-    """An ended run, and the run that followed it."""
+    """A finished upstream run, and the downstream run that it triggered."""
 
     at: str
     after: RunReference
@@ -194,47 +200,47 @@ _After = TypedDict("_After", {"after": list[AfterRun], "with": dict[str, Any]}, 
 
 
 class FollowingDefinition(_After, total=False):
-    """A definition that runs after runs of other pipelines."""
+    """A pipeline file with `after` rules, which runs when runs of other pipelines finish."""
 
     id: str
     name: str
     project: str
     owner: str
-    stopped: str  # why it does not act for its owner, and what takes it over; else ""
+    stopped: str  # why the rule stopped acting for its owner, and how to take it over; otherwise ""
     latest: list[FollowedRun]
     created_at: str
     changed_at: str
 
 
 class TriggersSet(TypedDict, total=False):
-    """The triggers that were set up from a submitted definition."""
+    """The schedules and `after` rules that were set up from a submitted pipeline file."""
 
     schedules: list[Schedule]
     after: FollowingDefinition | None
     warnings: list[Finding]
-    changes: list[TriggerChange] | None  # None if the definition had no triggers
+    changes: list[TriggerChange] | None  # None if the pipeline had no triggers before
 
 
 class Receiver(TypedDict, total=False):
-    """A receiver of notices. Of its URL only the host is shown, of its headers only the names."""
+    """A notification channel ("receiver"). Only the host of its URL and the names of its headers are shown."""
 
     name: str
     url: str
     on: list[str]
-    pipelines: list[str] | None  # None: of all
+    pipelines: list[str] | None  # None: all pipelines
     body: str
-    format: str  # of a body without a template: json, slack, teams, discord or mattermost
+    format: str  # body format if there is no template: json, slack, teams, discord or mattermost
     headers: list[str]
     has_secret: bool
-    allows_untrusted: bool  # the definitions of strangers may name it
+    allows_untrusted: bool  # pipeline files of external contributors may use this channel
     owner: str
-    stopped: str  # why it does not act for its owner, and what takes it over; else ""
+    stopped: str  # why the channel stopped acting for its owner, and how to take it over; otherwise ""
     changed_at: str
-    warnings: NotRequired[list[Finding]]  # about its template, when it is set
+    warnings: NotRequired[list[Finding]]  # warnings about the template, returned when the channel is set
 
 
 class NoticeTried(TypedDict, total=False):
-    """The result of a test notice."""
+    """The result of sending a test notification."""
 
     is_delivered: bool
     status: int | None

@@ -1,4 +1,4 @@
-"""Bodies of requests about users, tokens and members."""
+"""Request bodies for users, API tokens and project members."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ RoleName = Literal["viewer", "runner", "editor", "admin"]
 
 
 class UserBody(Body):
-    """A new user. One of single sign-on needs the `subject` by which the provider knows them."""
+    """A user to create. A single sign-on user needs the `subject` that identifies them at the identity provider."""
 
     kind: Literal["local", "sso", "service"] = "local"
     subject: Annotated[str, Meta(min_length=1, max_length=limits.SSO_SUBJECT_CHARS_MAX)] | None = None
@@ -23,7 +23,11 @@ class UserBody(Body):
 
 
 class LinkBody(Body):
-    """An account at the `forge` with this URL, by its id, its login or both; or the `subject` of single sign-on."""
+    """An external account to link to a user.
+
+    For a Git provider account, give the provider's URL in `forge`, and `account_id`, `login` or both. For single
+    sign-on, give `subject`.
+    """
 
     forge: Annotated[OneLine, Meta(max_length=500)] = ""
     account_id: Annotated[OneLine, Meta(max_length=limits.SSO_SUBJECT_CHARS_MAX)] = ""
@@ -38,7 +42,10 @@ class RenameBody(Body):
 
 
 class TokenBody(Body):
-    """Whose a new token is, what it is for, and for how many seconds. By default it is the caller's, for 90 days."""
+    """The user, scope and lifetime in seconds of a new API token.
+
+    By default the token belongs to the caller and is valid for 90 days.
+    """
 
     user: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
     project: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
@@ -49,6 +56,6 @@ class TokenBody(Body):
 
 
 class MemberBody(Body):
-    """The role of a member."""
+    """The role to give a member of a project."""
 
     role: RoleName

@@ -1,4 +1,4 @@
-"""Bodies of requests about masters, agents, queues and the sessions of browsers."""
+"""Request bodies for masters, agents, join tokens, queues and browser sessions."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from pistage.value import Hidden, field
 
 _DEADLINE_MAX_S = 30 * 24 * 3600  # longer than any task may take
 _LABELS_MAX: Final = 100
-#: A path of the console, percent-encoded. The second character is no slash: that would begin another host.
+#: A percent-encoded path in the console. The second character must not be a slash, because `//` would name another
+#: host.
 _TARGET: Final = r"(/([A-Za-z0-9_.~!$+&'()*,;=:@%?-][A-Za-z0-9_.~!$+&'()*,;=:@%?/-]*)?)?"
 
 
@@ -28,25 +29,27 @@ def _can_be_asked_for(labels: dict[str, str]) -> dict[str, str]:
 
 
 class MasterBody(Body):
-    """The master that a request is about."""
+    """The master that a cluster operation applies to."""
 
     master: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] = ""
 
 
 class DrainBody(Body):
-    """How long the agent's running work may continue."""
+    """The deadline for draining an agent: how many seconds its running tasks may continue."""
 
     deadline_s: Annotated[float, Meta(ge=0, le=_DEADLINE_MAX_S)] | None = None
 
 
 class AgentProjectsBody(Body):
-    """The projects whose tasks alone an agent takes; null shares it."""
+    """The projects to dedicate an agent to. Null makes it a shared agent."""
 
     projects: Annotated[list[str], Meta(min_length=1, max_length=limits.PROJECTS_MAX)] | None
 
 
 class InvitationBody(Body):
-    """For how many agents an invitation is, for how long, and what it grants them."""
+    """The settings of a new join token: how many agents may use it, its lifetime, and the name, labels and projects
+    that they get.
+    """
 
     agents: Annotated[int, Meta(ge=1, le=limits.INVITED_AGENTS_MAX)] = 1
     age_s: Annotated[float, Meta(gt=0, le=limits.INVITATION_S_MAX)] = limits.INVITATION_S
@@ -59,7 +62,7 @@ class InvitationBody(Body):
 
 
 class JoinBody(Body):
-    """The secret of an invitation, and the digest of the agent's own."""
+    """An agent's request to join the cluster: the secret of a join token, and the digest of the agent's own secret."""
 
     invitation: Hidden[Annotated[str, Meta(max_length=200)]]
     agent_id: Annotated[str, Meta(max_length=100)]
@@ -76,7 +79,7 @@ class QueueBody(Body):
 
 
 class LoginBody(Body):
-    """What a person shows to log in: a name and a password, the cluster's token, or the code of a link."""
+    """Login credentials: a user name and password, the cluster token, or the code from a login link."""
 
     token: Hidden[Annotated[str, Meta(max_length=limits.LOGIN_BODY_BYTES_MAX)] | None] = None
     code: Hidden[Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None] = None
@@ -85,6 +88,6 @@ class LoginBody(Body):
 
 
 class LoginLinkBody(Body):
-    """The page that a link opens."""
+    """The console page that a login link opens."""
 
     path: Annotated[str, Meta(max_length=limits.LOGIN_TARGET_CHARS_MAX, pattern=f"^{_TARGET}$")] = ""

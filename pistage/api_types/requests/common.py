@@ -1,4 +1,4 @@
-"""What the bodies of all subjects share."""
+"""Base classes and field types that all request bodies share."""
 
 from __future__ import annotations
 
@@ -14,26 +14,29 @@ from pistage.validation import AfterValidator, BeforeValidator, Model
 
 
 class Body(Model, forbid_unknown_fields=True):
-    """The base of all models: unknown keys are errors."""
+    """The base class of request bodies. Unknown keys are rejected."""
 
     is_lax = False
 
 
 class RunSource(Body):
-    """The part of a body that says what to run: the name of an action, or the text of a definition."""
+    """The part of a request body that specifies what to run: the name of an action, or the text of a pipeline file."""
 
-    # A string with a limit of length is also refused for half a surrogate pair.
+    # A length limit also makes validation reject strings with an unpaired surrogate.
     action: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
     definition: Annotated[str, Meta(max_length=limits.DOCUMENT_BYTES_MAX)] | None = None
 
     def refuse_unless_one(self, *, hint: str = "name an action or send a pipeline") -> None:
-        """PistageError `invalid` unless exactly one of the two is given."""
+        """Raise PistageError `invalid` unless exactly one of `action` and `definition` is set."""
         if (self.action is None) == (self.definition is None):
             raise PistageError(Code.INVALID, "expected one of action and definition", hint=hint)
 
 
 def parameters_in(value: object) -> object:
-    """Accept an object, or text in YAML or JSON: text keeps values that JSON cannot spell as they were written."""
+    """Parse parameters that were sent as a YAML or JSON string, and return any other value unchanged.
+
+    The string form preserves the exact spelling of values that JSON cannot represent.
+    """
     if not isinstance(value, str):
         return value
     try:
@@ -42,7 +45,7 @@ def parameters_in(value: object) -> object:
         raise ValueError(f"{error.message} (line {error.at.line}, column {error.at.column})") from None
 
 
-#: `with`: an object, or the text of a file of parameters.
+#: The value of `with`: an object, or the contents of a parameter file.
 Parameters = Annotated[
     dict[str, Any], BeforeValidator(parameters_in), Meta(extra_json_schema={"type": ["object", "string"]})
 ]

@@ -1,4 +1,4 @@
-"""Bodies of requests about environments."""
+"""Request bodies for environments and rollbacks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,11 @@ _Names = Annotated[tuple[_Name, ...], Meta(max_length=limits.SECRET_RULE_ITEMS_M
 
 
 class EnvironmentBody(Body):
-    """Which repositories may deploy, and with patterns, which of their refs. Without any the rule is removed."""
+    """An environment's deployment rule: the repositories that may deploy, and optional patterns for their branches and
+    tags.
+
+    Empty lists remove the rule.
+    """
 
     repositories: _Names = ()
     branches: _Names = ()
@@ -22,6 +26,6 @@ class EnvironmentBody(Body):
 
 
 class RollbackBody(Body):
-    """The run whose deployment is repeated; by default the previous success."""
+    """The run to roll back to, whose deployment is repeated. The default is the previous successful deployment."""
 
     to: Annotated[str, Meta(min_length=1)] | None = None

@@ -1,4 +1,4 @@
-"""Bodies of requests that add forges and repositories."""
+"""Request bodies for adding Git providers and repositories."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ _Authority = Annotated[str, Meta(max_length=64 * limits.KIB)]
 
 
 class ForgeBody(Body):
-    """A forge with its credentials: a `token`, or for GitHub `app_id` and `app_key`. `authority` is PEM."""
+    """A Git provider and its credentials: a `token`, or `app_id` and `app_key` for a GitHub App.
+
+    `authority` is a CA certificate in PEM format.
+    """
 
     kind: Literal["gitea", "github", "gitlab"]
     url: Annotated[str, Meta(max_length=_URL_CHARS_MAX)]
@@ -29,9 +32,10 @@ class ForgeBody(Body):
 
 
 class RepositoryBody(Body):
-    """A repository at the `path` of a `forge`, or at a `url` with its login and authority.
+    """A repository to add or update.
 
-    `forks`, `untrusted_branches` and `untrusted_authors` stay as they are if they are left out.
+    Give either a Git provider (`forge`) and the repository's `path` there, or a `url` with its login and CA certificate
+    (`authority`). `forks`, `untrusted_branches` and `untrusted_authors` keep their current values if omitted.
     """
 
     forge: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] = ""
@@ -44,4 +48,4 @@ class RepositoryBody(Body):
     forks: Literal["approve", "run", "ignore"] | None = None
     untrusted_branches: Annotated[list[str], Meta(max_length=limits.FILTER_PATTERNS_MAX)] | None = None
     untrusted_authors: Annotated[list[_Login], Meta(max_length=limits.FILTER_PATTERNS_MAX)] | None = None
-    move: bool = False  # the repository of this name has this address from now on
+    move: bool = False  # change the URL of the existing repository with this name

@@ -1,4 +1,4 @@
-"""Bodies of requests about passwords, and about logins of terminals."""
+"""Request bodies for password changes and terminal logins."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from pistage.value import Hidden
 
 
 class PasswordBody(Body):
-    """A new password, and the current one unless the session began with an invitation."""
+    """A new password. The current password is also required, unless the session started from an invitation link."""
 
     password: Hidden[Annotated[str, Meta(max_length=limits.LOGIN_BODY_BYTES_MAX)]]
     current: Hidden[Annotated[str, Meta(max_length=limits.LOGIN_BODY_BYTES_MAX)] | None] = None
 
 
 class DeviceLoginBody(Body):
-    """The project that the token is for; all of the user's unless set."""
+    """The project to restrict a terminal's API token to. By default the token is valid in all of the user's projects."""
 
     project: Annotated[str, Meta(min_length=1, max_length=limits.NAME_CHARS_MAX)] | None = None
 
 
 class DeviceSecretBody(Body):
-    """The secret that came with a code."""
+    """The secret that a terminal received with its device login code."""
 
     secret: Hidden[Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)]]
 
 
 class TerminalTokenBody(DeviceLoginBody):
-    """A `user` and the `password`, or the code of an `invitation` and a new `password`."""
+    """Credentials for a terminal login: a `user` and `password`, or an `invitation` code and a new `password`."""
 
     user: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
     invitation: Hidden[Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None] = None

@@ -1,4 +1,4 @@
-"""Bodies of requests about projects."""
+"""Request bodies for project settings and quotas."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pistage.value import field
 
 
 class QuotaBody(Body):
-    """The most that a project may use; null is no limit. A key that is left out stays as it is."""
+    """The resource limits of a project. Null means no limit, and an omitted key keeps its current value."""
 
     runs: Count | None = None
     cpus_milli: Count | None = None
@@ -18,7 +18,7 @@ class QuotaBody(Body):
 
 
 class ProjectBody(Body):
-    """The settings of a project. A key that is left out stays as it is."""
+    """The settings of a project. An omitted key keeps its current value."""
 
     is_public: bool = False
     is_strict: bool = False

@@ -1,4 +1,4 @@
-"""Bodies of requests about runs."""
+"""Request bodies for submitting, retrying, approving and otherwise managing runs."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ def _normalised_path(path: str) -> str:
 _AbsolutePath = Annotated[str, Meta(max_length=4096), AfterValidator(_normalised_path)]
 
 
-#: For how many seconds a step that fails is held; 0 for not at all.
+#: How many seconds a failed step stays paused for debugging; 0 disables pausing.
 _HoldSeconds = Annotated[int, Meta(ge=0, le=limits.HOLD_MAX_S)]
 
 
 class MountBody(Body):
-    """A directory or file of the agent's host, and its path in the containers."""
+    """A bind mount: a directory or file on the agent's host, and its path in the containers."""
 
     is_lax = True
 
@@ -51,7 +51,11 @@ def _commit_prefix(text: str) -> str:
 
 
 class WorkingTreeBody(Body):
-    """The working tree that a definition is `file` of, and its other `files`. Only the cluster of a laptop takes it."""
+    """The local Git working tree of a submitted pipeline file.
+
+    `file` is the pipeline file's path, and `files` holds other files of the tree. Only a local cluster accepts working
+    trees.
+    """
 
     directory: _AbsolutePath
     file: Annotated[str, Meta(max_length=4096)]
@@ -65,7 +69,7 @@ class WorkingTreeBody(Body):
 
 
 class SubmissionBody(RunSource):
-    """`{"action": name, "with": {...}}` or `{"definition": text, "with": {...}}`."""
+    """A request to start a run: `{"action": name, "with": {...}}` or `{"definition": text, "with": {...}}`."""
 
     parameters: Parameters = field(default_factory=dict, name="with")
     start_node: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
@@ -78,16 +82,22 @@ class SubmissionBody(RunSource):
 
 
 class RefBody(Body):
-    """A `branch` or a `tag`, else the default branch; and with `commit` the first digits of a commit there."""
+    """A `branch` or `tag`, or the default branch if neither is set.
 
-    # None may be sent empty: a script's unset variable must not release the default branch.
+    `commit` selects a commit on that ref by a prefix of its id.
+    """
+
+    # Empty values are rejected, so that an unset variable in a script cannot release the default branch.
     branch: Annotated[_GitName, Meta(min_length=1)] = ""
     tag: Annotated[_GitName, Meta(min_length=1)] = ""
     commit: Annotated[str, Meta(min_length=1), AfterValidator(_commit_prefix)] = ""
 
 
 class ManualRunBody(RefBody):
-    """`pipeline` is the name of a repository's pipeline, the stem of its file, or the path of that."""
+    """A request to start a repository's pipeline manually.
+
+    `pipeline` is the pipeline's name, its file name without the extension, or its file path.
+    """
 
     pipeline: Annotated[str, Meta(min_length=1, max_length=4096)]
     parameters: Parameters = field(default_factory=dict, name="with")
@@ -96,20 +106,23 @@ class ManualRunBody(RefBody):
 
 
 class BatchRunBody(Body):
-    """The input of one run of a batch."""
+    """The parameters of one run in a batch submission."""
 
     parameters: Parameters = field(default_factory=dict, name="with")
     start_node: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
 
 
 class BatchBody(RunSource):
-    """A definition or an action, and the input of each run."""
+    """A batch submission: one pipeline file or action, and the parameters of each run."""
 
     runs: Annotated[list[BatchRunBody], Meta(min_length=1, max_length=limits.BATCH_RUNS_MAX)]
 
 
 class ScriptBody(Body):
-    """The keys of a definition that has only a `script`. The planner checks their values."""
+    """A script to run, with the same keys as a pipeline file that has only a `script`.
+
+    The values are validated during planning.
+    """
 
     script: Annotated[str, Meta(max_length=limits.SCRIPT_BYTES_MAX)]
     name: str | None = None
@@ -132,7 +145,7 @@ class ScriptBody(Body):
 
 
 class RetryBody(Body):
-    """What to run again: the whole run, what failed, or everything from a task on."""
+    """The part of a run to retry: the whole run, the failed tasks, or everything from a given task onward."""
 
     failed: bool = False
     start: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = field(default=None, name="from")
@@ -140,7 +153,7 @@ class RetryBody(Body):
 
 
 class ResumeBody(Body):
-    """The task whose held steps run again, or fail; `step` is the id of one of them."""
+    """The task whose paused steps should run again or, with `fail`, fail. `step` selects one paused step by its id."""
 
     task: Annotated[str, Meta(max_length=limits.REASON_CHARS_MAX)]
     step: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
@@ -148,7 +161,10 @@ class ResumeBody(Body):
 
 
 class ApprovalBody(Body):
-    """The decision on a task that waits for an approval. It names the task, so that a repeat approves no other."""
+    """An approval or rejection of a task.
+
+    The task must be named, so that a repeated request cannot approve a different task.
+    """
 
     task: Annotated[str, Meta(max_length=limits.REASON_CHARS_MAX)]
     reject: bool = False
@@ -157,13 +173,16 @@ class ApprovalBody(Body):
 
 
 class AcceptanceBody(Body):
-    """The acceptance of an action. It names the text that was read, so that it accepts no later one."""
+    """A request to accept an action.
+
+    `sha256` identifies the text that was reviewed, so that a later version is not accepted by mistake.
+    """
 
     sha256: Annotated[str, Meta(pattern="^[0-9a-f]{64}$")]
 
 
 class PriorityBody(Body):
-    """The priority of a run: higher ones go first."""
+    """The new priority of a run. Runs with a higher priority are scheduled first."""
 
     priority: Annotated[int, Meta(ge=0, le=PRIORITY_MAX)]
 
@@ -178,7 +197,7 @@ class RetentionBody(Body):
     history_runs_max: Annotated[int, Meta(ge=1, le=RUNS_MAX)] | None = None
 
     def bounds(self, known: Retention) -> Retention:
-        """The new settings. Limits for the runs themselves stay as `known` unless the body has them."""
+        """Return the new retention settings. Run history limits that the body omits keep their values from `known`."""
         given = self.model_fields_set
         history_age_ms, history_runs_max = _ms(self.history_age_s), self.history_runs_max
         return Retention(

@@ -1,4 +1,4 @@
-"""Bodies of requests about secrets and the logins of registries."""
+"""Request bodies for secrets and container registry logins."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _Approver = Annotated[str, Meta(min_length=1, max_length=2 * limits.NAME_CHARS_M
 
 
 class SecretBody(Body):
-    """The value of a secret, and who may use it. What is left out stays as it is."""
+    """A secret's value and the restrictions on its use. An omitted key keeps its current value."""
 
     value: Hidden[Annotated[str, Meta(min_length=1, max_length=limits.SECRET_BYTES_MAX)] | None] = None
     source: Annotated[str, Meta(min_length=1, max_length=limits.SECRET_SOURCE_CHARS_MAX)] | None = None
@@ -29,7 +29,7 @@ class SecretBody(Body):
 
 
 class RegistryLoginBody(Body):
-    """The login of a registry. With `untrusted` runs that are marked so pull with it, too."""
+    """Credentials for a container registry. If `untrusted` is true, untrusted runs also pull images with them."""
 
     username: Annotated[str, Meta(min_length=1, max_length=limits.NAME_CHARS_MAX)]
     password: Hidden[Annotated[str, Meta(min_length=1, max_length=limits.SECRET_BYTES_MAX // 4)]]

@@ -1,4 +1,4 @@
-"""The body of a request for a shell."""
+"""The request body for opening a debug shell."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class TerminalBody(Body):
 
 
 class ShellBody(Body):
-    """Where to open a shell. `step` is an id or a name; without a `command` it is bash or sh."""
+    """The task and step in which to open a debug shell. `step` is an id or a name. The default `command` is bash or sh."""
 
     task: Annotated[str, Meta(max_length=limits.REASON_CHARS_MAX)]
     step: Annotated[str, Meta(max_length=limits.REASON_CHARS_MAX)] | None = None

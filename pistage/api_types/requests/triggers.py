@@ -1,4 +1,4 @@
-"""Bodies of requests about schedules, webhooks and receivers of notices."""
+"""Request bodies for schedules, backfills, webhooks and notification channels."""
 
 from __future__ import annotations
 
@@ -25,21 +25,21 @@ def _with_parameters(schedule: object) -> object:
 
 
 class ScheduleBody(RunSource):
-    """What a schedule runs, and when: `schedule` is the same as in a definition."""
+    """The action or pipeline file that a schedule runs, and when. `schedule` has the same format as in a pipeline file."""
 
     start_node: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
     schedule: Annotated[dict[str, Any], BeforeValidator(_with_parameters)]
 
 
 class ScheduleRunBody(Body):
-    """The past time that a run of a schedule is for, and parameters in place of the schedule's."""
+    """A manual run of a schedule: the past scheduled time that it is for, and parameters that override the schedule's."""
 
     at: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
     parameters: Parameters = field(default_factory=dict, name="with")
 
 
 class BackfillBody(Body):
-    """A range of dates in the time zone of a schedule, and which of its times to run."""
+    """A backfill request: a date range in the schedule's time zone, and which occurrences in it to run."""
 
     first_day: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] = field(name="from")
     last_day: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] = field(name="to")
@@ -51,7 +51,7 @@ class BackfillBody(Body):
 
 
 class WebhookBody(RunSource):
-    """What deliveries run, and which of their values it uses."""
+    """The settings of a webhook: what its deliveries run, and which payload values it uses."""
 
     inputs: dict[str, str] = field(default_factory=dict)
     parameters: Parameters = field(default_factory=dict, name="with")
@@ -67,7 +67,9 @@ class WebhookBody(RunSource):
 
 
 class ReceiverBody(Body):
-    """Where notices go, for which runs, and what they contain."""
+    """The settings of a notification channel: its URL, the runs and events that it is notified of, and the message
+    format.
+    """
 
     url: Annotated[str, Meta(max_length=limits.NOTICE_URL_CHARS_MAX)]
     on: (
@@ -82,7 +84,7 @@ class ReceiverBody(Body):
     headers: Hidden[dict[str, str]] = field(default_factory=dict)
     secret: Hidden[str] = ""
     allows_untrusted: bool = False
-    format: NoticeFormat | None = None  # of a body without a template; by default the URL tells
+    format: NoticeFormat | None = None  # body format if there is no template; inferred from the URL by default
 
     @property
     def receiver(self) -> Receiver:

@@ -1,6 +1,7 @@
-"""The allow-list for visitors of a public project: the fields that they see in each route and stream.
+"""The allow-list of response fields that visitors of a public project can see, for each route and stream.
 
-Free text is not listed, since templates put parameters into it: commands, images, reasons, messages and keys.
+A visitor is an anonymous caller or a user without a role in the project. Free-form text (commands, images, reasons,
+messages and keys) is not listed, because templates can insert parameters into it.
 """
 
 from __future__ import annotations
@@ -14,12 +15,16 @@ from aiohttp import web
 from pistage.master.api.callers import Callers
 from pistage.master.web.http import Handler
 
-#: Makes what a visitor sees of a value in JSON.
+#: A filter that reduces a JSON value to the fields that a visitor may see.
 Sight = Callable[[Any], Any]
 
 
 def _only(shown: str, blank: Mapping[str, object] | None = None, /, **nested: Sight) -> Sight:
-    """The sight of an object, or a list of them. Fields that clients expect are `blank`; all others are left out."""
+    """Build a filter for an object, or a list of objects, that passes the space-separated fields in `shown`.
+
+    Fields in `nested` go through their own filter. Fields that clients expect get the empty value from `blank`. All
+    other fields are dropped.
+    """
     names, blanks = frozenset(shown.split()), blank or {}
 
     def sight(value: Any) -> Any:
@@ -37,7 +42,7 @@ def _page_of(items: Sight) -> Sight:
 
 
 def _steps(steps: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """A step without a name is called by its command, so visitors see its number."""
+    """Filter steps and replace each name with the step's number, because an unnamed step is named after its command."""
     return [_STEP(step) | {"name": f"step {step['id']}"} for step in steps]
 
 
@@ -97,7 +102,8 @@ _PIPELINE: Final = _only(
     slowest_steps=_only("task usual_s cpu_s memory_bytes", {"name": "a step"}),
     flaky_tests=_only("name runs last_run"),
 )
-#: Each route for visitors, with its sight of answers in JSON; None if it has only what steps printed or stored.
+#: The filter for JSON responses of each route that is open to visitors. None means that the route returns only logs or
+#: files from steps.
 _ROUTES: Final[dict[str, Sight | None]] = {
     "runs": _page_of(RUN),
     "runs/{id}": RUN,
@@ -116,7 +122,10 @@ _ROUTES: Final[dict[str, Sight | None]] = {
 
 
 def with_allow_list(template: str, handler: Handler, callers: Callers) -> Handler:
-    """Wrap the handler of a route for visitors; KeyError if it is not listed. A stream must apply its sight itself."""
+    """Wrap a route's handler so that visitors see only allow-listed fields.
+
+    Raises KeyError if the route is not listed. A streaming handler must apply the filter itself.
+    """
     if (sight := _ROUTES[template.removeprefix("/api/v1/")]) is None:
         return handler
 

@@ -1,4 +1,4 @@
-"""For whom a request is made, and in which project."""
+"""Resolves the caller and the project of an API request, and checks permissions inside handlers."""
 
 from __future__ import annotations
 
@@ -17,32 +17,35 @@ from pistage.value import Frozen
 
 
 class Callers(Frozen):
-    """Tells the caller and the project of requests that are admitted."""
+    """Gives handlers the caller, project and permissions of a request that has passed authentication."""
 
     has_token: bool
     projects: Mapping[str, Project]
 
     @property
     def cluster_owner(self) -> str:
-        """The name of everybody who shows the token, or needs none."""
+        """Return the owner name for callers who use the cluster token, or for all callers if no token is required."""
         return CLUSTER if self.has_token else LOCAL
 
     def caller_of(self, request: web.Request) -> Caller:
-        """The sender, from the credential and never from a field of the request. `NOBODY` on routes that are open."""
+        """Return the authenticated caller, or `NOBODY` on routes that need no credential.
+
+        The identity comes from the credential, never from a field of the request.
+        """
         caller: Caller = request.get(CALLER, NOBODY)
         return caller
 
     def owner_of(self, request: web.Request) -> str:
-        """The name of the sender; `cluster_owner` on routes that are open."""
+        """Return the caller's name, or `cluster_owner` on routes that need no credential."""
         caller = request.get(CALLER)
         return self.cluster_owner if caller is None else caller.name
 
     def address_of(self, request: web.Request) -> str:
-        """The IP address of the sender."""
+        """Return the client's IP address."""
         return client_address.address_of(request)
 
     def project_of(self, request: web.Request) -> str:
-        """The project of a request. PistageError `not_found` if there is no such project."""
+        """Return the project of a request. Raises PistageError `not_found` if the project does not exist."""
         caller = self.caller_of(request)
         project = project_named(request, caller)
         if project not in self.projects:
@@ -50,21 +53,22 @@ class Callers(Frozen):
         return project
 
     def projects_of(self, request: web.Request) -> list[str]:
-        """The names of the projects that the sender can see."""
+        """Return the names of the projects that the caller can see."""
         return [project.name for project in visible_projects(self.caller_of(request), self.projects)]
 
     def is_visitor(self, request: web.Request) -> bool:
-        """Whether the sender has no role in the project, and so is let in only because that is public."""
+        """Return whether the caller has no role in the project, and so has access only because it is public."""
         caller = self.caller_of(request)
         return caller.role_in(project_named(request, caller)) is None
 
     async def run_of(
         self, request: web.Request, snapshot: Snapshot, reference: str | None = None, *, task: str | None = None
     ) -> str:
-        """The id of the run in `reference`, else in the path. PistageError `not_found`, also in another project.
+        """Resolve `reference`, or by default the run in the request path, to a run id.
 
-        An operator in `default` finds the runs of all projects. From here on the request is in that of the run.
-        With `task`, the run must have a task of that name.
+        Raises PistageError `not_found` if the run does not exist or is in another project. However, a cluster
+        administrator in the `default` project finds the runs of all projects. The request then belongs to the run's
+        project. If `task` is given, the run must have a task with that name.
         """
         project = self.project_of(request)
         is_anywhere = project == DEFAULT_PROJECT and self.caller_of(request).is_operator
@@ -76,12 +80,15 @@ class Callers(Frozen):
         return run_id
 
     def require(self, request: web.Request, needed: Permission) -> None:
-        """PistageError unless the caller has a permission. For routes that declare that it depends on the body."""
+        """Raise PistageError unless the caller has the permission `needed`.
+
+        This is for routes whose required permission depends on the request body.
+        """
         caller = self.caller_of(request)
         refuse_unless_permitted(caller, needed, project_named(request, caller), self.projects)
 
     def may(self, request: web.Request, needed: Permission) -> bool:
-        """Whether the caller has a permission."""
+        """Return whether the caller has the permission `needed`."""
         try:
             self.require(request, needed)
         except PistageError:

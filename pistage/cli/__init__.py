@@ -1,1 +1,9 @@
-"""The command line: one module per family of verbs; verbs import what they need only when they run."""
+"""The `pistage` command line interface (CLI).
+
+`root` is the entry point. It imports a command from `commands` only when that command is called, which keeps startup
+fast. Commands declare their options with `arguments`, reach a cluster through `connection`, and print with `screen`.
+`foreground` and `run_follower` follow a run. `local` has the embedded cluster and the working tree, and `process` sets
+up signals and logging.
+
+See docs/internals/decisions/0016-verbs.md and docs/internals/decisions/0002-embedded-cluster.md.
+"""

@@ -1,1 +1,5 @@
-"""Arguments of verbs: their declarations, options made from configuration keys, and points in time."""
+"""Building blocks for declaring the arguments and options of CLI commands.
+
+`options` has the shared options, including those generated from configuration keys. `parsed` and `timestamps` convert
+option values, and `command_group` adds aliases and suggestions to groups of subcommands. See docs/reference/cli.md.
+"""

@@ -1,4 +1,4 @@
-"""A group of commands with aliases, and with suggestions for unknown names."""
+"""A click command group with aliases and "did you mean" suggestions for unknown commands."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from pistage.errors import closest_match
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-#: A group that has one word of a row accepts all of them.
+#: Interchangeable command names. A group that has one name of a tuple also accepts the others.
 _SYNONYMS: Final = (("add", "create"), ("rm", "delete", "remove"), ("ls", "list"))
 _SUMMARY_MAX: Final = 120
 
 
 class CommandGroup(click.Group):
-    """A group whose commands have aliases: those given, and the `_SYNONYMS` of each name or given alias."""
+    """A click group whose commands have aliases: the explicit `aliases`, and `_SYNONYMS` of any name or alias."""
 
     def __init__(self, *args: Any, aliases: Mapping[str, str] | None = None, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -26,13 +26,13 @@ class CommandGroup(click.Group):
 
     @property
     def aliases(self) -> dict[str, str]:
-        """Each alias, with the name of its command."""
+        """Return a mapping from each alias to the name of its command."""
         known = {**{name: name for name in self._summaries()}, **self._given_aliases}
         synonyms = {word: known[name] for words in _SYNONYMS for name in words if name in known for word in words}
         return {word: name for word, name in (synonyms | known).items() if word != name}
 
     def aliases_of(self, name: str) -> list[str]:
-        """The other spellings of a command."""
+        """Return the aliases of the named command."""
         return [alias for alias, meant in self.aliases.items() if meant == name]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
@@ -49,7 +49,7 @@ class CommandGroup(click.Group):
         return super().resolve_command(ctx, args)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
-        """Offer aliases only if no name matches, so that the list has each command once."""
+        """Complete command names. Aliases are offered only if no name matches, so each command is listed once."""
         from click.shell_completion import CompletionItem
 
         return super().shell_complete(ctx, incomplete) or [

@@ -1,4 +1,8 @@
-"""Options generated from configuration keys, so that a key, its variable and its flag always agree."""
+"""Options shared by CLI commands.
+
+Options for settings are generated from the configuration keys, so a key, its environment variable and its flag always
+agree.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,10 @@ ROLES: Final = ("client", "master", "agent")
 
 
 class ConnectionOption(click.Option):
-    """An option that `pistage --help` explains once. Unlike a hidden one it is completed and suggested."""
+    """A connection option such as `--server`, documented once in `pistage --help` instead of for each command.
+
+    Unlike a hidden option, it still appears in shell completion and in suggestions.
+    """
 
     def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
         return (
@@ -33,7 +40,7 @@ class ConnectionOption(click.Option):
 
 
 def section_of(role: str) -> type[MasterConfig] | type[AgentConfig] | type[ClientConfig]:
-    """The configuration class of a role."""
+    """Return the configuration class for a role: client, master or agent."""
     if role == "client":
         return ClientConfig
     from pistage.config.services import AgentConfig, MasterConfig
@@ -44,9 +51,10 @@ def section_of(role: str) -> type[MasterConfig] | type[AgentConfig] | type[Clien
 def keys_as_options(
     *sections: str, renamed: Mapping[str, str] | None = None, kind: type[click.Option] = click.Option
 ) -> Decorator:
-    """Add a flag for each key of `sections`; they arrive as one mapping `flags`, None for those not given.
+    """Return a decorator that adds a flag for each configuration key of `sections`.
 
-    `renamed` has other flags for keys whose own flag the verb needs for something else.
+    The command receives them as one mapping, `flags`, with None for omitted flags. `renamed` gives a key a different
+    flag if the command uses its usual flag for something else.
     """
     fields: dict[str, Any] = {}
     owners: dict[str, list[str]] = {}
@@ -73,7 +81,7 @@ def keys_as_options(
 def client_options(
     function: Callable[..., Any], *, has_login: bool = True, renamed: Mapping[str, str] | None = None
 ) -> Callable[..., Any]:
-    """Add the options of every verb that talks to a master; they arrive resolved, as `config`."""
+    """Add the connection options to a command, which receives the resolved client configuration as `config`."""
 
     @functools.wraps(function)
     def resolved(*args: Any, config_file: Path | None, flags: Mapping[str, object], **kwargs: Any) -> Any:
@@ -85,7 +93,7 @@ def client_options(
 
 
 def local_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """As `client_options`, for a verb that starts a cluster: the token of a login is not for that one."""
+    """Add `client_options` to a command that starts its own cluster, ignoring tokens saved by `pistage login`."""
     return client_options(function, has_login=False)
 
 
@@ -97,7 +105,10 @@ def config_file_option(function: Callable[..., Any], kind: type[click.Option] = 
 
 
 def load_client(file: Path | None, flags: Mapping[str, object], *, has_login: bool = True) -> Config[ClientConfig]:
-    """The client's configuration, by default from the user's own file if there is one, and from `pistage login`."""
+    """Load the client configuration from flags, the environment, a file and the logins saved by `pistage login`.
+
+    `file` defaults to the user's configuration file, if it exists.
+    """
     if file is None and os.path.isfile(user_config_file()):  # noqa: PTH113 - False if its directory is closed
         file = user_config_file()
     config = load(ClientConfig, flags=flags, file=file)
@@ -109,13 +120,13 @@ def load_client(file: Path | None, flags: Mapping[str, object], *, has_login: bo
 
 
 def user_config_file() -> Path:
-    """The user's configuration file: $XDG_CONFIG_HOME/pistage/client.yaml, by default below ~/.config."""
+    """Return the path $XDG_CONFIG_HOME/pistage/client.yaml. The base directory defaults to ~/.config."""
     base = os.environ.get("XDG_CONFIG_HOME") or Path("~").expanduser() / ".config"
     return Path(base) / "pistage" / "client.yaml"
 
 
 def logins_file() -> Path:
-    """Where `pistage login` keeps tokens: beside the user's configuration file, which it never changes."""
+    """Return the file where `pistage login` saves tokens, so that it never has to edit the configuration file."""
     return user_config_file().with_name("logins.json")
 
 
@@ -129,7 +140,7 @@ def _option(flag: str, key: str, field: Any, description: str, cls: type[click.O
 
 
 def duration_option(flag: str, name: str, text: str) -> Decorator:
-    """An option for a duration in seconds, written as everywhere: `90`, `90s`, `10m`, `1h30m`."""
+    """Return an option that parses a duration such as `90`, `90s`, `10m` or `1h30m` into seconds."""
 
     def convert(text: str) -> float:
         from pistage.core.values.durations import seconds_of
@@ -142,13 +153,13 @@ def duration_option(flag: str, name: str, text: str) -> Decorator:
 
 
 def with_file_option(text: str) -> Decorator:
-    """Add `--with-file`; the files arrive as `with_files`."""
+    """Return the repeatable option `--with-file`. The command receives the paths as `with_files`."""
     kind = click.Path(dir_okay=False, exists=True, path_type=Path)
     return click.option("--with-file", "with_files", multiple=True, type=kind, help=text)
 
 
 def ref_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options that choose the commit of a manual run; they arrive as `branch`, `tag` and `commit`."""
+    """Add `--branch`, `--tag` and `--commit`, which select the commit of a manual run."""
     given = ("--branch", "NAME", "branch"), ("--tag", "NAME", "tag"), ("--commit", "SHA", "commit of the branch")
     for flag, metavar, place in reversed(given):
         text = f"Run a repository's pipeline at this {place}."
@@ -157,14 +168,14 @@ def ref_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _refuse_empty(_context: click.Context, _option: click.Parameter, value: str | None) -> str | None:
-    """An unset shell variable must not release the default branch."""
+    """Reject an empty value, so that an unset shell variable cannot accidentally release the default branch."""
     if value == "":
         raise click.BadParameter("it is empty; give a value, or leave the option out")
     return value
 
 
 def submission_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options that go with a definition; they arrive as `pairs`, `with_files` and `start_node`."""
+    """Add `--with`, `--with-file` and `--from`. The command receives `pairs`, `with_files` and `start_node`."""
     given = (
         click.option("--with", "pairs", multiple=True, metavar="NAME=VALUE", help="Set a parameter; repeatable."),
         with_file_option("Parameters from a YAML or JSON file; repeatable."),

@@ -1,4 +1,4 @@
-"""The type of an option whose text a function of ours parses."""
+"""A click parameter type that converts an option's value with a custom parser function."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import click
 
 
 class Parsed(click.ParamType):  # type: ignore[type-arg]  # generic only in the newest click
-    """The value that `parse` makes of a text. Its ValueError says what was expected, and becomes a usage error."""
+    """A parameter type that converts its string with `parse`. A ValueError from `parse` becomes a usage error."""
 
     name = "text"
 

@@ -1,4 +1,4 @@
-"""Points in time on the command line: RFC 3339, a date, a Unix time, or how long ago."""
+"""Parses and formats timestamps on the command line: RFC 3339, a date, a Unix time, or an age such as `2h`."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ _EXPECTED = (
     "expected a time such as 2026-01-31T09:30:00Z, or how long ago: 90s, 10m, 2h, 1d, or a Unix time in seconds, "
     "or a date"
 )
-_UNIX_TIME_MIN = 1_000_000_000  # a time in 2001; nobody means 31 years ago by it
+# A time in 2001. Read as an age, this many seconds would be 31 years, which no user means.
+_UNIX_TIME_MIN = 1_000_000_000
 
 
 def moment_option(flag: str, name: str, text: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """An option for a point in time; it arrives as RFC 3339 in UTC with milliseconds."""
+    """Return an option for a timestamp. The command receives RFC 3339 in UTC, with milliseconds."""
 
     def convert(text: str) -> str:
         try:
@@ -30,10 +31,10 @@ def moment_option(flag: str, name: str, text: str) -> Callable[[Callable[..., An
 
 
 def moment_of(text: str, *, now: datetime) -> str:
-    """Parse a point in time into RFC 3339 in UTC; ValueError says what was expected.
+    """Parse a timestamp or an age into RFC 3339 in UTC. Raise ValueError, naming the expected format, on bad input.
 
-    A date stands for its start in the zone of this machine. Fractions of a millisecond are rounded up, because
-    output is stamped in whole milliseconds.
+    A date means midnight in this machine's time zone. Fractions of a millisecond are rounded up, because log timestamps
+    are whole milliseconds.
     """
     from pistage.core.values.durations import seconds_of
 
@@ -59,5 +60,5 @@ def moment_of(text: str, *, now: datetime) -> str:
 
 
 def second_of(text: str) -> str:
-    """Format an RFC 3339 time for people: `2026-11-22 02:30:00Z`."""
+    """Format an RFC 3339 timestamp for display, in UTC and to the second: `2026-11-22 02:30:00Z`."""
     return datetime.fromisoformat(text).astimezone(UTC).strftime("%Y-%m-%d %H:%M:%SZ")

@@ -1,4 +1,4 @@
-"""The verbs `action ls|put|accept|show|schema|rm`."""
+"""The `action ls|put|accept|show|schema|rm` commands, which manage registered actions."""
 
 from __future__ import annotations
 
@@ -147,7 +147,7 @@ async def remove_actions(client: Client, *, names: tuple[str, ...], force: bool,
 
 
 def _confirmed(action: dict[str, Any]) -> str:
-    """The SHA-256 of an action, once the user has seen its text and agreed."""
+    """Print an action's source and ask the user to accept it. Return its SHA-256, or raise PistageError if declined."""
     terminal.echo("".join(one if one.isprintable() or one in "\n\t" else ascii(one)[1:-1] for one in action["text"]))
     if not sys.stdin.isatty() or not terminal.confirms(f"Accept version {action['version']}?"):
         raise PistageError(

@@ -1,4 +1,4 @@
-"""The verbs `lint`, `plan` and `schema`: check a definition before anything runs. None needs a server."""
+"""The `lint`, `plan` and `schema` commands, which check a pipeline file before it runs. None needs a server."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def _files_of_tree() -> tuple[str, ...]:
 
 
 def _commit_with(file: str) -> Commit | None:
-    """The working tree that has the file in its .pistage/; None for any other file."""
+    """Return the working tree's Git context for a file in its .pistage/ directory, or None for any other file."""
     if (tree := tree_of(file)) is None or tree[1] is None:
         return None
     from pistage.cli.local.working_tree import for_file, read_tree
@@ -86,7 +86,11 @@ def _commit_with(file: str) -> Commit | None:
 
 
 def _checked(file: str, actions: Actions, *, is_alone: bool) -> Lint:
-    """What lint finds. Among several files, one that cannot be read is a finding, so that the others are checked."""
+    """Lint one file.
+
+    Unless it is the only file (`is_alone`), a read error becomes a diagnostic, so that the remaining files are still
+    checked.
+    """
     from pistage.core.definition import Finding, Lint, lint
 
     try:
@@ -199,7 +203,10 @@ def _plan(
     *,
     commit: Commit | None = None,
 ) -> dict[str, Any]:
-    """The plan and the findings, which are printed unless `fmt` is for data. Only then the plan may be None."""
+    """Plan one pipeline and return the plan and its diagnostics, printing them unless `fmt` is JSON or YAML.
+
+    For JSON or YAML, an invalid pipeline gives a plan of None. For other formats it raises PistageError.
+    """
     is_there = actions is None and (bool(config.settings.server) or Home(config.settings.data_dir).is_used())
     try:
         with pipeline_files.named(file):
@@ -280,7 +287,7 @@ def _described(plan: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _value_lines(task: Mapping[str, Any]) -> Iterator[str]:
-    """What the task is done for, what it leaves to others, and what will be known only while the run goes on."""
+    """Yield lines that describe a task's matrix, approval, outputs, artifacts, caches and runtime expressions."""
     matrix = task.get("matrix") or {}
     late = {one["name"] for one in task.get("late") or [] if one["kind"] == "matrix"}
     for name, text in matrix.get("lists") or []:
@@ -295,7 +302,8 @@ def _value_lines(task: Mapping[str, Any]) -> Iterator[str]:
         yield f"output {output['name']}{'' if output['declared'] == '{}' else ' ' + output['declared']}"
     yield from artifacts_and_caches.lines_of_task(task)
     for one in task.get("late") or []:
-        if one["kind"] in {"env", "when"} and not one["at"].startswith("a"):  # those repeat conditions of steps
+        # Expressions at an "a..." position only repeat step conditions.
+        if one["kind"] in {"env", "when"} and not one["at"].startswith("a"):
             where = f" of step {one['at']}" if one["at"] else ""
             named = f"{one['name']} = " if one["name"] else ""
             yield f"{one['kind']} {named}{one['text']['template']}{where}{_LATER}"
@@ -327,7 +335,7 @@ def _step_lines(step: Mapping[str, Any], contexts: Mapping[str, Any], indent: st
 
 
 def _terms(work: Mapping[str, Any]) -> str:
-    """The condition, timeout, shell and retries of a task or step, if they differ from the defaults."""
+    """Format the condition, timeout, shell and retries of a task or step, if they differ from the defaults."""
     terms = [f"when {work['when']}"] if work.get("when", "success") != "success" else []
     terms += [f"timeout {stdio.duration(work['timeout_s'])}"] if work.get("timeout_s") else []
     terms += [" ".join(work["shell"])] if work.get("shell") else []
@@ -350,7 +358,7 @@ def _command(step: Mapping[str, Any]) -> Sequence[str]:
 
 
 def _plain(value: Any) -> Any:
-    """Convert tuples to lists, so that YAML and JSON show the same."""
+    """Convert a value to plain JSON types, such as tuples to lists, so that YAML and JSON output agree."""
     match value:
         case dict():
             return {str(key): _plain(item) for key, item in value.items()}

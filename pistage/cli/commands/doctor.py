@@ -1,4 +1,4 @@
-"""The verb `doctor`: checks what Pistage needs on this machine, and says how to fix what is missing."""
+"""The `doctor` command, which checks this machine's prerequisites and suggests fixes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _FREE_BYTES_MIN = 1024**3
 
 
 class Check(Frozen):
-    """The result of one check. `bad` needs fixing; `note` is only worth knowing."""
+    """The result of one `doctor` check. The verdict `bad` needs fixing, and `note` is informational."""
 
     name: str
     verdict: Literal["fine", "note", "bad"]
@@ -142,7 +142,10 @@ def _disk(directory: Path) -> list[Check]:
 
 
 async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Check]:
-    """One runtime is enough. Images are asked of the one that a run would take."""
+    """Check the container engine, the oci runtime and the sandbox. One working runtime is enough.
+
+    Images are checked with the runtime that a run would use.
+    """
     from pistage.agent.runtimes.oci.cgroups import would_move_processes
     from pistage.agent.runtimes.oci.tools import find_programs
 
@@ -215,7 +218,10 @@ async def _server(config: Config[ClientConfig]) -> list[Check]:
 
 
 async def _caller(client: Client, chosen: str | None) -> list[Check]:
-    """Whether the caller sees the project that commands work in; nothing for masters without users."""
+    """Check that the user can access the configured project, and note its risks if it is not strict.
+
+    Returns no checks for older masters without user accounts.
+    """
     from pistage.cli.commands.access.whoami import roles_of
 
     try:

@@ -1,4 +1,4 @@
-"""The verbs `init` and `example ls|show|copy`: definitions to begin with."""
+"""The `init` and `example ls|show|copy` commands, which create starter pipeline files."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def init_verb(directory: Path | None) -> None:
 
 
 def _begin_directory(directory: Path) -> dict[str, str]:
-    """Write the file; returns the commands to go on with, and what each does."""
+    """Write a starter pipeline.yaml into `directory`. Return suggested next commands with their descriptions."""
     _make_directory(directory)
     file = directory / _FIRST_FILE
     about, _, definition = example(_FIRST).text.partition("\n")
@@ -55,7 +55,7 @@ def _begin_directory(directory: Path) -> dict[str, str]:
 
 
 def _begin_tree(top: Path) -> dict[str, str]:
-    """The same for a working tree."""
+    """Write a starter .pistage/ci.yaml in a working tree. Return suggested next commands with their descriptions."""
     from pistage.cli.commands.imports import importable_files
     from pistage.cli.local.init_templates import definition_of, starters_for
 
@@ -75,7 +75,7 @@ def _begin_tree(top: Path) -> dict[str, str]:
         "pistage repo add --help": "explains how to run it on every push",
     }
     if importable_files(top):
-        # The import never overwrites a file, and a workflow is often called ci.yml too.
+        # Suggest removing ci.yaml first: `import` never overwrites a file, and many workflows are named ci.yml.
         enter = f" && cd {_quoted(top)}" if named else ""
         rows[f"rm {_quoted(file)}{enter} && pistage import"] = "converts your GitHub or GitLab pipelines instead"
     return rows
@@ -131,7 +131,7 @@ def _make_directory(directory: Path) -> None:
 
 
 def _write(file: Path, text: str, *, otherwise: str) -> None:
-    """Write a new file. `otherwise` is the hint if there is one already."""
+    """Write a new file. If it already exists, raise PistageError `conflict` with `otherwise` as the hint."""
     try:
         with file.open("x", encoding="utf-8") as stream:
             stream.write(text)

@@ -1,4 +1,4 @@
-"""The verb `import`: converts files of GitHub Actions and GitLab CI, and crontabs."""
+"""The `import` command, which converts GitHub Actions workflows, GitLab CI files and crontabs."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from pistage.errors import Code, PistageError
 
 
 def importable_files(top: Path) -> list[Path]:
-    """The workflows of GitHub Actions and the pipeline of GitLab CI in a working tree."""
+    """Return the GitHub Actions workflows and the GitLab CI file in a working tree."""
     workflows = sorted(file for file in (top / ".github/workflows").glob("*") if file.suffix in {".yml", ".yaml"})
     return [file for file in (*workflows, top / ".gitlab-ci.yml") if file.is_file()]
 
@@ -96,7 +96,7 @@ def _text_of(name: str) -> str:
 
 
 def _file_in(top: Path, path: str) -> str | None:
-    """A file that the original refers to. It cannot name one outside of its working tree."""
+    """Read a file that the imported file refers to. Return None if it is unreadable or outside the working tree."""
     with suppress(PistageError, OSError, ValueError, RuntimeError):
         file = (top / path).resolve()
         if file.is_relative_to(top) and file.is_file():
@@ -105,14 +105,14 @@ def _file_in(top: Path, path: str) -> str | None:
 
 
 def _timezone() -> str:
-    """That of this machine, in which its cron reads times."""
+    """Return this machine's time zone, which its cron daemon uses for the times in a crontab."""
     with suppress(OSError):
         return str(Path("/etc/localtime").readlink()).partition("zoneinfo/")[2] or "UTC"
     return "UTC"
 
 
 def _write(file: Path, text: str) -> str | None:
-    """Write a new file, or tell why not."""
+    """Write a new file. Return an error message if that fails, otherwise None."""
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
         with file.open("x", encoding="utf-8") as stream:

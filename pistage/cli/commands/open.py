@@ -1,4 +1,4 @@
-"""The verb `open`: opens the console in a browser, which is logged in by a link that works once."""
+"""The `open` command, which opens the web console in a browser with a single-use login link."""
 
 from __future__ import annotations
 
@@ -68,12 +68,12 @@ async def _make_link(client: Client, what: str | None, project: str | None) -> s
 
 
 def is_unknown_to_browsers(url: str, tls_ca: str) -> bool:
-    """Whether the page may come with a certificate that this command knows by `tls_ca` alone."""
+    """Return whether a browser may distrust the URL's certificate, because this client trusts it through `tls_ca`."""
     return url.startswith("https:") and bool(tls_ca)
 
 
 def has_display(environ: Mapping[str, str], platform: str) -> bool:
-    """Whether a browser can show a window to this person."""
+    """Return whether a browser started from this process could show a window to the user."""
     if any(environ.get(name) for name in ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")):
         return True
     return platform == "darwin" and "SSH_CONNECTION" not in environ

@@ -1,4 +1,4 @@
-"""The verbs `registry login|ls|logout`."""
+"""The `registry login|ls|logout` commands, which manage credentials for container registries."""
 
 from __future__ import annotations
 
@@ -91,7 +91,8 @@ def _password(username: str, host: str) -> str:
         password = getpass.getpass(f"Password of {username} at {host}: ")
     else:
         password = read_text("-")
-        if password.count("\n") == 1:  # a key in JSON, which some registries take, has more
+        # Strip the newline of a single line only: some registries accept a multi-line JSON key as the password.
+        if password.count("\n") == 1:
             password = password.removesuffix("\n").removesuffix("\r")
     if not password.strip():
         raise PistageError(Code.USAGE, "the password is empty", hint="type it, or write it to standard input")

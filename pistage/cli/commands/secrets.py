@@ -1,4 +1,4 @@
-"""The verbs `secret ls|set|rm|rotate-key`."""
+"""The `secret ls|set|rm|rotate-key` commands, which manage secrets and the restrictions of bound secrets."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ async def list_secrets(client: Client, *, fmt: str) -> None:
 
 
 def _users(secret: Any) -> str:
-    """Who may use a secret, in words."""
+    """Describe which runs and agents may use a secret."""
     runs = f"action {' or '.join(secret['actions'])}" if secret["actions"] else "every run"
     if repositories := secret.get("repositories"):
         refs = refs_text(secret["branches"], secret["tags"])
@@ -177,7 +177,10 @@ def _rule_of_repositories(
     any_ref: bool = False,
     no_repo: bool = False,
 ) -> dict[str, list[str]]:
-    """What the body says of repositories. Branches and tags are one list: either option replaces all of it."""
+    """Build the request fields that bind a secret to repositories, branches and tags.
+
+    Branches and tags form one list, so either option replaces both.
+    """
     if no_repo and (repositories or branches or tags):
         raise click.UsageError("--no-repo cannot be used with --repo, --branch or --tag")
     if any_ref and (branches or tags):
@@ -187,7 +190,7 @@ def _rule_of_repositories(
 
 
 def _value(name: str, file: Path | None, *, is_needed: bool) -> str | None:
-    """The value as given; None if there is none, and it is not needed."""
+    """Read a secret's value from a file, stdin or a prompt. Return None if no value is given and none is needed."""
     if file is None and sys.stdin.isatty():
         return _prompted(name) if is_needed else None
     data = read_bytes(file or _STDIN)

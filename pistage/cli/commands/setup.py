@@ -1,4 +1,4 @@
-"""The verbs `config`, `completion`, `systemd` and `version`: settings of the program, and what it is."""
+"""The `config`, `completion`, `systemd` and `version` commands, which help to set up Pistage on a machine."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def _printable(key: str, value: Any) -> Any:
         return str(value)
     if hasattr(value, "model_dump"):
         return value.model_dump(mode="json", exclude_none=True)
-    if isinstance(value, dict):  # of models, some
+    if isinstance(value, dict):  # the values may be pydantic models
         return {name: _printable("", one) for name, one in value.items()}
     return list(value) if isinstance(value, tuple) else value
 
@@ -109,7 +109,7 @@ def completion_verb(shell: str) -> None:
     root = click.get_current_context().find_root().command
     script = get_completion_class(shell)
     assert script is not None
-    if sys.stdout.isatty():  # not a shell that evaluates it
+    if sys.stdout.isatty():  # a user is reading the script, rather than a shell evaluating it
         stdio.say(f"to install it: {_WHERE[shell]}")
     terminal.echo(script(root, {}, "pistage", "_PISTAGE_COMPLETE").source())
 

@@ -1,4 +1,4 @@
-"""The verb `audit`."""
+"""The `audit` command, which lists and filters the audit log."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def audit_verb(*, limit: int | None, fmt: str, config: Config[ClientConfig], **w
 
 
 async def _fetch(client: Client, wanted: dict[str, str | None], most: float) -> tuple[list[Any], bool]:
-    """Up to `most` rows, and whether there are more."""
+    """Fetch up to `most` audit log entries. Return them, and whether there are more."""
     rows: list[Any] = []
     cursor = None
     while True:

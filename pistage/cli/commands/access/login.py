@@ -1,4 +1,4 @@
-"""The verbs `login` and `logout`: get a token of one's own and keep it, or revoke it."""
+"""The `login` and `logout` commands, which obtain and save a personal API token, or revoke it."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def login_verb(*, link: str | None, user: str | None, has_browser: bool | None, 
     is_configured = config.origins["tls_ca"] not in {"default", origin_of_login(file)}
     authorities = read_authority(config.settings) if is_configured else before.tls_ca if before else ""
     project = config.settings.project if config.origins["project"] == "flag" else None
-    write_logins(file, read_logins(file))  # if that fails, then before an invitation is used up
+    write_logins(file, read_logins(file))  # Check that the file is writable before a single-use invitation is spent.
 
     async def ask() -> TerminalToken:
         async with client_of(servers, None, authorities) as client:
@@ -100,7 +100,11 @@ def _servers_in(config: Config[ClientConfig]) -> list[str]:
 
 
 def _invited_by(link: str, config: Config[ClientConfig]) -> tuple[list[str], str]:
-    """The masters of an invitation, and its code. Configured ones count if the link names one, or a flag names them."""
+    """Parse an invitation link, and return the URLs of the masters and the invitation code.
+
+    The configured masters are used if the link names one of them, or if they come from `--server`. Otherwise the link's
+    server is used.
+    """
     if (found := _LINK.fullmatch(link.strip())) is None:
         raise PistageError(
             Code.USAGE,
@@ -185,7 +189,7 @@ def _tell_of(login: KeptLogin, made: TerminalToken) -> None:
 
 
 async def _revoke(login: KeptLogin) -> None:
-    """Revoke its token, unless that has ended. PistageError if it stays valid."""
+    """Revoke the token of a saved login, unless it is already invalid. Raise PistageError if it remains valid."""
     try:
         async with client_of(login.servers, login.token, login.tls_ca) as client:
             await client.revoke_token(login.token_id)

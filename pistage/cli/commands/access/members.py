@@ -1,4 +1,4 @@
-"""The verbs `member add|ls|rm`."""
+"""The `member add|ls|rm` commands, which manage the roles of users in a project."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `user rm` and `member rm` share: they list what will stop, ask, and can hand it over."""
+"""Offboarding for `user rm` and `member rm`: list what depends on a user, confirm, and optionally transfer it."""
 
 from __future__ import annotations
 
@@ -22,9 +22,10 @@ if TYPE_CHECKING:
 
 
 def for_each_leaver(fetch_dependents: Callable[[Client, str], Awaitable[Sequence[UserDependent]]]) -> options.Decorator:
-    """Make a verb of `async def remove(client, name, heir)`. It is called for each of `names`, after a preview.
+    """Return a decorator that turns `async def remove(client, name, heir)` into a command for removing users.
 
-    `remove` returns what the heir has got.
+    For each name, the command lists what depends on the user and then calls `remove`. `heir` is the user given by
+    `--transfer-to`, and `remove` returns the objects that were transferred to that user.
     """
 
     def decorate(remove: Callable[..., Awaitable[Sequence[UserDependent]]]) -> Callable[..., Any]:
@@ -56,7 +57,7 @@ def for_each_leaver(fetch_dependents: Callable[[Client, str], Awaitable[Sequence
 
             try:
                 ask(config, remove_all)
-            finally:  # also after an error: new secrets cannot be fetched again
+            finally:  # print even after an error, because new secrets cannot be fetched again
                 stdio.print_result(result, fmt=fmt)
 
         return verb
@@ -67,13 +68,13 @@ def for_each_leaver(fetch_dependents: Callable[[Client, str], Awaitable[Sequence
 async def _announce(
     name: str, fetching: Awaitable[Sequence[UserDependent]], heir: str | None, *, is_dry_run: bool, is_sure: bool
 ) -> Sequence[UserDependent]:
-    """List and return what depends on a user. PistageError if a person at a terminal says no."""
+    """Print and return the objects that depend on a user. Raise PistageError if the removal is declined at a prompt."""
     try:
         dependents = await fetching
     except PistageError as error:
         if error.code is not Code.NOT_FOUND or is_dry_run or heir is not None:
             raise
-        return []  # older masters have no such list, and for a wrong name the removal has the error
+        return []  # Older masters lack this endpoint. If the name is wrong, the removal itself reports that.
     for one in dependents:
         fate = f"goes to {heir}" if heir and one["is_transferable"] else "will stop"
         stdio.say(f"{name}: {_described(one)} {fate}", fg="yellow")
@@ -89,7 +90,7 @@ async def _announce(
 
 
 def print_renewed(transferred: Sequence[UserDependent], *, fmt: str = "table") -> None:
-    """Print the new credentials. PistageError, afterwards, if something has got none."""
+    """Print the new secrets of transferred objects, then raise PistageError if any secret could not be renewed."""
     for one in transferred:
         if "secret" in one and fmt == "table":
             stdio.say(f"{_described(one)} has a new secret, which is not shown again:")

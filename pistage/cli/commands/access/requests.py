@@ -1,4 +1,4 @@
-"""What the verbs about users share: the roles, and requests that older masters do not know."""
+"""Helpers for the user and access commands: the role option, and clear errors from masters without user accounts."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ ROLE_CHOICE: Final = click.Choice([role.value for role in Role])
 
 
 def ask(config: Config[ClientConfig], question: Callable[[Client], Awaitable[T]], *, lasting: str = "") -> T:
-    """As `connection.ask`, with a clear error if the masters have no such route."""
+    """Call `connection.ask`, and turn a 404 for an unknown endpoint into an error that explains the cause."""
     try:
         return connection.ask(config, question, lasting=lasting)
     except PistageError as error:
-        if error.code is Code.NOT_FOUND and error.message.endswith(": Not Found"):  # no such route
-            if "//" in error.message or "/: " in error.message:  # a segment of its path is empty
+        if error.code is Code.NOT_FOUND and error.message.endswith(": Not Found"):  # no such endpoint
+            if "//" in error.message or "/: " in error.message:  # a segment of the URL path is empty
                 raise PistageError(Code.USAGE, "the name is empty", hint="is a variable not set?") from None
             hint = "upgrade them; `pistage cluster status` shows their versions"
             raise PistageError(Code.NOT_FOUND, "these masters do not support user accounts", hint=hint) from None

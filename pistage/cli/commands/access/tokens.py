@@ -1,4 +1,4 @@
-"""The verbs `token create|ls|rm`."""
+"""The `token create|ls|rm` commands, which manage API tokens and retire the cluster token."""
 
 from __future__ import annotations
 

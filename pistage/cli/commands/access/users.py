@@ -1,4 +1,4 @@
-"""The verbs `user add|invite|ls|set|rename|link|unlink|rm`."""
+"""The `user add|invite|ls|set|rename|link|unlink|rm` commands, which manage users and service accounts."""
 
 from __future__ import annotations
 
@@ -212,7 +212,7 @@ async def remove_users(client: Client, name: str, heir: str | None) -> Sequence[
 
 
 def _announced(name: str, link: LoginLink) -> str:
-    """Say how to use an invitation; returns its URL."""
+    """Print how to use an invitation link, and return its URL."""
     if link["expires_at"] is None:
         stdio.say("this cluster has no token, so nobody needs to log in")
     else:
@@ -232,6 +232,6 @@ def _roles(user: Any) -> str:
 def _accounts(user: Any) -> str:
     shown = (
         (*one["logins"], one["account_id"] and f"#{one['account_id']}", "at", one["provider"])
-        for one in user.get("accounts", ())  # older masters name none
+        for one in user.get("accounts", ())  # older masters omit this field
     )
     return terminal.one_line(", ".join(" ".join(filter(None, words)) for words in shown))

@@ -1,4 +1,4 @@
-"""The verb `whoami`."""
+"""The `whoami` command, which shows the current user and their roles."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def whoami_verb(*, fmt: str, config: Config[ClientConfig]) -> None:
 
 
 def roles_of(session: BrowserSession) -> str:
-    """What a caller is, in a line. For masters without users everybody is an operator."""
+    """Summarize the caller's roles in one line. On masters without user accounts, every caller is an administrator."""
     if session.get("is_operator", True):
         return "operator"
     roles = [f"{one['role']} of {one['name']}" for one in session["projects"] if one["role"]]

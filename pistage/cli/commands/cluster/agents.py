@@ -1,4 +1,4 @@
-"""The verbs `agent ls|show|demand|drain|resume|assign|rm|token|revoke`."""
+"""The `agent ls|show|demand|drain|resume|assign|rm|token|revoke` commands, for agents and their join tokens."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from pistage.client import Agent
 
 _LOOK_EVERY_S: Final = 1.0
-_NAMED_MAX: Final = 10  # agents in a message
+_NAMED_MAX: Final = 10  # most agents listed in one error message
 
 
 agent_verb = CommandGroup(
@@ -132,7 +132,7 @@ def drain_agent(
 
 
 async def _until_idle(client: Client, agent: Agent, timeout_s: float | None) -> None:
-    """Wait until the agent has no work or is unknown; PistageError `timeout` if that takes too long."""
+    """Wait until the agent is idle or has been removed. Raise PistageError `timeout` after `timeout_s`."""
     deadline = None if timeout_s is None else time.monotonic() + timeout_s
     told: int | None = None
     while True:
@@ -286,7 +286,7 @@ async def revoke_agent(client: Client, *, name: str, fmt: str = "table") -> None
 
 
 async def _print_changed(client: Client, agent: Agent, fmt: str) -> None:
-    """Print an agent as it is after a change, if data is asked for; as it was, if it is gone."""
+    """Print the updated agent if the format is JSON or YAML. If the agent is gone, print its last known state."""
     if fmt != "table":
         agents: list[Agent] = (await client.fetch_agents())["items"]
         stdio.print_value(next((one for one in agents if one["id"] == agent["id"]), agent), fmt=fmt)
@@ -305,7 +305,7 @@ async def _find(client: Client, name: str) -> Agent:
 
 
 def projects_of(item: Any) -> str:
-    """The projects of an agent or an invitation."""
+    """Format the projects that an agent or a join token is dedicated to."""
     projects = item.get("projects")
     return "(shared)" if projects is None else ",".join(projects) or "(none)"
 
@@ -332,6 +332,6 @@ def _tasks(count: int) -> str:
 
 
 def _of(agent: Any, key: str, text: Any = str) -> str:
-    """ "2/8": what is used of what there is."""
+    """Format the usage and capacity of one of an agent's resources, such as "2/8"."""
     capacity, used = agent.get("capacity") or {}, agent.get("used") or {}
     return f"{text(used.get(key, 0))}/{text(capacity[key])}" if key in capacity else "-"

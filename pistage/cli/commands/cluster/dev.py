@@ -1,4 +1,4 @@
-"""The verb `dev`: a master and an agent in one process, which the other verbs find by its data directory."""
+"""The `dev` command: a master and an agent in one process, which other commands find through its data directory."""
 
 from __future__ import annotations
 
@@ -102,7 +102,8 @@ async def _dev(
     is_plain: bool,
 ) -> int:
     given = read_token(config.settings)
-    stops: list[object] = []  # no Event: a second signal may come while the handler of the first holds its lock
+    # Not a threading.Event: a second signal could arrive while the first handler holds the event's lock.
+    stops: list[object] = []
     network = SocketNetwork()
 
     def stop(failure: BaseException) -> None:
@@ -125,14 +126,17 @@ async def _dev(
             stdio.say(f"pistage dev keeps running at {cluster.url} (Ctrl-C stops it)")
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda number, _: stops.append(number))
-        while not stops:  # a signal that another thread receives does not wake this one
+        while not stops:  # Poll, because a signal delivered to another thread does not wake this thread.
             time.sleep(_STOP_CHECK_S)  # noqa: ASYNC251 - the cluster has a thread of its own
         stdio.say("stopping")
     return 0
 
 
 async def _own(stack: AsyncExitStack, home: Home) -> None:
-    """Become the owner of `home`; waits for an owner that only reads."""
+    """Take ownership of the data directory, waiting for a current owner that has no agent to exit.
+
+    Raises PistageError `conflict` if another process runs a cluster with an agent there.
+    """
     while not stack.enter_context(home.lock()):
         if endpoint := await home.endpoint(needs_agent=True):
             raise PistageError(
@@ -159,7 +163,7 @@ async def _show_link(cluster: embedded.Cluster) -> None:
     async with Client((cluster.url,), cluster.token, network=SocketNetwork()) as client:
         try:
             url = (await client.make_login_link())["url"]
-        except PistageError as error:  # a full disk, where reading still works
+        except PistageError as error:  # for example on a full disk, where reads still work
             stdio.say(f"note: no link to the console: {error}", fg="yellow", bold=True)
             return
     stdio.say(f"open {url}", fg="cyan", bold=True)

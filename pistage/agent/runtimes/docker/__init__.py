@@ -1,1 +1,7 @@
-"""The runtime whose steps are containers of a Docker-compatible engine."""
+"""The `docker` runtime, which runs steps in containers of a Docker-compatible engine.
+
+`runtime` connects to the engine through the `engine` package and creates an `executor` for each attempt. A command runs
+either as a container's `main_process` or as an exec in a `shared_container`, and `services` runs sidecars. `policy` and
+`binds` restrict what a container may access. `container_log` and `spool` recover output after a restart: see
+docs/internals/decisions/0004-output-survives-the-agent.md.
+"""

@@ -1,10 +1,9 @@
-"""The container policy: the only place that writes container specifications, and the check they pass before use.
+"""The container security policy: builds every container specification and checks it against an allowlist.
 
-These classes can express no more than what tasks may ask of the engine. They have no field for privileged mode,
-host namespaces, capabilities, devices other than GPUs, security options or sockets, so no input can lead there.
-`refuse_unless_allowed` checks the finished request again, independently of how it was made. Containers keep the
-engine's default capabilities, and `no-new-privileges` is off, so that `sudo` and `ping` work in images as people
-expect.
+These classes can express only what a task is allowed to request. They have no field for privileged mode, host
+namespaces, capabilities, devices other than GPUs, security options or sockets, so no input can enable those.
+`refuse_unless_allowed` checks the finished request again, independently of how it was built. Containers keep the
+engine's default capabilities, and `no-new-privileges` is off, so that `sudo` and `ping` work as users expect.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ from pistage.core.plans.alphabets import Alphabet
 from pistage.core.plans.plan import HealthCheck, Network, Resources
 from pistage.value import Frozen, field
 
-#: Network drivers that stay within the engine; others reach the host's interfaces.
+#: Allowed network drivers. Other drivers give access to the host's network interfaces.
 NETWORK_DRIVERS = ("bridge", "overlay")
 _ID_START = re.compile(r"[0-9a-f]+")
 _NO_NETWORK = "none"
-physical_volume = volumes.physical_volume  # a released name
+physical_volume = volumes.physical_volume  # alias for backward compatibility
 
 _TOP_LEVEL = frozenset(
     {
@@ -69,7 +68,7 @@ _LOG_DRIVERS = frozenset({"local", "json-file"})
 
 
 class VolumeMount(Frozen):
-    """A volume by its name in the engine or, with `is_bind`, a host directory that the bind policy has vetted."""
+    """A mount of a named engine volume or, with `is_bind`, of a host directory that the bind policy has approved."""
 
     source: str
     target: str
@@ -82,9 +81,10 @@ class VolumeMount(Frozen):
 
 
 class ContainerSpec(Frozen):
-    """All that can be specified of a container. `networks` are names in the engine, with aliases.
+    """The specification of a container, limited to the settings that tasks may use.
 
-    With `has_init` the engine runs an init as process 1, which reaps processes that the command leaves behind.
+    `networks` holds pairs of a network's name in the engine and the container's aliases in it. With `has_init`, the
+    engine runs an init program as PID 1, which reaps orphaned processes.
     """
 
     image: str
@@ -100,12 +100,12 @@ class ContainerSpec(Frozen):
     gpus: Sequence[Gpu] = ()
     health: HealthCheck | None = None
     has_init: bool = False
-    has_network: bool = True  # unless it joins others, the engine's own
+    has_network: bool = True  # whether to use the engine's default network if `networks` is empty
     log_driver: str = "local"
     shm_bytes: int = 0
 
     def render(self) -> dict[str, Any]:
-        """The body of the engine's create call."""
+        """Return the request body for the engine's container creation call."""
         body: dict[str, Any] = {
             "Image": self.image,
             "Env": [f"{name}={value}" for name, value in self.env.items()],
@@ -123,7 +123,8 @@ class ContainerSpec(Frozen):
             name, aliases = self.networks[0]
             body["NetworkingConfig"] = {"EndpointsConfig": {name: {"Aliases": list(aliases)}}}
         if self.health is not None:
-            test = {"Test": ["CMD-SHELL", self.health.command]} if self.health.command else {}  # else the image's own
+            # Without a command, the image's health check is used.
+            test = {"Test": ["CMD-SHELL", self.health.command]} if self.health.command else {}
             interval = round(self.health.interval_s * 1e9)
             body["Healthcheck"] = {**test, "Interval": interval, "Retries": self.health.retries}
         return body
@@ -141,7 +142,7 @@ class ContainerSpec(Frozen):
         if self.resources.cpus_milli:
             config["NanoCpus"] = self.resources.cpus_milli * 1_000_000
         if self.resources.memory_bytes:
-            # The same figure for both: no swap beyond the limit.
+            # Equal limits prevent the container from using swap beyond its memory limit.
             config["Memory"] = config["MemorySwap"] = self.resources.memory_bytes
         if self.shm_bytes:
             config["ShmSize"] = self.shm_bytes
@@ -156,15 +157,18 @@ class ContainerSpec(Frozen):
 
 def _log_config(driver: str) -> dict[str, Any]:
     # A restarted agent reads the output from the engine's log. The `local` driver stores bytes unchanged, while
-    # json-file replaces invalid UTF-8. One file without a size limit, because the engine silently drops output when it
-    # rotates.
+    # json-file replaces invalid UTF-8. Use one file with no effective size limit, because the engine silently drops
+    # output when it rotates logs.
     if driver == "local":
         return {"Type": "local", "Config": {"max-size": "1048576g", "max-file": "1", "compress": "false"}}
     return {"Type": driver, "Config": {}}
 
 
 def refuse_unless_allowed(body: Mapping[str, Any], *, vetted_binds: Sequence[str] = ()) -> None:
-    """Check a finished request against the allowlist; ExecutionError `refused` for anything else in it."""
+    """Check a container creation request against the allowlist.
+
+    Raise `ExecutionError` (`refused`) if it contains anything else.
+    """
     host = body.get("HostConfig", {})
     stray = [key for key in body if key not in _TOP_LEVEL] + [key for key in host if key not in _HOST_CONFIG]
     if stray:
@@ -199,7 +203,7 @@ def _check_mount(mount: Mapping[str, Any], vetted_binds: Sequence[str]) -> None:
     if not str(mount["Target"]).startswith("/"):
         raise refused(f"a mount needs an absolute path in the container, not {mount['Target']!r}")
     for path in (mount["Target"], *([mount["Source"]] if mount["Type"] == "bind" else ())):
-        if not Alphabet.MOUNT_PATH.allows(path):  # Podman would read what follows a comma as options
+        if not Alphabet.MOUNT_PATH.allows(path):  # Podman would parse the text after a comma as options
             raise refused(f"{path!r} cannot be mounted: expected {Alphabet.MOUNT_PATH.expected}")
     match mount["Type"]:
         case "volume" if NAME.fullmatch(mount["Source"]):
@@ -210,7 +214,10 @@ def _check_mount(mount: Mapping[str, Any], vetted_binds: Sequence[str]) -> None:
 
 
 def physical_network(network: Network, run_id: str, index: int) -> str:
-    """The engine's name of a plan's network; ExecutionError `refused` for one that no task may use."""
+    """Return the engine's name for a network in the plan.
+
+    Raise `ExecutionError` (`refused`) if tasks may not use the network.
+    """
     if network.is_external:
         if network.name.startswith(OURS):
             raise refused(f"the network {network.name} belongs to another run")
@@ -222,11 +229,11 @@ def physical_network(network: Network, run_id: str, index: int) -> str:
 
 
 def may_be_id(network: str) -> bool:
-    """Whether the engine may take this name for the beginning of an id, and so for any network that it has."""
+    """Return whether the engine could interpret this name as an id prefix, which could match any of its networks."""
     return _ID_START.fullmatch(network) is not None
 
 
 def refuse_unless_name(network: str, names: Collection[str]) -> None:
-    """ExecutionError `refused` unless the engine, whose networks have these `names`, has this one by name."""
+    """Raise `ExecutionError` (`refused`) unless `network` is in `names`, the names of the engine's networks."""
     if network not in names:
         raise refused(f"the engine has no network with the name {network!r}, and an id does not count")

@@ -1,4 +1,4 @@
-"""The images that this agent has pulled into its engine. No other image is ever removed."""
+"""Tracks the images that this agent has pulled, for disk cleanup. The agent never removes any other image."""
 
 from __future__ import annotations
 
@@ -21,24 +21,28 @@ from pistage.agent.runtimes.docker.failures import translated_errors
 
 log = logging.getLogger(__name__)
 
-#: On the containers and the volume of an attempt: all images of its task, for other agents of the engine.
+#: Label on an attempt's containers and volume. It lists the task's images, so that other agents on the same engine do
+#: not remove them.
 IMAGES_LABEL: Final = "pistage.images"
-_SAVE_EVERY_NS: Final = 60 * 10**9  # if only times of use have changed
+_SAVE_EVERY_NS: Final = 60 * 10**9  # save interval when only last-use times have changed
 _CONTAINERD_CONFIG, _CONTAINERD_ROOT = Path("/etc/containerd/config.toml"), Path("/var/lib/containerd")
 
 
 class OwnImages:
-    """A record in `file`, since a pulled image cannot be given a label."""
+    """The list of images that this agent has pulled. It is stored in `file`, because pulled images cannot be labeled."""
 
     def __init__(self, engine: Engine, file: Path) -> None:
         self._engine, self._file = engine, file
-        self._pulled: dict[str, tuple[set[str], int]] = {}  # by id: the names that were pulled, and the last use
+        self._pulled: dict[str, tuple[set[str], int]] = {}  # image id -> (pulled names, time of last use)
         self._saved_ns = 0
         with suppress(OSError, msgspec.DecodeError):
             self._pulled = msgspec.json.decode(file.read_bytes(), type=dict[str, tuple[set[str], int]])
 
     async def fetch_foreign_ids(self) -> set[str]:
-        """The engine's other images. Ask before a pull, which may only add a name to one of them."""
+        """Return the ids of the engine's images that this agent did not pull.
+
+        Call this before a pull, because the pull may only add a name to an existing image.
+        """
         known = set(self._pulled)
         there = await self._engine.image_ids()
         for gone in known - there:
@@ -60,7 +64,7 @@ class OwnImages:
                 self._save()
 
     async def list_unused(self, needed: NeededImages, on_removed: Callable[[], None]) -> list[CachedItem]:
-        """See `DiskCache`."""
+        """Return the pulled images that are not in use and can be evicted."""
         with translated_errors():
             used = await self._fetch_used_ids(needed) if self._pulled else set()
         return [
@@ -75,7 +79,7 @@ class OwnImages:
         names = {name for one in holders for name in (one.get("Labels") or {}).get(IMAGES_LABEL, "").split()}
         used = {str(one.get("ImageID")) for one in containers}
         for name in names.union(needed()):
-            with suppress(EngineError):  # it is no name of an image
+            with suppress(EngineError):  # not a valid image name
                 used.add(await self._fetch_id(name))
         return used
 
@@ -83,7 +87,10 @@ class OwnImages:
         return str((await self._engine.image(name) or {}).get("Id"))
 
     async def _evict(self, image_id: str, needed: NeededImages, on_removed: Callable[[], None]) -> bool:
-        """Remove the names that were pulled. The image stays if somebody has given it another one."""
+        """Remove the names under which the image was pulled, and return whether the image is gone.
+
+        The image remains if a user has tagged it with another name.
+        """
         with translated_errors():
             if image_id in await self._fetch_used_ids(needed) or image_id not in self._pulled:
                 return False
@@ -94,7 +101,8 @@ class OwnImages:
             left = await self._engine.image(image_id)
             pinned_in = _repositories_of((left or {}).get("RepoDigests") or ()) - _repositories_of(names)
             is_named = bool(pinned_in or (left and left.get("RepoTags")))
-            if left and not is_named and not await self._engine.remove_image(image_id):  # a newer one has its name
+            # Its tag has moved to a newer image.
+            if left and not is_named and not await self._engine.remove_image(image_id):
                 return False
         self._pulled.pop(image_id, None)
         self._save()
@@ -116,7 +124,10 @@ def has_containerd_store(about: Mapping[str, Any]) -> bool:
 
 
 def images_directory(about: Mapping[str, Any]) -> Path:
-    """Where an engine with this `/info` keeps layers. The containerd image store is outside of its data root."""
+    """Return the directory in which the engine stores image layers, given its `/info` response.
+
+    The containerd image store is outside the engine's data root.
+    """
     if not has_containerd_store(about):
         return Path(about.get("DockerRootDir") or "", about.get("Driver") or "")
     with suppress(OSError, ValueError, KeyError, TypeError):

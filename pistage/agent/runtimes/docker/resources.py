@@ -1,4 +1,4 @@
-"""Shared by all attempts of a docker runtime: the engine, its images, networks and volumes, and host directories."""
+"""Resources that all attempts of the docker runtime share: the engine, images, networks, volumes and bind mounts."""
 
 from __future__ import annotations
 
@@ -33,11 +33,12 @@ from pistage.value import replace
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 _IMAGE_ID = re.compile(r"sha256:[0-9a-f]{64}")
-_KNOWN_FOR_S = 30.0  # saves a request for the next task; a removed image is noticed when a container is created
+# The cache saves a request for the next task. A removed image is detected when a container is created.
+_KNOWN_FOR_S = 30.0
 
 
 class DockerResources:
-    """One engine and what the agent has there. Used by the runtime and by the executor of each attempt."""
+    """The connection to one engine and the agent's objects in it, shared by the runtime and all its executors."""
 
     def __init__(self, settings: AgentConfig, agent_id: Callable[[], str]) -> None:
         self.engine = Engine(settings.engine)
@@ -57,7 +58,7 @@ class DockerResources:
         self.log_driver = "local"
         self.loses_newlines = False
         self.has_init = True  # until the engine reports that it has no init to add
-        self.cores = 0  # of the engine's machine; 0 if it does not say
+        self.cores = 0  # cores of the engine's machine, or 0 if unknown
         self._agent_id = agent_id
         self._background: asyncio.TaskGroup | None = None
 
@@ -66,13 +67,16 @@ class DockerResources:
         return self._agent_id()
 
     def limits_of(self, wanted: Resources) -> Resources:
-        """The limits of a container. Agents may offer more cores than there are, but engines refuse such limits."""
+        """Return `wanted` with the CPU limit capped at the machine's cores.
+
+        An agent may be configured to offer more cores than exist, but engines reject such limits.
+        """
         if not self.cores or not wanted.cpus_milli:
             return wanted
         return replace(wanted, cpus_milli=min(wanted.cpus_milli, self.cores * 1000))
 
     async def complete_call(self, call: Coroutine[Any, Any, T]) -> T:
-        """Make a call that completes even if the caller is cancelled, so that whatever it creates can be removed."""
+        """Run an engine call to completion even if the caller is canceled, so that what it creates can be removed."""
         assert self._background is not None, "containers are made after `open`"
         try:
             under_way = begin_in(self._background, _outcome(call))
@@ -85,13 +89,14 @@ class DockerResources:
         return outcome
 
     def remove_in_background(self, container: str, notebook: Notebook) -> asyncio.Task[bool]:
-        """Remove a container in the background; the task tells whether it is gone."""
+        """Remove a container in the background. The returned task's result is whether the removal succeeded."""
         assert self._background is not None, "containers are made after `open`"
         return begin_in(self._background, self._removed(container, notebook))
 
     async def _removed(self, container: str, notebook: Notebook) -> bool:
         try:
-            await notebook.flush()  # that its steps have ended: without container and note they would run again
+            # Persist that its steps have finished. With neither a container nor a journal entry, they would run again.
+            await notebook.flush()
             await self.engine.remove(container)
         except (JournalError, EngineGoneError, EngineError) as error:
             log.debug("container=%s is removed later: %s", container, error)
@@ -107,7 +112,7 @@ async def _outcome(call: Coroutine[Any, Any, T]) -> T | Exception:
 
 
 class EngineImages:
-    """Images that the engine is known to have."""
+    """Pulls images into the engine, and caches the descriptions of images that are already present."""
 
     def __init__(self, engine: Engine, *, timeout_s: float, own: OwnImages | None = None) -> None:
         self._engine, self._own = engine, own
@@ -122,13 +127,14 @@ class EngineImages:
         return self._engine
 
     def progress_of(self, name: str) -> PullProgress:
-        """See `PulledImages`."""
+        """Return the progress tracker for pulls of the named image."""
         return self._pulls.setdefault(name, PullProgress())
 
     async def ensure(self, name: str, auth: RegistryAuth | None, find_login: FindLogin | None = None) -> dict[str, Any]:
-        """The engine's description of an image, pulled if missing; ExecutionError `pull` if that fails.
+        """Return the engine's description of an image, pulling it first if it is missing.
 
-        Without `auth` the credentials are those of `find_login`, which is asked only if the image is pulled.
+        Without `auth`, credentials come from `find_login`, which is called only if a pull is needed. Raise
+        `ExecutionError` (`pull`) if the pull fails.
         """
         require_image(name)
         async with self._locks.setdefault(name, asyncio.Lock()):
@@ -143,11 +149,11 @@ class EngineImages:
             return image
 
     def forget(self, name: str) -> None:
-        """Forget an image that has been removed."""
+        """Drop a removed image from the cache."""
         self._known.pop(name, None)
 
     def forget_all(self) -> None:
-        """An image has been removed, which may be known by several names."""
+        """Clear the whole cache. Call this after removing an image, since it may be cached under several names."""
         self._known.clear()
 
     async def _pull(self, name: str, auth: RegistryAuth | None) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The docker runtime: steps in containers of a Docker-compatible engine."""
+"""The `docker` runtime, which runs steps in containers of a Docker-compatible engine such as Docker or Podman."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _CLOSES_BELOW = (1, 44)
 
 
 class DockerRuntime(DockerResources):
-    """Runs steps in containers of one engine."""
+    """The `Runtime` that runs steps in containers of one Docker-compatible engine."""
 
     name = "docker"
     is_lasting = True
@@ -50,7 +50,7 @@ class DockerRuntime(DockerResources):
         return f"no engine answers at {self.engine.address}" if self.engine.is_away else ""
 
     async def open(self, background: asyncio.TaskGroup) -> None:
-        """See `Runtime`. Waits for the engine, and logs once that it is missing."""
+        """Connect to the engine. If it is unavailable, log one warning and keep retrying."""
         self._background = self.tags.background = background
         has_said = False
         while True:
@@ -60,7 +60,7 @@ class DockerRuntime(DockerResources):
                 self.cores = int(self._about.get("NCPU") or 0)
                 break
             except (EngineGoneError, EngineError) as error:
-                self.engine.note_absence()  # matters for containers of an earlier agent process
+                self.engine.note_absence()  # containers from before an agent restart may have lost output
                 if not has_said:
                     log.warning("%s", missing_engine(self.engine.address, error))
                 has_said = True
@@ -76,18 +76,18 @@ class DockerRuntime(DockerResources):
         log.info("engine=%s version=%s", self.engine.address, version.get("Version"))
 
     async def close(self) -> None:
-        """See `Runtime`: containers keep running."""
+        """Disconnect from the engine. Containers keep running."""
         await self.engine.close()
 
     def notes(self, assign: Assign) -> tuple[str, ...]:
         return ()
 
     def languages(self) -> tuple[str, ...]:
-        """See `Runtime`: images provide them."""
+        """Return no script languages, because interpreters come from the images."""
         return ()
 
     def installs(self) -> tuple[str, ...]:
-        """See `Runtime`: images provide the installers."""
+        """Return no package installers, because they come from the images."""
         return ()
 
     def tag_resolver(self) -> TagResolver:
@@ -99,7 +99,7 @@ class DockerRuntime(DockerResources):
         return None if image is None else str(image["Id"])
 
     async def gpus(self) -> Sequence[Gpu]:
-        """See `Runtime`: the GPUs of this machine, if the engine runs on it."""
+        """Return this machine's GPUs, or none if the engine is remote."""
         found = await asyncio.to_thread(gpus.found_below)
         if not found or self.engine.socket_path is None:
             return ()
@@ -107,8 +107,8 @@ class DockerRuntime(DockerResources):
             info = await self.engine.info()
         except (EngineGoneError, EngineError):
             return ()
-        # Without a runtime of that name the engine may still have NVIDIA's hook, which it does not report. It does
-        # report CDI devices, and accepts them by name.
+        # An engine without an "nvidia" runtime may still have NVIDIA's hook, but does not report it. It does report CDI
+        # devices, and accepts them by name.
         if "nvidia" not in (info.get("Runtimes") or {}):
             described = {str(one.get("ID")) for one in info.get("DiscoveredDevices") or ()}
             for gpu in found:
@@ -127,7 +127,8 @@ class DockerRuntime(DockerResources):
         root = visible(self._about.get("DockerRootDir") or "")
         layers = root and visible(images_directory(self._about))
         images = partial(self.own_images.list_unused, needed, self.images.forget_all)
-        # An engine with a containerd of its own has its images in the data root, whatever else the machine has.
+        # Watch both directories: an engine with its own containerd stores images in its data root, even if the machine
+        # has another containerd.
         return [
             *(DiskCache(directory=one, list_unused=images) for one in dict.fromkeys((root, layers or root))),
             DiskCache(directory=root, list_unused=self.packages.shelf.list_unused),
@@ -152,7 +153,7 @@ class DockerRuntime(DockerResources):
 
 
 def missing_engine(address: str, error: Exception) -> str:
-    """The message for when no engine answers."""
+    """Return the warning to log when the engine is unreachable."""
     return (
         f"no engine answers at {address} ({error}): install Docker (https://docs.docker.com/engine/install/) or "
         "Podman, start it, let this user use its socket, or name another with `engine`; without one, use "

@@ -1,4 +1,8 @@
-"""Scripts in containers: files are unpacked into the container, packages come from read-only volumes of the agent."""
+"""Prepares script steps for the docker runtime.
+
+Script files are unpacked into the container. Required packages are installed into volumes that the agent caches and
+mounts read-only.
+"""
 
 from __future__ import annotations
 
@@ -20,14 +24,14 @@ from pistage.core.plans.plan import Context, FailureClass, Program, RegistryAuth
 from pistage.value import replace
 from pistage.wire import Assign
 
-#: Creates a container by name, with registry credentials and vetted binds; the caller removes it.
+#: Creates a named container, given registry credentials and approved bind sources. The caller must remove it.
 Create = Callable[[str, policy.ContainerSpec, RegistryAuth | None, Sequence[str]], Awaitable[str | None]]
 _TAIL_LINES = 20
 _IN_USE = 409
 
 
 class DockerPackages:
-    """The agent's package volumes in its engine. They outlive runs, so they have no run's labels."""
+    """The volumes in which the agent caches packages for scripts. They outlive runs, so they carry no run labels."""
 
     def __init__(self, engine: Engine, settings: AgentConfig, agent_id: Callable[[], str]) -> None:
         self._engine = engine
@@ -36,19 +40,22 @@ class DockerPackages:
         self.shelf = Packages(settings.data_dir / "packages", self.removed)
 
     def volume_of(self, key: str) -> str:
-        """The volume for a set of packages."""
+        """Return the name of the volume for the package set `key`."""
         return f"pistage-packages-{self._agent_id()}-{key}"
 
     async def is_there(self, key: str) -> bool:
-        """Whether the engine has the volume."""
+        """Return whether the volume for the package set `key` exists."""
         return await self._engine.volume(self.volume_of(key)) is not None
 
     def installer_of(self, key: str) -> str:
-        """The container that fills the volume; named by the key, so that leftovers of a killed agent are found."""
+        """Return the name of the container that installs the package set `key`.
+
+        The name is derived from the key, so that a container left by a killed agent can be found.
+        """
         return f"pistage-install-{self._agent_id()}-{key}"
 
     async def make(self, key: str) -> None:
-        """Create the volume, empty; ExecutionError `lost` if an incomplete one is in use."""
+        """Create an empty volume for the package set. Raise `ExecutionError` (`lost`) if an incomplete one is in use."""
         await self._engine.remove(self.installer_of(key))
         if not await self.removed(key):
             raise ExecutionError(FailureClass.LOST, "incomplete packages of an earlier agent process are still in use")
@@ -56,7 +63,7 @@ class DockerPackages:
         await self._engine.create_volume(body)
 
     async def removed(self, key: str) -> bool:
-        """Remove the volume; False if a container uses it."""
+        """Remove the volume for the package set. Return False if a container is using it."""
         with translated_errors():
             try:
                 await self._engine.remove_volume(self.volume_of(key))
@@ -69,7 +76,7 @@ class DockerPackages:
 
 
 class DockerPrograms:
-    """Prepares the scripts of one attempt."""
+    """Prepares the script steps of one attempt: their files, command lines and required packages."""
 
     def __init__(
         self,
@@ -87,14 +94,17 @@ class DockerPrograms:
         self._create = create
 
     async def prepared(self, context: Context, command: StepCommand, program: Program) -> StepCommand:
-        """The command with its words and an archive of its files; `mounts` provides its requirements."""
+        """Return `command` with the script's command line and an archive of its files.
+
+        The script's required packages are provided separately by `mounts`.
+        """
         seen = programs.directory_of(command, program)
         packages = f"{programs.PACKAGES}/{await self._key(context, program)}" if program.requirements else ""
         archive = programs.archive_of(program, seen, packages)
         return replace(programs.in_container(command, program, packages), archive=archive)
 
     async def mounts(self, context: Context) -> list[policy.VolumeMount]:
-        """The volumes with the requirements of a context's scripts, installed if necessary."""
+        """Return mounts for the packages that a context's scripts require, installing them if necessary."""
         steps = self._assign.task.steps_in(context)
         found = {}
         for program in [step.program for step in steps if step.program is not None and step.program.requirements]:
@@ -107,7 +117,7 @@ class DockerPrograms:
         return list(found.values())
 
     def let_go(self) -> None:
-        """Release the attempt's packages."""
+        """Release the attempt's package volumes, so that they can be evicted."""
         self._packages.shelf.let_go(self._assign.attempt_id)
 
     async def _key(self, context: Context, program: Program) -> str:
@@ -124,7 +134,10 @@ class DockerPrograms:
         await self._packages.shelf.ensure(key, self._assign.attempt_id, is_there=is_there, make=make)
 
     async def _install(self, context: Context, program: Program, key: str) -> None:
-        """Install in a separate container, without anything from the definition, since other runs share the result."""
+        """Install a script's packages in a separate container.
+
+        The container gets no variables, mounts or commands from the pipeline file, because other runs share the result.
+        """
         source = programs.source_of(self._packages.settings, program)
         words = programs.install_words(
             program, program.command, source, packages=programs.PACKAGES, index=programs.INDEX
@@ -145,8 +158,8 @@ class DockerPrograms:
             resources=context.resources,
         )
         vetted = [mount.source for mount in mounts if mount.is_bind]
-        # The container is named by the set, as is that of the next attempt to install it. So it is removed before the
-        # key is released, and closing an attempt does not touch it.
+        # The next attempt that installs this package set uses the same container name. The container must therefore be
+        # removed before the key is released, and closing an attempt does not touch it.
         name = self._packages.installer_of(key)
         try:
             container = await self._create(name, spec, context.auth, vetted)

@@ -1,7 +1,7 @@
-"""Secrets as files of a container: in its /dev/shm, which is memory, for the step's user alone.
+"""Delivers secrets as files in a container's in-memory /dev/shm, readable only by the step's user.
 
-An engine writes files that it unpacks into a container, and its variables, to a disk. It does not do that with the
-variables of an exec. So a shell in the container writes the files from its own.
+The engine stores unpacked files and a container's environment on disk, but not the environment of an exec. The secrets
+are therefore passed as variables to an exec, in which a shell writes them to the files.
 """
 
 from __future__ import annotations
@@ -16,9 +16,10 @@ from pistage.core.plans.plan import FailureClass
 
 
 async def write_files(engine: Engine, container: str, command: StepCommand, user: str) -> None:
-    """Write the files of a command. ExecutionError if the image has no shell, or the container no /dev/shm."""
+    """Write a command's secret files. Raise `ExecutionError` if the image has no shell or the container no /dev/shm."""
     paths, contents = secret_paths(command), command.secret_files
-    numbered = {f"SECRET_{number}": name for number, name in enumerate(contents)}  # shells know fewer names
+    # Not every secret name is a valid shell variable name.
+    numbered = {f"SECRET_{number}": name for number, name in enumerate(contents)}
     lines = [f"printf %s \"${variable}\" >'{paths[name]}'" for variable, name in numbered.items()]
     env = {variable: contents[name] for variable, name in numbered.items()}
     if (
@@ -32,7 +33,7 @@ async def write_files(engine: Engine, container: str, command: StepCommand, user
 
 
 async def remove_files(engine: Engine, container: str, command: StepCommand, user: str) -> None:
-    """Remove them; where the image has no `rm` they are emptied."""
+    """Remove a command's secret files. They are truncated first, in case the image has no `rm`."""
     paths = secret_paths(command).values()
     emptied = [f": >'{path}'" for path in paths]
     await _run(engine, container, "; ".join([*emptied, _removed(paths)]), user, {})

@@ -1,4 +1,7 @@
-"""Services: sidecars of a task, started before its first step, reachable by name, removed after its last step."""
+"""Service containers (sidecars) in the docker runtime.
+
+A service starts before the task's first step, is reachable by name, and is removed after the last step.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,10 @@ _LAST_LINES: Final = 20
 
 
 class Services:
-    """The services of one attempt. Each is the main process of its container, unless it is among the `kept` ones."""
+    """The service containers of one attempt.
+
+    Each service is the main process of its container, except those in `kept`, which run under the supervisor.
+    """
 
     def __init__(
         self,
@@ -44,7 +50,7 @@ class Services:
         self._create = create
         self._network = network
         self._launched: set[str] = set()
-        self.kept: dict[str, SupervisedService] = {}  # by their containers
+        self.kept: dict[str, SupervisedService] = {}  # keyed by container name
 
     async def start(self) -> None:
         """Start all services at the same time, and wait until each is ready."""
@@ -52,12 +58,12 @@ class Services:
         await all_of(map(self.wait_until_ready, self._services))
 
     async def launch_those_that_need_nothing(self) -> None:
-        """Start the services without secrets and files, so that they get ready during the checkout."""
+        """Start the services that need no secrets or files, so that they can become ready during the checkout."""
         services = self._services.items()
         await all_of(self.launch(name) for name, one in services if not (one.secrets or one.mounts or one.links))
 
     async def complaints(self) -> Sequence[str]:
-        """Failures of services since they were ready."""
+        """Return a message for each service that has failed since it became ready."""
         found = [
             await (self.kept[name].complaint() if name in self.kept else self._complaint(name, service))
             for name, service in self._services.items()
@@ -65,7 +71,7 @@ class Services:
         return [complaint for complaint in found if complaint is not None]
 
     async def routes(self) -> list[tuple[ServicePort, str]]:
-        """The ports of all services, each with its address."""
+        """Return every service port, paired with the IP address of its service."""
         routes = []
         for name, service in self._services.items():
             known = (await self._engine.inspect(name) if service.ports else None) or {}
@@ -74,7 +80,7 @@ class Services:
         return routes
 
     async def launch(self, name: str) -> None:
-        """Start the service of that container, unless that has been done."""
+        """Start the service container `name`, unless it was already started."""
         if name in self._launched:
             return
         self._launched.add(name)
@@ -97,7 +103,7 @@ class Services:
             raise ExecutionError(FailureClass.FAILURE, reason) from None
 
     async def wait_until_ready(self, name: str) -> None:
-        """ExecutionError if the service of that container ends first, or takes too long."""
+        """Wait until the service container `name` is ready. Raise `ExecutionError` if it exits or times out."""
         service = self._services[name]
         try:
             async with asyncio.timeout(limits.SERVICE_READY_TIMEOUT_S):
@@ -120,10 +126,10 @@ class Services:
     async def _complaint(
         self, name: str, service: Service, state: Mapping[str, Any] | None = None, *, is_starting: bool = False
     ) -> str | None:
-        """What is wrong with a service, with its last output; None if nothing is.
+        """Return a description of the service's failure, with its last output, or None if it has not failed.
 
-        A service that ended successfully is no problem, unless others are about to start. Until then only the time
-        limit and the pipeline's own `retries` count, and not those of the image.
+        Exit code 0 counts as a failure only during startup. During startup, only the timeout and the pipeline's own
+        `retries` apply, and the image's health check retries are ignored.
         """
         state = await self._state(name) if state is None else state
         health = state.get("Health") or {}
@@ -148,7 +154,7 @@ class Services:
 
 
 def refuse_links_over_volumes(service: Service, image: Mapping[str, Any]) -> None:
-    """ExecutionError if a link would replace a `VOLUME` of the image, which the engine always mounts."""
+    """Raise `ExecutionError` if a service's symlink would replace an image `VOLUME`, which the engine always mounts."""
     for link in service.links:
         if any(f"{one}/".startswith(f"{link.target}/") for one in (image.get("Config") or {}).get("Volumes") or ()):
             reason = f"its image has a VOLUME in {link.target}; mount ./{link.source}, or each of its files, below that"
@@ -156,7 +162,7 @@ def refuse_links_over_volumes(service: Service, image: Mapping[str, Any]) -> Non
 
 
 def archive_of_links(service: Service) -> bytes:
-    """A tar with the links of a service into the workspace, to be unpacked at the root."""
+    """Return a tar archive of a service's symlinks into the workspace, to be unpacked at the container's root."""
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w") as tar:
         for path, target in links_of(service).items():
@@ -167,7 +173,7 @@ def archive_of_links(service: Service) -> bytes:
 
 
 def _said(state: Mapping[str, Any]) -> bytes:
-    """The output of the last health check."""
+    """Return the output of the last health check."""
     return str(((state.get("Health") or {}).get("Log") or [{}])[-1].get("Output", "")).encode(errors="replace")
 
 

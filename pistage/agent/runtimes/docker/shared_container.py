@@ -1,9 +1,10 @@
-"""A container that steps share: a process of ours keeps it alive, and each command runs as an exec in it.
+"""Runs several steps in one container: the supervisor keeps it alive, and each command runs as an exec.
 
-An engine does not store the output of an exec. So a wrapper of ours (run.c) copies both streams of the command to spool
-files in the container and to the exec's stream, which the agent reads. After the command it writes a trailer to both: a
-nonce and the exit code. Having read both trailers, the agent has all output and knows how the command ended, even if a
-process left behind still holds the streams. A restarted agent reads the same from the spool files.
+An engine does not store the output of an exec. The supervisor's wrapper (run.c) therefore copies the command's stdout
+and stderr both to spool files in the container and to the exec's stream, which the agent reads. When the command exits,
+the wrapper appends a trailer with a nonce and the exit code to each. Once the agent has read both trailers, it has all
+output and the exit status, even if a background process still holds the streams open. A restarted agent reads the same
+data from the spool files.
 """
 
 from __future__ import annotations
@@ -39,20 +40,20 @@ from pistage.core.plans.plan import FailureClass
 
 _POLL_S = 0.5
 _STOPPING_S = 30.0
-_NO_SPOOL = 125  # exit code of the wrapper if it could not begin
+_NO_SPOOL = 125  # exit code of the wrapper if it could not start
 _NOTHING_RUNS = 3
 _HAS_ENDED = 1
 _IS_RUNNING = 0
-_KILLED = frozenset({137, 143})  # by SIGKILL and SIGTERM
-_NOT_RUNNING = frozenset({404, 409})  # answers of an engine that is asked for an exec
+_KILLED = frozenset({137, 143})  # exit codes for SIGKILL and SIGTERM
+_NOT_RUNNING = frozenset({404, 409})  # statuses for an exec in a missing or stopped container
 
 
 class _ContainerStoppedError(ExecutionError):
-    """The container of an earlier agent process has stopped."""
+    """Raised if a container that was created before an agent restart has stopped."""
 
 
 class SharedContainer:
-    """The container of one context, created for its first command."""
+    """A long-running container in which a context's commands run as execs. It is created for the first command."""
 
     def __init__(
         self,
@@ -79,13 +80,13 @@ class SharedContainer:
         self._own = own
         self._users = users
         self._marked = marked
-        self._keys = keys  # with which those of its commands begin; None for any
+        self._keys = keys  # key prefixes of this container's commands; None matches all
         self._lock = asyncio.Lock()
         self._container = ""
         self._config: dict[str, Any] = {}
 
     async def start(self, command: StepCommand) -> Running:
-        """Start a command in the container, or find it again."""
+        """Start a command in the container, or reattach to it if the journal shows that it was already started."""
         note = f"exec:{command.key}"
         if (nonce := self._notebook.read(note)) is not None:
             return await self._found(command, nonce)
@@ -98,7 +99,7 @@ class SharedContainer:
             raise ExecutionError(FailureClass.LOST, f"its container is gone: {error.message}") from None
 
     async def opened(self) -> str:
-        """The container, which runs; made if it is not there yet."""
+        """Return the id of the running container, creating and starting it if necessary."""
         async with self._lock:
             if not self._container:
                 await self._open()
@@ -112,7 +113,7 @@ class SharedContainer:
         return ShellPlace(pipes=pipes, env={**command.env, **secret_paths(command)}, workdir=command.workdir)
 
     async def forget_secrets(self, command: StepCommand) -> None:
-        """Remove the secrets that the command had as files."""
+        """Remove the command's secret files from the container."""
         if self._container:
             await secret_files.remove_files(self._engine, self._container, command, self._user(command))
 
@@ -129,7 +130,7 @@ class SharedContainer:
         try:
             container = await self.opened()
         except _ContainerStoppedError:
-            container = self._name  # it still holds what the command printed
+            container = self._name  # the stopped container still has the command's output
         relaunch = partial(self._launch, command, nonce)
         return ExecProcess(self._engine, container, command.key, nonce, user=self._user(command), relaunch=relaunch)
 
@@ -161,13 +162,17 @@ class SharedContainer:
         await retry_during_shortage(lambda: self._engine.start(container))
 
     async def _inherited(self, fresh: str | None) -> str:
-        """The container of an earlier agent process; if it is gone after commands ran in it, the attempt is lost."""
+        """Recover the container after an agent restart, and return its id.
+
+        `fresh` is the id of a newly created replacement, if any. The attempt is lost if commands had run in a container
+        that is gone.
+        """
         known = await self._engine.inspect(fresh or self._name)
         begun = (note.removeprefix("exec:").partition("-")[0] for note, _ in self._notebook.notes("exec:"))
         has_run = any(self._keys is None or key in self._keys for key in begun)
         status = known["State"]["Status"] if known else "gone"
         if known and status == "running":
-            if known["Path"] != supervisor.PATH:  # made by an earlier version, which ran commands by a shell
+            if known["Path"] != supervisor.PATH:  # created by an older version, which ran commands through a shell
                 archive = supervisor.archive(self._engine.architecture, is_ready=True)
                 await self._engine.unpack(known["Id"], archive)
             return str(known["Id"])
@@ -200,9 +205,9 @@ class SharedContainer:
 
 
 def is_keeper(known: Mapping[str, Any]) -> bool:
-    """Whether a container's main process only keeps it alive, from the engine's description."""
+    """Return whether a container's main process only keeps it alive for execs, given its inspect data."""
     words = [known["Path"], *known["Args"]]
-    # An earlier version used a shell for this.
+    # Older versions used a shell as the main process.
     return words[:2] == [supervisor.PATH, "init"] or (words[0] == "/bin/sh" and words[3:4] == ["pistage"])
 
 
@@ -250,7 +255,10 @@ class ExecProcess:
         return await self._read_stopped(sink)
 
     async def _has_stopped(self) -> bool:
-        """Whether the container has stopped; an engine knows that some time after its processes are gone."""
+        """Wait briefly for the container to stop, and return whether it did.
+
+        The engine only reports a stop some time after the processes are gone.
+        """
         try:
             async with asyncio.timeout(_STOPPING_S):
                 await self._engine.wait(self.container)
@@ -259,14 +267,17 @@ class ExecProcess:
         return True
 
     async def _read_stopped(self, sink: Sink) -> Exit:
-        """Read the spool files without an exec. The command has its own result if it ended before its container."""
+        """Read the spool files of a stopped container, and return the command's exit status.
+
+        Raise `ExecutionError` (`lost`) unless the command exited before its container stopped.
+        """
         ended = exit_of(await spool.read_stopped(self._engine, self.container, self._key, self._nonce, sink))
         if ended is not None and (ended.code not in _KILLED or ended.is_oom):
             return ended
         raise ExecutionError(FailureClass.LOST, "its container ended while it ran")
 
     async def _listen(self, sink: Sink) -> Exit | None:
-        """Pass on the exec's stream up to both trailers, or to its end, which may come too early."""
+        """Copy the exec's stream to `sink` until both trailers arrive. Return None if the stream ends before that."""
         stream, self._stream = self._stream, None
         assert stream is not None
         reader = TrailerReader(self._nonce, sink)
@@ -280,7 +291,7 @@ class ExecProcess:
         return reader.exit
 
     async def _read_spool(self, sink: Sink) -> Exit:
-        """Poll the spool files until they have the trailers."""
+        """Poll the spool files until they contain the trailers, and return the exit status."""
         while True:
             if not self._is_drained:
                 await self._drain()
@@ -289,7 +300,7 @@ class ExecProcess:
             if reader.exit is not None:
                 return reader.exit
             if state == _NOTHING_RUNS and self._relaunch is not None:
-                # The earlier agent process ended between its note and the exec: the command never began.
+                # The agent stopped between writing the journal entry and starting the exec, so the command never ran.
                 self._stream, self._relaunch = await self._relaunch(), None
                 await self._listen(sink)
             elif state != _IS_RUNNING:
@@ -304,7 +315,7 @@ class ExecProcess:
         self._is_drained = (await self._engine.exec_state(exec_id) or {}).get("ExitCode") == 0
 
     async def _read_all(self, stream: Stream) -> bytes:
-        """The output of a helper."""
+        """Return the complete output of a helper exec, and close its stream."""
         text = b""
         try:
             while (message := await stream.read_out()) is not None:
@@ -315,7 +326,8 @@ class ExecProcess:
 
     async def _read_once(self, reader: TrailerReader) -> int | None:
         word = os.urandom(12).hex()
-        heads = dict.fromkeys(reader.offsets, word.encode())  # the part that has not arrived yet
+        # The part of each stream's marker that has not arrived yet.
+        heads = dict.fromkeys(reader.offsets, word.encode())
         exec_id = await self._helper("spool", self._key, *map(str, reader.offsets.values()), word)
         stream = await self._engine.start_exec(exec_id)
         try:
@@ -331,8 +343,8 @@ class ExecProcess:
         return (await self._engine.exec_state(exec_id) or {}).get("ExitCode")
 
     async def _untold(self, state: int | None, reader: TrailerReader, sink: Sink) -> Exit:
-        """The result if the wrapper ended without a trailer: it was killed or could not begin."""
-        has_read_all = state in {_HAS_ENDED, _NOTHING_RUNS}  # else the helper was killed, too
+        """Determine the exit status when the wrapper wrote no trailer, because it was killed or could not start."""
+        has_read_all = state in {_HAS_ENDED, _NOTHING_RUNS}  # otherwise the helper was killed too
         if has_read_all:
             await reader.flush()
         known = await self._engine.inspect(self.container) or {"State": {"Status": "gone"}}
@@ -355,7 +367,10 @@ class ExecProcess:
 
 
 def _error_of(said: bytes) -> ExecutionError | EngineGoneError:
-    """The error for what the engine said in place of a helper. Without the supervisor, no later try can succeed."""
+    """Return the exception for an engine error that arrived instead of a helper's output.
+
+    If the supervisor binary is missing, the error is permanent, because no retry can succeed.
+    """
     if supervisor.PATH.encode() in said and b"no such file" in said.lower():
         reason = f"a step has removed {supervisor.PATH}, without which nothing more runs in its container"
         return ExecutionError(FailureClass.FAILURE, f"{reason}; give the next step an 'image'")

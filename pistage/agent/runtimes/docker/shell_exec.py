@@ -1,4 +1,7 @@
-"""The supervisor of a shell as an exec. The engine stores nothing of its streams, and closes its input with ours."""
+"""Runs the supervisor of a debug shell as a Docker exec.
+
+The engine does not store the exec's streams, and closes its stdin when the agent disconnects.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +16,17 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 
 
 class ShellExec:
-    """See `ShellPipes`."""
+    """The `ShellPipes` of a debug shell, backed by the stream of a Docker exec."""
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
 
     @classmethod
     async def start(cls, engine: Engine, container: str, user: str) -> ShellExec:
-        """Start it in a container that has the supervisor; without a `user`, as that of the container."""
+        """Start the shell supervisor in a container that already has its binary.
+
+        An empty `user` selects the container's default user.
+        """
         streams = {"AttachStdin": True, "AttachStdout": True, "AttachStderr": True}
         body = {"Cmd": [supervisor.PATH, "shell"], "User": user, "WorkingDir": "/", **streams}
         return cls(await engine.start_exec(await engine.create_exec(container, body)))

@@ -1,4 +1,4 @@
-"""The spool files of a shared container that has stopped: no exec can read them, but the engine sends them as tars."""
+"""Reads a command's spooled output from a stopped container. Execs cannot run there, so it uses the archive API."""
 
 from __future__ import annotations
 
@@ -17,16 +17,17 @@ from pistage.agent.runtimes.supervisor.trailer import TrailerReader, TrailerScan
 from pistage.core import limits
 
 _FILES = {STDOUT: "out", STDERR: "err"}
-_LARGE_SIZE = re.compile(rb"^\d+ size=(\d+)$", re.MULTILINE)  # of 8 GiB and more, in an extended header (POSIX pax)
+# Sizes of 8 GiB or more are in a POSIX pax extended header.
+_LARGE_SIZE = re.compile(rb"^\d+ size=(\d+)$", re.MULTILINE)
 
 
 async def read_stopped(engine: Engine, container: str, key: str, nonce: str, sink: Sink) -> dict[int, TrailerScanner]:
-    """Pass on all that command `key` printed; returns what was found at the end of each stream.
+    """Copy all output of command `key` to `sink`, and return each stream's trailer scanner.
 
-    The container must have stopped: an engine cannot kill it meanwhile, and `sink` may wait for a master.
-    EngineError if the container or a file is gone.
+    The container must have stopped, because the engine cannot kill it during the transfer, and `sink` may block while
+    waiting for a master. Raise `EngineError` if the container or a spool file is gone.
     """
-    reader = TrailerReader(nonce, sink, is_from_start=True)  # the sink skips what it has
+    reader = TrailerReader(nonce, sink, is_from_start=True)  # the sink skips what it already has
     for number, name in _FILES.items():
         path = PurePosixPath(supervisor.PATH).with_name(key) / name
         async with engine.packed(container, str(path)) as tar:
@@ -41,7 +42,7 @@ async def read_stopped(engine: Engine, container: str, key: str, nonce: str, sin
 
 
 async def _read_size(tar: StreamReader) -> int:
-    """Read the headers of the first file, up to its content."""
+    """Read the tar headers of the first file, up to its content, and return the file's size."""
     header = tarfile.TarInfo.frombuf(await tar.readexactly(tarfile.BLOCKSIZE), "utf-8", "replace")
     if header.type != tarfile.XHDTYPE:
         return header.size

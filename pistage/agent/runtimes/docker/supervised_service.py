@@ -1,4 +1,4 @@
-"""A service whose command is an exec beside a process of ours, as steps are: then the engine stores no secret of it."""
+"""Runs a service as an exec under the supervisor, like a step, so that the engine never stores its secrets."""
 
 from __future__ import annotations
 
@@ -18,13 +18,19 @@ from pistage.value import replace
 
 
 def needs_keeper(service: Service, image: Mapping[str, Any]) -> bool:
-    """Whether it has secrets, or a user who cannot write to the volumes that an engine creates."""
+    """Return whether a service must run under the supervisor.
+
+    That is the case if it has secrets, or if it has mounts and a non-root user, who cannot write to new volumes.
+    """
     user = service.user or (image.get("Config") or {}).get("User")
     return bool(service.secrets or (service.mounts and not is_root(user)))
 
 
 class KeptService(SupervisedService):
-    """One service. It is also its own `Running`, since only who follows an exec learns of its end."""
+    """A service that runs as an exec in a supervised container.
+
+    It also implements `Running`, because only the reader of an exec's output learns when the exec exits.
+    """
 
     def __init__(
         self, service: Service, name: str, shared: SharedContainer, image: Mapping[str, Any], notebook: Notebook
@@ -57,20 +63,20 @@ class KeptService(SupervisedService):
         return self._exit, self._said.text
 
     async def ended(self, sink: Sink) -> Exit:
-        """See `Running`."""
+        """Copy the service's output to `sink` until it exits, and return its exit status."""
         assert self._process is not None, "it is followed once it is `found`"
         self._said = _PassingTail(sink)
         self._exit = await self._process.ended(self._said)
         return self._exit
 
     async def signal(self, name: str) -> None:
-        """See `Running`."""
+        """Send a signal to the service, if it has started."""
         if self._process is not None:
             await self._process.signal(name)
 
 
 class _PassingTail(OutputTail):
-    """Also passes the output on."""
+    """An `OutputTail` that also forwards all output to another sink."""
 
     def __init__(self, sink: Sink) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""Where a Docker-compatible engine is: an address as Docker's own clients take it."""
+"""Resolves the address of the container engine in the same way as Docker's own clients."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ DEFAULT = "unix:///var/run/docker.sock"
 
 
 def engine_address(given: str) -> str:
-    """`given` if it is set, else DOCKER_HOST, else the usual socket."""
+    """Return `given` if it is set, otherwise `DOCKER_HOST`, otherwise the default socket."""
     return given or os.environ.get("DOCKER_HOST") or DEFAULT
 
 
 def socket_path(address: str) -> str | None:
-    """The path of the engine's socket, or None for an engine that is reached over the network."""
+    """Return the path of the engine's Unix socket, or None if the engine is reached over the network."""
     return address.removeprefix("unix://") if address.startswith("unix://") else None

@@ -1,6 +1,6 @@
-"""The private parts of aiodocker that the engine's client needs. No other module uses a private name of a library.
+"""Wraps the private aiodocker APIs that the engine client needs. No other module uses a library's private names.
 
-pyproject.toml caps aiodocker's version, and test_aiodocker_adapter.py fails when one of these parts changes.
+pyproject.toml caps aiodocker's version, and test_aiodocker_adapter.py fails when one of these APIs changes.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ async def request(
     headers: Mapping[str, str] | None = None,
     versioned: bool = True,
 ) -> AsyncIterator[aiohttp.ClientResponse]:
-    """Any request to the engine, with its response still to be read. DockerError if it is refused."""
+    """Send a raw request to the engine and yield the unread response. Raise `DockerError` if it is rejected."""
     params = dict(query) if query else None
     async with docker._query(path, method, params=params, data=data, headers=headers, versioned_api=versioned) as got:
         try:
@@ -39,7 +39,10 @@ async def request(
 
 
 def attach(docker: aiodocker.Docker, container: str) -> Stream:
-    """Both streams of a container without a terminal. aiodocker's own `attach` first asks whether it has one."""
+    """Return a stream of the stdout and stderr of a container that has no TTY.
+
+    Unlike aiodocker's own `attach`, this makes no extra request to check for a TTY.
+    """
 
     async def setup() -> tuple[URL, bytes | None, bool]:
         return URL(f"containers/{container}/attach").with_query(stream=1, stdout=1, stderr=1), None, False
@@ -54,11 +57,11 @@ def hang_up(stream: Stream) -> None:
 
 
 def has_messages(stream: Stream) -> bool:
-    """Whether messages have arrived that nobody has read yet."""
+    """Return whether the stream has buffered messages that have not been read."""
     return stream._queue is not None and bool(stream._queue._buffer)
 
 
 def transport_of(stream: Stream) -> asyncio.Transport | None:
-    """The transport of a stream; None unless it is connected."""
+    """Return the stream's transport, or None if it is not connected."""
     connection = stream._resp.connection if stream._resp is not None else None
     return connection.transport if connection is not None else None

@@ -1,10 +1,11 @@
-"""Reads the output that an engine streams from a container, without losing any when the container ends.
+"""Reads a container's attached output stream, without losing output when the container exits.
 
-While the container runs, output is read only as fast as it is accepted. Two seconds after a container's end the engine
-closes its copy, and what a slow client kept it from reading is not in the log either. Up to a megabyte that the engine
-buffers for the client stays. So after the end, everything beyond that is read at once and held here. If that takes too
-long, or if nobody can tell when the container ends, the client disconnects in time: then nothing is lost, and the rest
-is read from the log, which is slower.
+While the container runs, output is read only as fast as the consumer accepts it. Two seconds after the container exits,
+the engine closes the container's pipes. Output that the engine has not read by then, because a slow client blocked it,
+is missing from its log too. Only the engine's buffer for the client, up to a megabyte, survives. After the exit,
+everything beyond that amount is therefore read at once and buffered here. If that takes too long, or if the exit cannot
+be detected, the client disconnects in time. Nothing is lost in that case, and the rest is read from the engine's log,
+which is slower.
 """
 
 from __future__ import annotations
@@ -23,19 +24,20 @@ from pistage.agent.runtimes.common.contract import STDERR, STDOUT
 from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Message, Stream, hang_up, has_messages, transport_of
 from pistage.core import limits
 
-#: Time the engine gives after the end, with a small margin.
+#: The engine's grace period for reading output after a container exits, minus a small margin.
 FORGIVEN_S: Final = 1.9
 _HANG_UP_S: Final = 1.5
 _LOOK_EVERY_S: Final = 0.25
 _BEHIND_S: Final = 1.0
-#: The engine reads on while it holds less than this for the client, so a client that never lags as far loses nothing.
+#: The engine keeps reading while it buffers less than this for the client, so a client that lags less loses nothing.
 _ENGINE_HOLDS_BYTES: Final = 1_000_000
-#: It may hold twice as much; data on our side and in the socket comes before that.
+#: How much to read after the exit. The engine may buffer twice the amount above, and data in the agent and the socket
+#: comes first.
 _ENOUGH_BYTES: Final = 1536 * limits.KIB
 
 
 class UrgentReads:
-    """Gives priority to ended containers, whose output must be read now: all other readers wait for them."""
+    """Gives priority to reading the output of exited containers, which is about to be lost. All other readers wait."""
 
     def __init__(self) -> None:
         self._count = 0
@@ -44,7 +46,7 @@ class UrgentReads:
 
     @contextlib.contextmanager
     def claim(self) -> Iterator[None]:
-        """Count one more ended container during the block."""
+        """Make other readers wait for the duration of the block."""
         self._count += 1
         self._none.clear()
         try:
@@ -55,28 +57,32 @@ class UrgentReads:
                 self._none.set()
 
     async def give_way(self) -> None:
-        """Wait until there are none; each takes only a moment."""
+        """Wait until no urgent read is in progress. Each takes only a moment."""
         await self._none.wait()
 
 
 class Attached:
-    """The output of one container. Call `read_out` until None, with `look` and `watch` running; then `close`."""
+    """The attached output stream of one container.
+
+    Run `look` and `watch` in the background, call `read_out` until it returns None, and then call `close`.
+    """
 
     def __init__(self, stream: Stream, urgent: UrgentReads) -> None:
         self.has_hung_up = False
         self.has_process_ended = False
-        self.safe_ns = 0  # when everything was safe, nanoseconds UTC of our clock
-        self.was_behind = False  # whether the engine may have been waiting for this client for a second then
+        self.safe_ns = 0  # when no more output could be lost (UTC nanoseconds on the agent's clock)
+        self.was_behind = False  # whether this client may have blocked the engine for a second at `safe_ns`
         self._stream, self._urgent = stream, urgent
-        self._calm_at, self._calm_bytes = time.monotonic(), 0  # when nothing last waited, and all taken by then
+        # The last time with no pending data, and the bytes read by then.
+        self._calm_at, self._calm_bytes = time.monotonic(), 0
         self._reading = asyncio.Lock()
         self._held: deque[Message | None] = deque()
-        self._is_end_told = True  # assumed until `watch` knows
+        self._is_end_told = True  # whether the exit can be detected; assumed until `watch` finds out
         self._taken_bytes = 0
-        self._takings = deque([(self._calm_at, 0)])  # (time, bytes taken) over the last second
+        self._takings = deque([(self._calm_at, 0)])  # (time, bytes read) samples over the last second
 
     async def read_out(self) -> Message | None:
-        """The next message, None at the end; OSError if the connection broke."""
+        """Return the next message, or None at the end of the stream. Raise `OSError` if the connection broke."""
         if not self._held:
             await self._urgent.give_way()
             async with self._reading:
@@ -85,7 +91,7 @@ class Attached:
         return self._held.popleft()
 
     async def look(self) -> None:
-        """Check several times a second that reading keeps up, and disconnect if it does not. Runs until cancelled."""
+        """Check several times a second that reading keeps up, and disconnect if output is at risk. Runs until canceled."""
         while True:
             if self._is_calm():
                 self._calm_at, self._calm_bytes = time.monotonic(), self._taken_bytes
@@ -95,10 +101,13 @@ class Attached:
             await asyncio.sleep(_LOOK_EVERY_S)
 
     async def watch(self, process_end: Callable[[], Awaitable[bool]]) -> None:
-        """Read and hold the rest once `process_end` returns True; False means that the end cannot be observed."""
+        """Wait for `process_end`, then read and buffer the remaining output.
+
+        `process_end` returns False if the exit cannot be detected, in which case nothing is buffered.
+        """
         self.has_process_ended = self._is_end_told = await process_end()
         if self.has_process_ended:
-            with contextlib.suppress(OSError), self._urgent.claim():  # the reader meets the error as well
+            with contextlib.suppress(OSError), self._urgent.claim():  # `read_out` will get the same error
                 await self._hold()
 
     async def close(self) -> None:
@@ -122,7 +131,7 @@ class Attached:
                 try:
                     async with asyncio.timeout(_LOOK_EVERY_S):
                         message = await self._read()
-                except TimeoutError:  # nothing at the moment, but the engine does not say that this is all
+                except TimeoutError:  # no data yet, but the stream has not ended
                     continue
                 self._held.append(message)
             if message is None:
@@ -166,7 +175,7 @@ async def close(stream: Stream) -> None:
 
 
 def _unread(fd: int) -> int:
-    """The number of unread bytes in a socket."""
+    """Return the number of unread bytes in a socket."""
     count = array.array("i", [0])
     fcntl.ioctl(fd, termios.FIONREAD, count)
     return count[0]

@@ -1,8 +1,8 @@
-"""A client for a Docker-compatible engine, with errors that tell a refusal from an absent engine.
+"""A Docker Engine API client, with separate errors for rejected calls and for an unreachable engine.
 
-Calls are aiodocker's public ones, except where those lose something: `log` drops the stream's number and reports a
-broken connection as the end, archives are held whole in memory, and events, pulls, execs and lists of containers lack
-options or fields. These are plain requests.
+It uses aiodocker's public API, except where that loses information: `log` drops the stream number and reports a broken
+connection as end of file, archives are held entirely in memory, and events, pulls, execs and container lists lack
+options or fields. These calls are sent as raw requests.
 """
 
 from __future__ import annotations
@@ -39,26 +39,30 @@ from pistage.errors import PistageError
 from pistage.files import load_key_pair, tls_trusting_file
 
 _OVER_TCP = re.compile(r"(tcp|https?)://")
-_OUTPUT = frozenset({1, 2})  # stdout and stderr; other streams carry messages of the engine
+_OUTPUT = frozenset({1, 2})  # stdout and stderr; other streams carry the engine's own messages
 _HEADER = struct.Struct(">BxxxL")
 _NO_CONNECTION = 900  # aiodocker's status for a failed connection
 _WATCH_AGAIN_S = 0.5
-_ABSENCES_MAX = 1_000  # remembered absences; no command outlives as many
+_ABSENCES_MAX = 1_000  # outages to remember; no command survives this many
 _CALL_TIMEOUT_S = 120.0  # a kill or a removal waits for the kernel; nothing else takes long
 _Body = str | io.BytesIO | AsyncIterator[bytes]
 
 
 class Engine:
-    """A client of one engine. Calls raise EngineGoneError or EngineError, and have a timeout unless documented."""
+    """A client for one Docker-compatible engine.
+
+    Calls raise `EngineGoneError` or `EngineError`, and have a timeout unless documented otherwise. An "absence" is an
+    outage of the engine.
+    """
 
     def __init__(self, address: str) -> None:
         self.address = engine_address(address)
         self.api_version = (0, 0)
-        self.architecture = ""  # in the engine's terms
-        self.absence_count = 0  # how often the engine has gone away
+        self.architecture = ""  # as the engine names it, such as "amd64"
+        self.absence_count = 0  # number of engine outages so far
         self._absences: deque[tuple[int, int, float]] = deque(maxlen=_ABSENCES_MAX)
         self.urgent = UrgentReads()
-        self.is_away = False  # as seen by `watch`
+        self.is_away = False  # whether the engine is down, as detected by `watch`
         self._docker: aiodocker.Docker | None = None
         self._connector: aiohttp.BaseConnector | None = None
 
@@ -67,7 +71,7 @@ class Engine:
         return socket_path(self.address)
 
     async def connect(self) -> dict[str, Any]:
-        """Connect; returns the engine's description of its version."""
+        """Connect to the engine and return its version information."""
         await self.close()
         # A connector allows 100 connections by default, and each wait for a container takes one.
         if self.socket_path is not None:
@@ -102,35 +106,38 @@ class Engine:
             self._connector = None
 
     async def watch(self) -> None:
-        """Notice whenever the engine goes away, even briefly. Runs until cancelled."""
+        """Detect every engine outage, however brief, by holding an event stream open. Runs until canceled."""
         query = {"filters": json.dumps({"type": ["daemon"]})}
         while True:
             try:
                 async with self._request("GET", "events", query=query) as response:
                     self.is_away = False
                     async for _ in response.content.iter_any():
-                        pass  # a reload, which does not matter
+                        pass  # the only daemon event is a reload, which is irrelevant
             except EngineGoneError:
                 pass
             except EngineError:
                 self.is_away = False
-                return  # this engine has no such events
+                return  # this engine does not support daemon events
             self.note_absence()
             await asyncio.sleep(_WATCH_AGAIN_S)
 
     def note_absence(self) -> None:
-        """Record that the engine is away; does nothing if that is already known."""
+        """Record the start of an engine outage, unless one is already in progress."""
         if not self.is_away:
             self.is_away = True
             self.absence_count += 1
             self._absences.append((self.absence_count, time.time_ns(), time.monotonic()))
 
     def absences_after(self, count: int) -> list[tuple[int, float]]:
-        """Times when it went away, after the first `count`: nanoseconds UTC and monotonic seconds, by our clocks."""
+        """Return the start times of the outages after the first `count`.
+
+        Each is a pair of UTC nanoseconds and monotonic seconds on the agent's clocks.
+        """
         return [(at_ns, at_s) for number, at_ns, at_s in self._absences if number > count]
 
     async def clock_ahead_ns(self) -> int:
-        """How far the engine's clock is ahead of ours."""
+        """Return how many nanoseconds the engine's clock is ahead of the agent's."""
         if self.socket_path is not None:
             return 0
         before_ns = time.time_ns()
@@ -154,7 +161,10 @@ class Engine:
         timeout_s: float | None = _CALL_TIMEOUT_S,
         versioned: bool = True,
     ) -> Any:
-        """Make a call; returns the JSON response, None if empty. With `timeout_s` None it may wait forever."""
+        """Send a request and return the decoded JSON response, or None if it is empty.
+
+        With `timeout_s=None`, the call may wait forever.
+        """
         data = None if body is None else json.dumps(body)
         async with self._request(method, path, query=query, data=data, versioned=versioned, timeout_s=timeout_s) as got:
             text = await got.text()
@@ -182,7 +192,10 @@ class Engine:
 
     @asynccontextmanager
     async def _calling(self, call: str, timeout_s: float | None = _CALL_TIMEOUT_S) -> AsyncIterator[aiodocker.Docker]:
-        """The client for the block, whose errors become ours. `call` names it if it takes too long."""
+        """Yield the aiodocker client, and translate its errors into `EngineError` or `EngineGoneError`.
+
+        `call` names the operation in the timeout message.
+        """
         if self._docker is None:
             raise EngineGoneError("not connected")
         try:
@@ -207,17 +220,17 @@ class Engine:
             raise
 
     async def info(self) -> Mapping[str, Any]:
-        """The engine's description of itself and its machine."""
+        """Return the engine's system information (`/info`)."""
         async with self._calling("info") as docker:
             return await docker.system.info()
 
     async def attach(self, container: str) -> Stream:
-        """Attach to both streams of a container. Call it before the start, to miss nothing. No timeout."""
+        """Attach to a container's stdout and stderr, without a timeout. Attach before starting it, to miss no output."""
         async with self._calling("attach", None) as docker:
             return await aiodocker_adapter.attach(docker, container).__aenter__()
 
     async def start_exec(self, exec_id: str) -> Stream:
-        """Start an exec and attach to it. No timeout."""
+        """Start an exec and attach to it, without a timeout."""
         async with self._calling("exec start", None) as docker:
             return await Exec(docker, exec_id, tty=False).start().__aenter__()
 
@@ -229,10 +242,10 @@ class Engine:
     async def logs(
         self, container: str, *, is_following: bool, tail: int | None = None
     ) -> AsyncIterator[tuple[int, bytes]]:
-        """The messages of a container's log, each preceded by its time; only the last `tail` if given.
+        """Yield the stream number and the timestamped message of each entry in a container's log.
 
-        Ends at the end of the log, which a restarted engine sometimes reports too early while following.
-        EngineGoneError if the connection breaks.
+        `tail` limits the result to the last entries. Iteration stops at the end of the log, which a restarted engine
+        sometimes reports too early while following. Raise `EngineGoneError` if the connection breaks.
         """
         query = {"stdout": "1", "stderr": "1", "timestamps": "1", "follow": "1" if is_following else "0"}
         query |= {} if tail is None else {"tail": str(tail)}
@@ -259,26 +272,29 @@ class Engine:
     # --- containers -----------------------------------------------------------------------------------------
 
     async def create(self, name: str, body: Mapping[str, Any]) -> str:
-        """Create a container; returns its id."""
+        """Create a container and return its id."""
         async with self._calling("create") as docker:
             return (await docker.containers.create(body, name=name)).id
 
     async def unpack(self, container: str, archive: bytes, *, replaces_directories: bool = False) -> None:
-        """Unpack a tar at the root of a container, started or not."""
+        """Unpack a tar archive at the root of a container, which need not be running."""
         path, headers = f"containers/{container}/archive", {"Content-Type": "application/x-tar"}
         query = {"path": "/", "noOverwriteDirNonDir": "0" if replaces_directories else "1"}
-        data = io.BytesIO(archive)  # sent in pieces
+        data = io.BytesIO(archive)  # a file object is sent in chunks
         async with self._request("PUT", path, query=query, data=data, headers=headers, timeout_s=_CALL_TIMEOUT_S):
             pass
 
     async def unpack_stream(self, container: str, archive: AsyncIterator[bytes]) -> None:
-        """Unpack a tar at the root of a running container while it is made. No timeout."""
+        """Stream a tar archive into the root of a running container, without a timeout."""
         path, headers = f"containers/{container}/archive", {"Content-Type": "application/x-tar"}
         async with self._request("PUT", path, query={"path": "/"}, data=archive, headers=headers):
             pass
 
     async def pack(self, container: str, path: str, *, bytes_max: int) -> bytes | None:
-        """A tar of a directory in a container, started or not; None if it is larger than `bytes_max`."""
+        """Return a tar archive of a directory in a container, or None if it exceeds `bytes_max`.
+
+        The container need not be running.
+        """
         packed = bytearray()
         async with self.packed(container, path, timeout_s=_CALL_TIMEOUT_S) as tar:
             async for chunk in tar.iter_any():
@@ -291,27 +307,27 @@ class Engine:
     async def packed(
         self, container: str, path: str, *, timeout_s: float | None = None
     ) -> AsyncIterator[aiohttp.StreamReader]:
-        """A tar of a file or directory in a container, started or not, to read while it is made."""
+        """Yield a streamed tar archive of a file or directory in a container, which need not be running."""
         route = f"containers/{container}/archive"
         async with self._request("GET", route, query={"path": path}, timeout_s=timeout_s) as response:
             yield response.content
 
     async def start(self, container: str) -> None:
-        """Start a container; does nothing if it runs."""
+        """Start a container. Do nothing if it is already running."""
         async with self._calling("start") as docker:
             await docker.containers.container(container).start()
 
     async def wait(self, container: str) -> int:
-        """Wait until a container has ended; returns its exit code. No timeout."""
+        """Wait without a timeout until a container exits, and return its exit code."""
         async with self._calling("wait", None) as docker:
             return int((await docker.containers.container(container).wait())["StatusCode"])
 
     async def inspect(self, container: str) -> dict[str, Any] | None:
-        """The engine's description of a container; None if it does not exist."""
+        """Return a container's inspect data, or None if the container does not exist."""
         return await self._or_none("inspect", lambda docker: docker.containers.container(container).show())
 
     async def kill(self, container: str, signal: str) -> None:
-        """Send a signal; does nothing if the container does not run."""
+        """Send a signal to a container. Do nothing if it is not running."""
         try:
             async with self._calling("kill") as docker:
                 await docker.containers.container(container).kill(signal=signal)
@@ -320,7 +336,7 @@ class Engine:
                 raise
 
     async def remove(self, container: str) -> None:
-        """Kill and remove a container with its anonymous volumes; on return it is gone."""
+        """Kill and remove a container with its anonymous volumes, and wait until it is gone."""
         for _ in range(20):
             try:
                 async with self._calling("remove") as docker:
@@ -329,33 +345,36 @@ class Engine:
             except EngineError as error:
                 if error.status == 404:
                     return
-                if error.status != 409:  # "already in progress": started by us a moment ago
+                if error.status != 409:  # 409 means that an earlier removal is still in progress
                     raise
                 await asyncio.sleep(0.25)
         raise EngineGoneError(f"container {container[:12]} would not be removed")
 
     async def create_exec(self, container: str, body: Mapping[str, Any]) -> str:
-        """Create an exec in a running container; returns its id."""
+        """Create an exec in a running container and return its id."""
         answer = await self.json("POST", f"containers/{container}/exec", body=body)
         return str(answer["Id"])
 
     async def exec_state(self, exec_id: str) -> dict[str, Any] | None:
-        """The engine's description of an exec; None if it has forgotten it."""
+        """Return an exec's inspect data, or None if the engine has discarded it."""
         return await self._or_none("exec inspect", lambda docker: docker.containers.exec(exec_id).inspect())
 
     # --- images ---------------------------------------------------------------------------------------------
 
     async def image(self, name: str) -> dict[str, Any] | None:
-        """The image, or None if the engine does not have it."""
+        """Return an image's inspect data, or None if the engine does not have the image."""
         return await self._or_none("image inspect", lambda docker: docker.images.inspect(name))
 
     async def image_ids(self) -> set[str]:
-        """The ids of all images."""
+        """Return the ids of all images in the engine."""
         async with self._calling("the list of images") as docker:
             return {str(image["Id"]) for image in await docker.images.list()}
 
     async def remove_image(self, name: str) -> bool:
-        """Remove a name, and with its last name an image; False if a container or another image needs it."""
+        """Untag an image, and remove it if that was its last name.
+
+        Return False if a container or another image needs it.
+        """
         try:
             async with self._calling("image remove") as docker:
                 await docker.images.delete(name, noprune=True)
@@ -366,12 +385,15 @@ class Engine:
         return True
 
     async def ask_registry(self, name: str) -> None:
-        """EngineError unless the registry offers this image to the engine without a login. Nothing is pulled."""
+        """Raise `EngineError` unless the engine can access the image in its registry anonymously. Nothing is pulled."""
         async with self._request("GET", f"distribution/{name}/json", timeout_s=_CALL_TIMEOUT_S):
             pass
 
     async def fetch_digest(self, name: str, auth: RegistryAuth | None) -> str:
-        """Resolve a name in its registry, without a pull. Rate limits count this request. Raise EngineError."""
+        """Return an image's digest from its registry without pulling it, or raise `EngineError`.
+
+        The request counts against the registry's rate limit.
+        """
         headers = {"X-Registry-Auth": _registry_header(auth)} if auth and auth.username else {}
         async with self._request("GET", f"distribution/{name}/json", headers=headers, timeout_s=_CALL_TIMEOUT_S) as got:
             return str((await got.json())["Descriptor"]["digest"])
@@ -379,7 +401,10 @@ class Engine:
     async def pull(
         self, name: str, auth: RegistryAuth | None, *, timeout_s: float, on_line: Callable[[Any], None] = lambda _: None
     ) -> None:
-        """Pull an image; EngineError with the message of the engine or registry. `on_line` gets its progress."""
+        """Pull an image, passing each progress line to `on_line`.
+
+        On failure, raise `EngineError` with the message from the engine or registry.
+        """
         headers = {"X-Registry-Auth": _registry_header(auth)} if auth and auth.username else {}
         has_tag = "@" in name or ":" in name.rpartition("/")[2]
         query = {"fromImage": name} | ({} if has_tag else {"tag": "latest"})
@@ -399,21 +424,20 @@ class Engine:
     # --- networks and volumes -------------------------------------------------------------------------------
 
     async def volume(self, name: str) -> dict[str, Any] | None:
-        """The volume, or None if there is none of that name."""
+        """Return a volume's inspect data, or None if the volume does not exist."""
         return await self._or_none("volume inspect", lambda docker: DockerVolume(docker, name).show())
 
     async def create_volume(self, body: Mapping[str, Any]) -> None:
-        """Create a volume; does nothing if there is one of that name."""
+        """Create a volume. Do nothing if one with that name exists."""
         async with self._calling("volume create") as docker:
             await docker.volumes.create(dict(body))
 
     async def remove_volume(self, name: str) -> None:
-        """Remove a volume; EngineError 409 if a container uses it."""
+        """Remove a volume. Raise `EngineError` (409) if a container uses it."""
         async with self._calling("volume remove") as docker:
             await DockerVolume(docker, name).delete()
 
     async def create_network(self, body: Mapping[str, Any]) -> None:
-        """Create a network."""
         async with self._calling("network create") as docker:
             await docker.networks.create(dict(body))
 
@@ -423,12 +447,12 @@ class Engine:
             await DockerNetwork(docker, network).connect(dict(body))
 
     async def remove_network(self, network: str) -> None:
-        """Remove a network; EngineError if a container uses it."""
+        """Remove a network. Raise `EngineError` if a container uses it."""
         async with self._calling("network remove") as docker:
             await DockerNetwork(docker, network).delete()
 
     async def listed(self, kind: str, labels: Sequence[str]) -> list[dict[str, Any]]:
-        """List "containers" (including ended ones), "networks" or "volumes" with all of these labels."""
+        """List the "containers" (including stopped ones), "networks" or "volumes" that have all of these labels."""
         filters = {"label": list(labels)}
         if kind == "containers":
             return list(await self.json("GET", "containers/json", query={"filters": json.dumps(filters), "all": "1"}))
@@ -439,7 +463,7 @@ class Engine:
 
 
 def _tls_of_environment() -> ssl.SSLContext:
-    """The TLS settings of DOCKER_CERT_PATH; EngineGoneError names a file that cannot be used."""
+    """Build a TLS context from the files in `DOCKER_CERT_PATH`. Raise `EngineGoneError` if one is unusable."""
     directory = Path(os.environ.get("DOCKER_CERT_PATH") or Path.home() / ".docker")
     authority, certificate, key = (directory / name for name in ("ca.pem", "cert.pem", "key.pem"))
     try:

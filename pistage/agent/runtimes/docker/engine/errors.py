@@ -1,14 +1,14 @@
-"""Errors of an engine: it refused a call, or it does not answer."""
+"""Exceptions for a container engine that rejects a call or is unreachable."""
 
 from __future__ import annotations
 
 
 class EngineGoneError(Exception):
-    """The engine does not answer, or stopped answering in the middle."""
+    """The container engine is unreachable, or stopped responding during a call."""
 
 
 class EngineError(Exception):
-    """The engine refused a call; `message` is its own text."""
+    """The container engine rejected a call. `message` is the engine's own error message."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)

@@ -1,8 +1,8 @@
-"""Restores the exact bytes of a stream from the messages in an engine's log.
+"""Restores the exact bytes of a container's output from the messages in the engine's log.
 
-An engine splits lines longer than 16 KiB into messages with the same time stamp. The `local` driver of engines before
-API 1.42 loses the newline of such a line. The time stamps tell where it was, except at the very end of the stream,
-where a long last line is assumed to have had one.
+An engine splits lines longer than 16 KiB into messages with the same timestamp. Before API 1.42, the `local` log driver
+drops the newline of such a line. A change of timestamp shows where the newline was. At the very end of the stream, a
+long last line is assumed to have had one.
 """
 
 from __future__ import annotations
@@ -13,19 +13,22 @@ _CUT_BYTES = 16 * 1024
 
 
 def time_of(message: bytes) -> int:
-    """The time at which the engine read the message, in nanoseconds UTC by its clock."""
+    """Return the time at which the engine read a log message, in UTC nanoseconds on the engine's clock."""
     written = message[: message.index(b" ")].decode()  # RFC 3339 with nine digits, in the engine's own time zone
     seconds, nanoseconds, zone = written[:19], written[20:29], written[29:]
     return int(datetime.fromisoformat(seconds + zone).timestamp()) * 1_000_000_000 + int(nanoseconds)
 
 
 def untimed(message: bytes) -> bytes:
-    """The message without its time stamp."""
+    """Return a log message without its timestamp."""
     return message.partition(b" ")[2]
 
 
 class LineMender:
-    """Restores one stream: `feed` each message, then call `finish` once."""
+    """Reassembles one output stream from log messages, restoring the newlines that the engine dropped.
+
+    Call `feed` for each message, then `finish` once.
+    """
 
     def __init__(self, *, loses_newlines: bool) -> None:
         self._loses_newlines = loses_newlines
@@ -33,7 +36,7 @@ class LineMender:
         self._open_bytes = 0
 
     def feed(self, message: bytes) -> bytes:
-        """The bytes of the stream that `message`, with its time stamp, adds."""
+        """Return the output bytes that a timestamped log message adds to the stream."""
         space = message.index(b" ")
         at, text = message[:space], message[space + 1 :]
         lost = b""
@@ -49,6 +52,6 @@ class LineMender:
         return lost + text
 
     def finish(self) -> bytes:
-        """The newline missing at the end of the stream, if any."""
+        """Return the newline that is missing at the end of the stream, or empty bytes."""
         is_long = self._open_bytes >= _CUT_BYTES
         return b"\n" if self._loses_newlines and self._open_since is not None and is_long else b""

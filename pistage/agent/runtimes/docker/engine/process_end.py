@@ -1,7 +1,6 @@
-"""Detects the end of a container's main process through the kernel.
+"""Detects the exit of a container's main process through the kernel (pidfd).
 
-The engine reports it only after closing the output, and some engines do not report kills for memory (Podman before
-5.0).
+The engine reports the exit only after closing the output, and Podman before 5.0 does not report OOM kills.
 """
 
 from __future__ import annotations
@@ -17,14 +16,14 @@ from pistage.agent.runtimes.common.cgroups import Cgroup, has_killed_for_memory
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 
-_SYS_PIDFD_OPEN: Final = 434  # one number for all architectures on which agents run
+_SYS_PIDFD_OPEN: Final = 434  # the syscall number is the same on all supported architectures
 
 
 async def process_end(engine: Engine, container: str, note_kill: Callable[[], None] = lambda: None) -> bool:
-    """Wait until a container's main process has ended; False at once if the kernel cannot tell.
+    """Wait until a container's main process exits and return True, or return False at once if that is undetectable.
 
-    That is the case if the engine runs on another machine or in another pid namespace. `note_kill` is called if the
-    kernel killed a process of the container for memory.
+    The exit cannot be detected if the engine runs on another machine or in another PID namespace. `note_kill` is called
+    if the kernel's OOM killer killed a process of the container.
     """
     if engine.socket_path is None:
         return False
@@ -57,9 +56,9 @@ async def process_end(engine: Engine, container: str, note_kill: Callable[[], No
 
 
 def _pidfd_open(pid: int) -> int:
-    """`os.pidfd_open`, also where Python was built without it, as conda-forge's is.
+    """Call `pidfd_open`, even if Python was built without `os.pidfd_open`, as on conda-forge.
 
-    A step whose end cannot be observed has its output read from the engine's log, which takes several times as long.
+    Without it, a step's output would have to be read from the engine's log, which takes several times as long.
     """
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
@@ -70,7 +69,7 @@ def _pidfd_open(pid: int) -> int:
 
 
 def _kills_of(pid: int) -> Path | None:
-    """The file with the kernel's count of out-of-memory kills in the process's cgroup, version 2 or 1."""
+    """Return the cgroup file (v1 or v2) that counts OOM kills for a process, or None if it is unavailable."""
     try:
         return Cgroup(pid).file("memory", "memory.oom_control", "memory.events")
     except OSError:
@@ -78,7 +77,7 @@ def _kills_of(pid: int) -> Path | None:
 
 
 def _is_of(pid: int, container: str) -> bool:
-    """Whether this process id belongs to the container: we may see other processes, or it may have ended."""
+    """Return whether `pid` belongs to the container. The process may have exited or be in another PID namespace."""
     try:
         return container in Path(f"/proc/{pid}/cgroup").read_text()
     except OSError:

@@ -1,6 +1,7 @@
-"""Shortages: the machine is out of something that other machines have, or that it will have again.
+"""Detects and retries engine errors caused by resource exhaustion ("shortage" in identifiers), such as a full disk.
 
-No pipeline fails because of a shortage: the call is retried, or the attempt moves to another agent.
+The condition is temporary or specific to one machine, so it never fails a pipeline. The call is retried, or the attempt
+moves to another agent.
 """
 
 from __future__ import annotations
@@ -19,10 +20,11 @@ T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
-#: How long to wait for others to release something, before the attempt is lost and retried elsewhere.
+#: How long to wait for resources to be released before the attempt counts as lost and is retried elsewhere.
 PATIENCE_S: Final = 60.0
 _AGAIN_S: Final = 1.0
-#: Messages of engines, in lower case. They have no codes for it: the status is 404 for one of these, and 500 for most.
+#: Lowercase fragments of engine error messages. Engines have no error code for this: the status is 404 for one of these
+#: errors and 500 for most.
 _PHRASES: Final = (
     "address pool",
     "no available ipv4 addresses",
@@ -38,21 +40,21 @@ _PHRASES: Final = (
     "no buffer space available",
     "input/output error",
     "context deadline exceeded",
-    "iptables failed",  # its chains are gone, as while the firewall is loaded anew
+    "iptables failed",  # Docker's chains are missing, for example during a firewall reload
 )
-#: A shortage that waiting does not end: an engine without the driver of an existing GPU.
+#: The engine lacks the driver for an existing GPU. Waiting does not fix this.
 _LACKING: Final = "could not select device driver"
 
 
 def is_shortage(error: EngineError | int) -> bool:
-    """Whether an error, of the engine or by errno, means that the machine is out of something."""
+    """Return whether an engine error or an errno value indicates resource exhaustion."""
     if isinstance(error, int):
         return error in SHORTAGE_ERRNOS
     return any(phrase in error.message.lower() for phrase in (*_PHRASES, _LACKING))
 
 
 async def retry_during_shortage(call: Callable[[], Awaitable[T]]) -> T:
-    """Retry a call while the engine is short of something; ExecutionError `lost` after `PATIENCE_S`."""
+    """Retry `call` while the engine is out of resources. Raise `ExecutionError` (`lost`) after `PATIENCE_S`."""
     deadline, has_said = time.monotonic() + PATIENCE_S, False
     while True:
         try:

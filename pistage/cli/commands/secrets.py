@@ -155,7 +155,7 @@ def set_secret(
 
     try:
         secret = ask(config, lambda client: client.put_secret(name, body), may_found=True)
-    except PistageError as error:  # a new secret with a rule: only now is it known that it needs a value
+    except PistageError as error:  # a new secret needs a value, but only the master knows whether it is new
         if error.message != f"no secret {name!r}" or not sys.stdin.isatty():
             raise
         body["value"] = value = _prompted(name)

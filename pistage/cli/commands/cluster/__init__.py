@@ -1,1 +1,6 @@
-"""Verbs that start and maintain a cluster."""
+"""Commands that start and administer a cluster.
+
+`serve` and `dev` run the servers. `masters` has the `cluster` commands, and uses `init_files` and `restore`. `agents`,
+`invitations` (join tokens), `projects` and `queues` manage those objects through the API. See
+docs/operations/deployment.md.
+"""

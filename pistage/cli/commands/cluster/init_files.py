@@ -1,4 +1,4 @@
-"""The files of a new cluster, which `pistage cluster init` writes: TLS is on in them."""
+"""Writes the token, cluster key and configuration files for `pistage cluster init`, with TLS enabled."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ _TOKEN_BYTES: Final = 32
 
 
 def write_configuration(directory: Path, masters: Sequence[str]) -> None:
-    """Write it for masters at these addresses. PistageError `conflict` if there is one already."""
+    """Write the files of a new cluster whose masters have the addresses `masters`.
+
+    Raises PistageError `conflict` if `directory` already contains any of the files.
+    """
     from pistage.master.secrets.cluster_key import make_key_file
     from pistage.master.tls.certificates import read_authorities
 
@@ -49,7 +52,7 @@ def write_configuration(directory: Path, masters: Sequence[str]) -> None:
 
 
 def _url_of(text: str) -> str:
-    """The URL of a master from its URL, address or name."""
+    """Build a master's HTTPS URL from a URL, an address or a host name."""
     text = text.strip()
     parts = urlsplit(text if "://" in text else f"//{text}")
     try:
@@ -66,7 +69,8 @@ def _url_of(text: str) -> str:
 def _master(directory: Path, url: str, urls: Sequence[str]) -> str:
     address = urlsplit(url)
     neighbours = [one for one in urls if urlsplit(one).hostname == address.hostname]
-    place = f"-{urls.index(url) + 1}" if len(neighbours) > 1 else ""  # masters of one machine need directories apart
+    # Masters on the same machine need separate data directories.
+    place = f"-{urls.index(url) + 1}" if len(neighbours) > 1 else ""
     listen = json.dumps(address.netloc) if is_loopback(address.hostname or "") else f"0.0.0.0:{address.port}"
     return (
         f"data_dir: /var/lib/pistage/master{place}\n"

@@ -1,4 +1,4 @@
-"""The verbs `invitation ls|rm`."""
+"""The `invitation ls|rm` commands, which list and revoke the join tokens of agents ("invitations")."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pistage.cli.connection import connected
 from pistage.cli.screen import stdio
 from pistage.client import Client
 
-_NAMED_MAX: Final = 5  # agents in a row
+_NAMED_MAX: Final = 5  # most agents named in one table row
 
 
 invitation_verb = CommandGroup(

@@ -1,6 +1,7 @@
-"""The verb `cluster`: most of it asks the masters; `init|key|authority|join|restore|recover` work offline.
+"""The `cluster` commands, which set up, inspect, back up, restore and recover the masters.
 
-The last three work on the data directory of a stopped master, on its machine and with its configuration.
+Most subcommands send requests to the masters, but `init|key|authority|join|restore|recover` work offline. The last
+three operate on the data directory of a stopped master, on its machine and with its configuration.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from pistage.master.backup.create import TakenBackup
     from pistage.master.recovery import MasterFiles
 
-_BACKUPS_SINCE: Final = 4  # the version of commands; earlier masters give only snapshots
+_BACKUPS_SINCE: Final = 4  # First Raft command version that supports backups; older masters offer only snapshots.
 
 
 cluster_verb = CommandGroup(
@@ -228,11 +229,11 @@ def make_key(*, file: Path, replace: bool, fmt: str = "table") -> None:
     stdio.print_result({"file": str(file), "fingerprint": key.fingerprint}, fmt=fmt)
 
 
-# --- offline, on the machine of a stopped master -----------------------------------------------------------------
+# --- offline commands, run on the machine of a stopped master ---
 
 
 def master_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options of `serve --role master`; they arrive resolved, as `settings`."""
+    """Add the options of `serve --role master` to a command, which receives the resolved configuration as `settings`."""
 
     @functools.wraps(function)
     def resolved(*args: Any, config_file: Path | None, flags: Mapping[str, object], **kwargs: Any) -> Any:
@@ -242,7 +243,7 @@ def master_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _authorities(settings: MasterConfig) -> str:
-    """What connections to the other masters trust."""
+    """Return the CA certificates to trust when connecting to other masters, or "" if there is no cluster CA."""
     if settings.tls == "off" or settings.cluster_key_file is None:
         return ""
     from pistage.master.tls.certificates import read_authorities

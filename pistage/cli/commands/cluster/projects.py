@@ -1,4 +1,4 @@
-"""The verbs `project ls|add|set|rm`."""
+"""The `project ls|add|set|rm` commands, which manage projects, their quotas and strict mode."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from pistage.errors import Code, PistageError
 if TYPE_CHECKING:
     from pistage.api_types.projects import ListedProject
 
-_NONE: Final = -1  # `none` as given in an option
+_NONE: Final = -1  # represents the option value `none`
 _DIGITS_MAX: Final = 9
 
 
@@ -38,7 +38,7 @@ def _cores(value: str) -> int:
 
     if (milli := milli_of(value)) is not None:
         return milli
-    return 1000 * _number(value)  # a project may have more than any task can ask for
+    return 1000 * _number(value)  # a project's quota may exceed the maximum for a single task
 
 
 def _size(value: str) -> int:
@@ -50,7 +50,7 @@ def _size(value: str) -> int:
 
 
 class _Limit(NamedTuple):
-    """A part of a quota on the command line."""
+    """The command-line option for one quota limit, with functions that parse and format its value."""
 
     option: str
     metavar: str
@@ -59,7 +59,7 @@ class _Limit(NamedTuple):
     text: Callable[[int], str]
 
 
-#: By their keys in the API.
+#: The quota limits, by their keys in the API.
 _LIMITS: Final = {
     "runs": _Limit("runs", "N", "Maximum concurrent runs.", _number, str),
     "cpus_milli": _Limit("cpus", "N", "Maximum reserved CPUs.", _cores, lambda milli: f"{milli / 1000:g}"),
@@ -80,7 +80,7 @@ def _or_none(parse: Callable[[str], int]) -> Parsed:
 
 
 def _setting_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options of `add` and `set`; each arrives under its key in the API, as None unless it is given."""
+    """Add the options of `project add` and `project set`. Each is passed under its API key, as None if omitted."""
     given = [
         click.option("--public/--private", "is_public", default=None, help="Whether anyone can read the project."),
         click.option(
@@ -202,7 +202,7 @@ def _body_of(settings: Mapping[str, int | None]) -> dict[str, Any]:
 
 
 def _use_of(key: str) -> stdio.Cell:
-    """A cell such as "2/8": what is used of the quota; without a quota only what is used."""
+    """Return a table cell function that shows usage and quota, such as "2/8", or only the usage without a quota."""
     text = _LIMITS[key].text
 
     def cell(project: Any) -> str:

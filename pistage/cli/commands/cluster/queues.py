@@ -1,4 +1,4 @@
-"""The verbs `queue ls|set|rm`."""
+"""The `queue ls|set|rm` commands, which manage the priority, concurrency limit and placement of queues."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ async def list_queues(client: Client, *, fmt: str) -> None:
 
 
 def _limit(value: str) -> int:
-    """Parse a number of runs; `none` is 0."""
+    """Parse a queue's concurrency limit. `none` is returned as 0."""
     if value.lower() == "none":
         return 0
     if not value.isascii() or not value.isdigit() or not 1 <= int(value[:9]) <= limits.CONCURRENCY_MAX:

@@ -1,4 +1,4 @@
-"""What `pistage cluster restore` does and says, on the machine of a stopped master."""
+"""Implements `pistage cluster restore`, including test restores. It runs on the machine of a stopped master."""
 
 from __future__ import annotations
 
@@ -29,7 +29,11 @@ from pistage.value import replace
 def restore_backup(
     path: Path, settings: MasterConfig, choices: recovery.RestoreChoices, *, authorities: str, is_key_lost: bool
 ) -> None:
-    """Restore the backup at `path`. PistageError `storage` if a trial was asked for, and could not read all."""
+    """Restore the backup at `path`, and print the outcome and the next steps.
+
+    If the backup's cluster is still running, this becomes a test restore. Raises PistageError `storage` if an
+    explicitly requested test restore could not read everything.
+    """
     own, source = advertised_url(settings), find_backup(path)
     if not recovery.has_checksum(source.snapshot):
         stdio.say(f"warning: {source.snapshot} has no checksum, so damage may go unnoticed", fg="yellow")
@@ -68,7 +72,7 @@ def restore_backup(
 
 
 def tell_of_undone(data_dir: Path) -> None:
-    """Say what the restore or recovery of the master in this locked directory has undone."""
+    """Print the changes that a restore or recovery has reverted. The caller must hold the lock on `data_dir`."""
     (state,) = find_states(data_dir)
     with closing(backup_queries.open_snapshot(state)) as db:
         for line in undone(db):
@@ -76,7 +80,7 @@ def tell_of_undone(data_dir: Path) -> None:
 
 
 def tell_next_steps() -> None:
-    """Say how a group of one becomes a cluster at work."""
+    """Print the steps that turn the single restored master into a working cluster."""
     stdio.say("now start it: `pistage serve --role master` with this configuration")
     stdio.say("then, for each other master: `pistage cluster join --replace` with its configuration, and start it")
     stdio.say(f"then check the cluster: {CONFIRM}")
@@ -97,18 +101,21 @@ def _tell_of_contents(data_dir: Path, source: Path, contents: RestoredContents) 
 
 
 def _living_master(snapshot: Path, settings: MasterConfig, authorities: str) -> str | None:
-    """The URL of a master of the snapshot at which the same cluster has a leader; None if there is none."""
+    """Return the URL of a master from the snapshot whose cluster is still running with a leader, or None."""
     try:
         with closing(backup_queries.open_snapshot(snapshot)) as db:
             cluster_id = meta.get(db, "cluster_id") or ""
             urls = sorted(set(backup_queries.master_urls(db).values()))
     except sqlite3.Error:
-        return None  # the restore says what is wrong with it
+        return None  # the restore itself reports the damaged snapshot
     return cluster_status.find_alive(urls, cluster_id, read_token(settings), authorities)
 
 
 def _try_cluster_key(state: Path, *, settings: MasterConfig, is_lost: bool) -> None:
-    """PistageError `usage` unless the configured cluster key opens the secrets in a state, if it has any."""
+    """Raise PistageError `usage` if the state has secrets that the configured cluster key cannot decrypt.
+
+    With `is_lost`, print how to start without the key instead.
+    """
 
     if settings.cluster_key_file is not None and not is_lost:
         try_keys(state, read_cluster_keys(settings.cluster_key_file), lost=settings.lost_cluster_keys)

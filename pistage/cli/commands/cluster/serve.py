@@ -1,4 +1,4 @@
-"""The verb `serve`: a master or an agent in the foreground, until SIGTERM or SIGINT."""
+"""The `serve` command, which runs a master or an agent in the foreground until SIGTERM or SIGINT."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ from pistage.config.services import AgentConfig, MasterConfig
 from pistage.errors import Code, PistageError
 
 log = logging.getLogger("pistage")
-#: For output files, connections of agents and readers (`limits.READERS_MAX`), and the files these read.
+#: File descriptors that a master needs: for log files, agent connections, log readers (`limits.READERS_MAX`) and the
+#: files that they read.
 MASTER_FILES: Final = 16_384
 
 
@@ -54,7 +55,7 @@ def serve_verb(role: str, config_file: Path | None, flags: Mapping[str, object],
     try:
         settings = _load_settings(role, config_file, flags)
         start_logging(verbose, is_json=settings.log_format == "json")
-        # On Kubernetes an agent has a connection for each pod, and no step inherits the limit.
+        # A Kubernetes agent holds a connection for each pod, and its steps do not inherit the raised limit.
         if isinstance(settings, MasterConfig) or settings.runtime == "kubernetes":
             allow_many_open_files()
         asyncio.run(serve_master(settings) if isinstance(settings, MasterConfig) else serve_agent(settings))
@@ -78,7 +79,7 @@ def _load_settings(role: str, file: Path | None, flags: Mapping[str, object]) ->
 
 
 def _log_last_error(error: BaseException) -> int:
-    """Log the error that ends the process; returns its exit code."""
+    """Log the error that terminates the process, and return its exit code."""
     if isinstance(error, KeyboardInterrupt):
         log.info("interrupted")
         return INTERRUPTED
@@ -89,13 +90,13 @@ def _log_last_error(error: BaseException) -> int:
 
 
 async def serve_master(settings: MasterConfig) -> None:
-    """Run a master until a signal. PistageError `usage` if it would listen on a network without a token."""
+    """Run a master until SIGTERM or SIGINT. Raise PistageError `usage` if it would be exposed without a token."""
     token = read_token(settings)
     check_exposure(settings.listen, token)
     with long_lived():
         from pistage.master.service import Master
 
-    # Heartbeats are answered on the event loop, so computing threads must release it sooner.
+    # The event loop responds to heartbeats, so CPU-bound threads must release the GIL sooner.
     sys.setswitchinterval(0.001)
     async with until_stopped(), Master(settings, token=token) as master:
         log.info("master listens url=%s data_dir=%s", master.url, settings.data_dir)
@@ -103,13 +104,13 @@ async def serve_master(settings: MasterConfig) -> None:
 
 
 async def serve_agent(settings: AgentConfig) -> None:
-    """Run an agent until a signal: SIGTERM lets it finish its work, SIGINT or a second signal does not."""
+    """Run an agent until it is signalled. SIGTERM lets its tasks finish; SIGINT or a second signal stops it at once."""
     with long_lived():
         from pistage.agent.runtimes import refuse_unless_allowed
         from pistage.agent.service import AgentService
         from pistage.agent.session.credential import joined
 
-    refuse_unless_allowed(settings)  # before a join token is spent
+    refuse_unless_allowed(settings)  # before a join token is used up
     health = None
     if settings.health_listen:
         from pistage.agent.health import HealthPort
@@ -128,7 +129,7 @@ async def serve_agent(settings: AgentConfig) -> None:
 
 
 def check_exposure(listen: str, token: str | None) -> None:
-    """PistageError `usage` if other machines can reach `listen` and no token protects it."""
+    """Raise PistageError `usage` if other machines can reach `listen` and no token protects it."""
     host, _ = split_address(listen)
     if token is None and not is_loopback(host):
         raise PistageError(
@@ -140,7 +141,7 @@ def check_exposure(listen: str, token: str | None) -> None:
 
 @asynccontextmanager
 async def until_stopped() -> AsyncIterator[None]:
-    """Run the block until the first SIGTERM or SIGINT, which also ends it while it is being entered."""
+    """Run the block until the first SIGTERM or SIGINT cancels it, even if the block is still starting up."""
     stopped = stop_event()
     block = asyncio.current_task()
     assert block is not None, "inside a task"
@@ -162,7 +163,7 @@ async def until_stopped() -> AsyncIterator[None]:
 
 
 def stop_event() -> asyncio.Event:
-    """An event that the first SIGTERM or SIGINT sets."""
+    """Return an event that is set by the first SIGTERM or SIGINT."""
     stopped = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -171,9 +172,9 @@ def stop_event() -> asyncio.Event:
 
 
 def allow_many_open_files(wanted: int = MASTER_FILES) -> int:
-    """Raise this process's soft limit, 1,024 by default; returns the new limit.
+    """Raise the soft limit on open files, usually 1,024, to `wanted` if possible. Return the limit obtained.
 
-    A master that runs out of them stops: its next write may need a file that it cannot open.
+    A master that runs out of file descriptors stops, because its next write may need to open a file.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     unlimited = resource.RLIM_INFINITY
@@ -182,7 +183,7 @@ def allow_many_open_files(wanted: int = MASTER_FILES) -> int:
     allowed = wanted if hard == unlimited else min(wanted, hard)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
-    except (ValueError, OSError):  # the system has another limit of its own
+    except (ValueError, OSError):  # the operating system enforces a further limit
         allowed = soft
     if allowed < wanted:
         log.warning("this process may open only %d files, and a busy master needs more: see ulimit -n", allowed)

@@ -1,4 +1,4 @@
-"""The verbs `environment ls|show|set|rollback|rm`."""
+"""The `environment ls|show|set|rollback|rm` commands, for deployment environments, their rules and rollbacks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The verbs `forge add|ls|rm`."""
+"""The `forge add|ls|rm` commands, which manage Git providers ("forges") and their credentials."""
 
 from __future__ import annotations
 

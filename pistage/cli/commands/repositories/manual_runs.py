@@ -1,4 +1,4 @@
-"""The verb `repo run`, and what `run` does for the name of a repository's pipeline."""
+"""Manual runs of a repository's pipeline: the `repo run` command, and `pistage run REPOSITORY/PIPELINE`."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def run_pipeline(
 
 
 async def run_and_follow(config: Config[ClientConfig], target: str, body: dict[str, Any], follow: FollowOptions) -> int:
-    """Start the pipeline, and return the exit code."""
+    """Start a repository's pipeline, follow the run or detach from it, and return the exit code."""
     async with connect(config, needs_agent=True, runtime=follow.runtime) as connection:
         require_detachable(connection, follow)
         if (run := await start_if_of_repository(connection.client, target, body)) is None:
@@ -73,7 +73,7 @@ async def run_and_follow(config: Config[ClientConfig], target: str, body: dict[s
 
 
 async def start_if_of_repository(client: Client, target: str, body: dict[str, Any]) -> Run | None:
-    """Start the pipeline with this full name; None if the name does not begin with that of a repository."""
+    """Start the pipeline named REPOSITORY/PIPELINE. Return None if `target` does not start with a repository's name."""
     names = (one["name"] for one in await all_items(client.fetch_repositories))
     if not (repository := max((name for name in names if target.startswith(f"{name}/")), key=len, default="")):
         return None

@@ -1,4 +1,4 @@
-"""The group of the verbs `repo`."""
+"""The `repo` command group, assembled from the subcommands in `setup`, `states` and `manual_runs`."""
 
 from __future__ import annotations
 

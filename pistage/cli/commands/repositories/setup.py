@@ -1,4 +1,4 @@
-"""The verbs `repo add|rm`."""
+"""The `repo add|rm` commands, which connect a Git repository by webhook or polling, and remove it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The verbs `repo ls|show`."""
+"""The `repo ls|show` commands, which show the status of repositories, their refs and their recent events."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def _unposted(status: Any) -> str:
 
 
 def _events_of(repository: Any) -> str:
-    """How the masters hear of changes."""
+    """Describe how the masters learn of a repository's changes: from its Git provider, by polling, or both."""
     poll = repository["poll_s"] and f"polled every {repository['poll_s']:g}s"
     return ", ".join(filter(None, (repository["forge"] and f"forge {repository['forge']}", poll))) or "-"
 
@@ -112,7 +112,7 @@ def _short(one: Any) -> str:
 
 
 def _runs_of(one: Any) -> str:
-    """The runs of a head or a delivery, each with its commit if that is an older one."""
+    """Format the runs of a ref or a webhook delivery. A run of an older commit is shown with that commit."""
     told = []
     for run in one["runs"]:
         state = "waits for an approval" if run["awaits_approval"] else stdio.state_of(run)
@@ -126,7 +126,7 @@ def _outcome_of(delivery: Any) -> str:
 
 
 def _title_of(one: Any) -> str:
-    """The head of a delivery, or a pull request."""
+    """Format the name of a ref, or the number and title of a pull request, for a table row."""
     if about := one.get("pull_request"):
         fork = " (fork)" if about["is_fork"] else ""
         return terminal.fitted(terminal.one_line(f"#{about['number']}{fork} {about['title']}"), _TITLE_WIDTH_MAX)

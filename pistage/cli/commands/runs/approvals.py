@@ -1,4 +1,4 @@
-"""The verb `approve`: lists what waits for an approval, approves and rejects."""
+"""The `approve` command, which lists pending approvals, and approves or rejects a task."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from pistage.errors import Code, PistageError
 if TYPE_CHECKING:
     from pistage.client import Run
 
-_WITH_CHANGES_MAX = 10  # each costs the leader a `git log`
+_WITH_CHANGES_MAX = 10  # most deployments whose commits are listed; each costs the leader a `git log`
 
 
 @click.command(
@@ -95,7 +95,7 @@ def _owner_of(waiting: Any) -> str:
 
 
 def _approvers_of(waiting: Any) -> str:
-    """Who decides must be among those of the definition, and among those of each secret."""
+    """Format who may approve. An approver must match the pipeline's list and the list of every secret involved."""
     lists = dict.fromkeys(", ".join(by) for by in (waiting["by"], *waiting.get("demands", {}).values()) if by)
     return " and ".join(f"({one})" if len(lists) > 1 else one for one in lists) or "role:runner"
 
@@ -128,7 +128,7 @@ async def _decide(
 
 @contextmanager
 def _naming_the_option() -> Iterator[None]:
-    """The masters say which input is missing or wrong, but not how this verb takes one."""
+    """Add a hint about `--with` to errors about approval inputs, because the masters do not know the CLI's options."""
     try:
         yield
     except PistageError as error:

@@ -1,4 +1,4 @@
-"""The verbs `artifact ls|get|rm`: files that the tasks of a run left."""
+"""The `artifact ls|get|rm` commands, which list, download and delete the artifacts of a run."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ async def remove_artifacts(client: Client, *, run: str, artifact: str, fmt: str 
 
 
 async def _artifacts(client: Client, run: str, wanted: str = "") -> list[dict[str, Any]]:
-    """The artifacts of a run: all, or those that `wanted` names, which is TASK/NAME, a NAME or a TASK."""
+    """Fetch all artifacts of a run, or only those that `wanted` selects by TASK/NAME, NAME or TASK."""
     known = await all_items(partial(client.fetch_artifacts, run))
     for key in (_title, lambda one: one["name"], lambda one: one["task"]) if wanted else ():
         if found := [one for one in known if key(one) == wanted]:
@@ -128,7 +128,7 @@ def _kept(artifact: dict[str, Any]) -> str:
 
 
 def _directory(name: str) -> str:
-    """A name as that of one directory."""
+    """Percent-encode a name so that it is a single, safe directory name."""
     return name.replace("%", "%25").replace("/", "%2F") if name.strip(".") else name.replace(".", "%2E")
 
 

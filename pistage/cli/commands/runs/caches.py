@@ -1,4 +1,4 @@
-"""The verbs `cache ls|rm`: files that later runs of a pipeline begin with."""
+"""The `cache ls|rm` commands, which list and delete pipeline caches and reusable task results."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The verbs `ps`, `show`, `cancel` and `priority`."""
+"""The `ps`, `show`, `cancel` and `priority` commands, which list, inspect and control runs."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ if TYPE_CHECKING:
     from pistage.client import Attempt, Run, Step, Task
 
 _OUTPUT_CHARS_MAX = 200
-_BESIDE_RUN = 46  # cells that state, times and the beginning of a reason take in a row of `ps`
+_BESIDE_RUN = 46  # terminal columns for the state, the times and the start of the reason in a `ps` row
 _NAME_WIDTH_MIN = 12
 _REF_WIDTH_MAX = 20
-_CAPTION_WIDTH_MIN = 25  # a scheduled time
-_BEFORE_REASON = 28  # cells of the commit of a run that has a reason
+_CAPTION_WIDTH_MIN = 25  # wide enough for the time of a scheduled run
+_BEFORE_REASON = 28  # terminal columns for the commit, if a reason follows it
 
 
 @click.command(
@@ -108,7 +108,7 @@ def show_verb(run: str, fmt: str, config: Config[ClientConfig]) -> None:
             try:
                 reports = (await client.fetch_test_reports(found["id"]))["items"]
             except PistageError as error:
-                if error.code is not Code.NOT_FOUND:  # the first masters have no reports
+                if error.code is not Code.NOT_FOUND:  # the oldest masters have no test reports
                     raise
         _print_run(found, fmt, reports)
 
@@ -163,7 +163,7 @@ async def priority_verb(client: Client, run: str, priority: int, fmt: str = "tab
 
 
 def _columns_of(runs: Sequence[Any], *, is_wide: bool) -> dict[str, stdio.Cell]:
-    """The columns of `ps`. Unless it `is_wide` they fit the terminal."""
+    """Return the table columns for `ps`. Unless `is_wide`, cells are truncated to the terminal's width."""
 
     def ref(run: Any) -> str:
         text = terminal.one_line(commits.ref_of(run.get("git")))
@@ -197,7 +197,11 @@ def _columns_of(runs: Sequence[Any], *, is_wide: bool) -> dict[str, stdio.Cell]:
 
 
 def _owner_of(run: Any) -> str:
-    """Who added a repository owns its runs, but has not started them."""
+    """Return the name for the OWNER column.
+
+    A repository's runs are owned by the user who added it, who did not start them. For those runs, show the login of
+    the pusher or the pull request's author instead.
+    """
     git = run.get("git") if (run.get("started_by") or {}).get("kind") == "repository" else None
     login = git and (git["sender"] or (git["pull_request"] or {}).get("author"))
     return f"@{login}" if login else str(run.get("owner") or "-")
@@ -258,7 +262,7 @@ def _described(run: Run, reports: Sequence[Any] = ()) -> Iterator[str]:
         for attempt in (task.get("attempts") or [])[: None if task["state"] == "queued" else -1]
     ):
         yield f"  note     {RETRIES}"
-    summaries = {one["task"]: one["summary"] for one in reports}  # of the last attempts
+    summaries = {one["task"]: one["summary"] for one in reports}  # test summaries of each task's last attempt
     for task in run.get("tasks") or []:
         yield from _task_lines(task, references.title_of(run))
         yield from (f"    {terminal.one_line(line)}" for line in lines_of_report(summaries.get(task["name"], {})))
@@ -267,7 +271,7 @@ def _described(run: Run, reports: Sequence[Any] = ()) -> Iterator[str]:
 
 
 def _started(run: Run) -> str:
-    """What started the run: "by hand", "by schedule night for 2026-11-22 02:30:00Z"."""
+    """Describe what started the run, such as "by hand" or "by schedule night for 2026-11-22 02:30:00Z"."""
     by = run.get("started_by") or {}
     name = terminal.one_line(by.get("name") or "")
     match by.get("kind"):
@@ -286,7 +290,7 @@ def _started(run: Run) -> str:
 
 
 def _tests_of(run: Run) -> str:
-    """How the tests of all tasks ended: "120 passed, 1 failed"; "" if there are no reports."""
+    """Summarize the test results of all tasks, such as "120 passed, 1 failed". Return "" without test reports."""
     counts = [tests for task in run.get("tasks") or [] if (tests := task.get("tests"))]
     ends = {
         "passed": sum(one["passed"] for one in counts),
@@ -308,7 +312,7 @@ def _hit_lines(run: Run) -> Iterator[str]:
 
 
 def _output_of(run: Run) -> str:
-    """The size of the output, and whether it is pinned or dropped; "" if there is nothing to say."""
+    """Describe the size of the run's logs, and whether they are pinned or deleted. Return "" if nothing is known."""
     if run.get("output_dropped_at"):
         return f"dropped {run['output_dropped_at']}: {terminal.one_line(run.get('output_dropped_reason') or '')}"
     size = run.get("output_bytes")
@@ -317,7 +321,7 @@ def _output_of(run: Run) -> str:
 
 
 def _place_of(run: Any) -> str:
-    """The queue, and the priority if it is not 0."""
+    """Format the run's queue, with the run's priority unless that is 0."""
     priority = f", priority {run['priority']}" if run.get("priority") else ""
     return f"{run.get('queue') or '-'}{priority}"
 
@@ -332,7 +336,8 @@ def _task_lines(task: Task, title: str) -> Iterator[str]:
     saved = f", saved {stdio.duration(saved_s)}" if reuse and (saved_s := reuse["saved_s"]) else ""
     yield _line(f"  {task['name']}{needs}", state, "", (waiting or task.get("reason") or "") + saved)
     if reuse and not reuse["is_hit"]:
-        yield f"    not reused: {terminal.one_line(reuse['reason'])}".removesuffix(": ")  # visitors get no reason
+        # Anonymous visitors are not given the reason.
+        yield f"    not reused: {terminal.one_line(reuse['reason'])}".removesuffix(": ")
     yield from (f"    {line}" for line in approval_lines(task.get("approval")))
     for attempt in attempts:
         if len(attempts) > 1:
@@ -385,7 +390,7 @@ def _step_lines(attempt: Attempt, indent: str) -> Iterator[str]:
 
 
 def _used(usage: ShownUsage) -> str:
-    """Such as "1.50s of CPU (2 reserved), 210.0 MiB of memory (1.0 GiB reserved)"."""
+    """Format a step's resource usage, such as "1.50s of CPU (2 reserved), 210.0 MiB of memory (1.0 GiB reserved)"."""
     cpus, memory = usage["cpus_reserved"], usage["memory_reserved_bytes"]
     time = f"{stdio.duration(usage['cpu_s'])} of CPU" + (f" ({cpus:g} reserved)" if cpus else "")
     peak = f"{stdio.size(usage['memory_bytes'])} of memory" + (f" ({stdio.size(memory)} reserved)" if memory else "")
@@ -399,6 +404,6 @@ def _line(name: str, state: str, elapsed: str, reason: str) -> str:
 
 
 def _title_within(run: Mapping[str, Any], room: float) -> str:
-    """`name#number`, with the name cut so that it takes at most `room` cells."""
+    """Format `name#number`, truncating the name so that the result takes at most `room` terminal columns."""
     number = f"#{run['number']}"
     return terminal.fitted(terminal.one_line(run["name"]), max(room - len(number), _NAME_WIDTH_MIN)) + number

@@ -1,4 +1,7 @@
-"""Caches of steps: put back before a step, and stored after it if it changed them. Nothing about them fails a step."""
+"""Step caches: restored before a step, and stored afterwards if the step changed them.
+
+Cache errors become warnings and never fail a step.
+"""
 
 from __future__ import annotations
 
@@ -28,22 +31,22 @@ from pistage.wire import now_ms, pack_value
 from pistage.wire.bundles import BundleEntry, FileKind
 from pistage.wire.stored_files import CacheRequest, UploadRequest
 
-_NOTE: Final = "cache:"  # journal key: what the cache of a step was before it
+_NOTE: Final = "cache:"  # journal key prefix: the state of a step's cache before the step ran
 _HOME: Final = "~"
 _PATHS_DIGEST_CHARS: Final = 16
 
 
 class _Before(Frozen, kw_only=False):
-    """What a step began with: the hash of the cache's `files` and, if it was put back, what that was."""
+    """The state of a cache before its step ran: the hash of the cache's `files`, and the restored bundle, if any."""
 
     files_hash: str
     stored: StoredBundle | None = None
     is_exact: bool = False
-    seen: str = ""  # a digest of what was there then
+    seen: str = ""  # digest of the files' metadata right after the restore
 
 
 class StepCaches:
-    """The caches of one attempt. `report` reports an event."""
+    """Restores and stores the caches of one attempt's steps. `report` sends an event to the masters."""
 
     def __init__(
         self,
@@ -62,7 +65,7 @@ class StepCaches:
         self._report = report
 
     async def put_back(self, step: Step, home: str = "") -> None:
-        """Put back what the step's cache has at its paths. Call it before the step."""
+        """Restore the step's cache. Call this before the step starts."""
         if step.cache is None or self._entry.read(_NOTE + step.id) is not None:
             return
         before: _Before | None = None
@@ -76,11 +79,11 @@ class StepCaches:
                     before = replace(before, stored=stored, is_exact=found.is_exact, seen=_digest(await places.all()))
         except ExecutionError as error:
             self._remarks.add(f"the cache {step.cache.key} was not put back: {error.reason}")
-        if before is not None:  # not noted earlier: if this process ends meanwhile, the next one puts all of it back
+        if before is not None:  # recorded last, so that an interrupted restore is repeated
             self._note(step, before)
 
     def note_of(self, step: Step) -> str:
-        """What was found of the step's cache, for people; "" if it has none."""
+        """Return a user-facing note on the cache hit or miss, or "" if the step has no cache."""
         before = self._before(step)
         if step.cache is None or before is None:
             return ""
@@ -90,7 +93,7 @@ class StepCaches:
         return f"cache {step.cache.key}: {how}, {files:,} file{'s' * (files != 1)}, {size_text(before.stored.size)}"
 
     async def store(self, step: Step, home: str = "") -> None:
-        """Store the step's cache, if the step has changed it. Call it after a success."""
+        """Store the step's cache if the step changed it. Call this after the step has succeeded."""
         before = self._before(step)
         if step.cache is None or before is None:
             return
@@ -139,11 +142,14 @@ class StepCaches:
 
 
 class _OtherPathsError(Exception):
-    """A stored cache has files that the step's paths do not name."""
+    """A stored cache contains files outside the step's cache paths."""
 
 
 class _Places(LinkedTree):
-    """The files of a step's cache. They are stored as they are written: what is below `~/` stays there."""
+    """The file tree selected by a step's cache paths.
+
+    Paths under `~/` are stored with that prefix, so they are restored into the home directory wherever it is.
+    """
 
     def __init__(self, step: Step, tree: FileTree, home: str) -> None:
         super().__init__(tree)
@@ -156,12 +162,12 @@ class _Places(LinkedTree):
         meant = sorted(
             {posixpath.normpath(path if path.startswith(f"{_HOME}/") else self._absolute(path)) for path in paths}
         )
-        #: Tells caches of one key apart whose paths differ.
+        #: Distinguishes caches that have the same key but different paths.
         self.digest = hashlib.sha256(pack_value([_bytes(path) for path in meant])).hexdigest()[:_PATHS_DIGEST_CHARS]
 
     @classmethod
     async def of(cls, step: Step, tree: FileTree, home: str) -> _Places:
-        """The places of `step`. `home` is the HOME of its variables, if any: its shell takes that for `~`."""
+        """Create the tree for `step`. `home` is the step's HOME variable, if set, which its shell uses to expand `~`."""
         return cls(step, tree, posixpath.normpath(posixpath.join(step.workdir, home)) if home else await tree.home())
 
     def _absolute(self, path: str) -> str:
@@ -170,27 +176,30 @@ class _Places(LinkedTree):
         return posixpath.join(self._workdir, path).strip("/")
 
     async def all(self) -> Sequence[BundleEntry]:
-        """What is at the paths of the cache."""
+        """Return all entries under the cache's paths."""
         return (await self.find(self._selection)).entries
 
     async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[Piece]) -> None:
-        """See `FileTree`; _OtherPathsError, and nothing is written, unless all are at the paths of the cache."""
+        """Write files as `FileTree.write` does.
+
+        Raises _OtherPathsError before writing anything if an entry is outside the cache's paths.
+        """
         if not all(self._selection.takes(entry.path) for entry in entries):
             raise _OtherPathsError
         await self.follow(named_by(self._selection))
         await super().write(entries, contents)
 
     def named(self, path: str) -> str:
-        """A path as it is stored."""
+        """Convert a local path to its stored form, which starts with `~/` for paths in the home directory."""
         is_at_home = self._home and self._at_home.takes(path)
         return f"{_HOME}/{path[len(self._home) + 1 :]}" if is_at_home else path
 
     def located(self, path: str) -> str:
-        """Where a stored path is here."""
+        """Convert a stored path to a local path by expanding `~/`."""
         return f"{self._home}/{path[len(_HOME) + 1 :]}".strip("/") if path.startswith(f"{_HOME}/") else path
 
     async def hash_of(self, patterns: Sequence[str]) -> str:
-        """The hash of files by their names and contents; "" without patterns."""
+        """Hash the names and contents of the files that match `patterns`. Return "" if there are no patterns."""
         if not patterns:
             return ""
         found = await self.find(Selection(map(self._absolute, patterns)))
@@ -204,9 +213,9 @@ class _Places(LinkedTree):
 
 
 def _digest(entries: Sequence[BundleEntry]) -> str:
-    """A digest of what can be seen of files without reading them."""
+    """Hash the metadata of files (path, mode, size, mtime, link target) without reading their contents."""
     files = [entry for entry in entries if entry.kind is not FileKind.DIRECTORY]
-    # Times as text: some file systems know later ones than a packed integer holds.
+    # Timestamps are packed as strings because some file systems allow values too large for a packed integer.
     rows = [[_bytes(one.path), one.mode, one.size, str(one.mtime_ns), _bytes(one.target)] for one in files]
     return hashlib.sha256(pack_value(rows)).hexdigest()
 

@@ -1,4 +1,4 @@
-"""Stopping an attempt early: the reason, and scopes that end at a stop or at a deadline."""
+"""Cancellation of an attempt: the reason for stopping it, and scopes that are interrupted by a stop or a deadline."""
 
 from __future__ import annotations
 
@@ -12,37 +12,39 @@ from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, When
 from pistage.value import Frozen
 
-#: The `when` of a step and of the blocks around it: in which cases it runs.
+#: The `when` conditions of a step and of its enclosing blocks.
 Cases = frozenset[When]
 NO_CASES: Final[Cases] = frozenset()
 
 
 class Stop(Frozen):
-    """Why the attempt ends early, and how the attempt and its running steps are reported."""
+    """A request to stop an attempt early, with the state and reason to report for it and its running steps."""
 
     state: State
     reason: str
     failure: FailureClass | None = None
-    #: It was ordered, not caused by a failure: the attempt is proven gone before its end is reported.
+    #: The stop was requested rather than caused by a failure. The attempt's processes must be confirmed gone before its
+    #: result is reported.
     is_ordered: bool = False
-    #: Steps that run in one of these cases are cleanup: they may continue or start for as long as the stop allows.
+    #: Steps with one of these `when` conditions are cleanup steps. They may continue or start until the cleanup time is
+    #: up.
     spares: Cases = NO_CASES
 
     def result(self, cases: Cases = NO_CASES) -> Result:
-        """The result of an attempt that this ended, or of a step that runs in `cases`."""
+        """Return the result of the stopped attempt, or of a stopped step with the `when` conditions `cases`."""
         more = ", and the time for clean-up is over" if cases & self.spares else ""
         return Result(state=self.state, failure=self.failure, reason=self.reason + more)
 
 
 class StopConditions(NamedTuple):
-    """What ends a command early: a deadline on the loop's clock, and a stop that does not spare its cases."""
+    """The conditions that interrupt a command: a deadline in event loop time, and any stop that does not spare `cases`."""
 
     deadline: float | None = None
     cases: Cases = NO_CASES
 
 
 class StoppedError(Exception):
-    """A scope ended because of a stop or, with `stop` None, because of its own deadline."""
+    """A scope was interrupted by `stop`, or by its own deadline if `stop` is None."""
 
     def __init__(self, stop: Stop | None) -> None:
         super().__init__(stop.reason if stop else "out of time")
@@ -50,9 +52,10 @@ class StoppedError(Exception):
 
 
 class Brake:
-    """Holds the attempt's stop and ends all scopes at it. The first stop counts; later ones only shorten cleanup.
+    """Records the request to stop an attempt, and cancels all of the attempt's scopes when it arrives.
 
-    `check_lease` is called before each scope, and may request a stop itself.
+    The first stop determines the result. Later ones can only shorten the cleanup time. `check_lease` is called before
+    each scope is entered, and may itself request a stop.
     """
 
     def __init__(self, check_lease: Callable[[], None] = lambda: None) -> None:
@@ -62,7 +65,7 @@ class Brake:
         self._scopes: dict[asyncio.Timeout, Cases] = {}
 
     def request(self, stop: Stop, *, cleanup_s: float = 0.0) -> None:
-        """End all scopes, present and future; those of cleanup after `cleanup_s`."""
+        """Cancel all current and future scopes. Scopes of cleanup steps are cancelled after `cleanup_s`."""
         self.stop = self.stop or stop
         self._cleanup_until = min(self._cleanup_until, asyncio.get_running_loop().time() + cleanup_s)
         for scope, cases in self._scopes.items():
@@ -71,22 +74,22 @@ class Brake:
 
     @property
     def cleanup_left_s(self) -> float:
-        """How long cleanup may still run after the stop."""
+        """Return the seconds left for cleanup steps after the stop."""
         return self._cleanup_until - asyncio.get_running_loop().time()
 
     def is_over(self, cases: Cases = NO_CASES) -> bool:
-        """Whether nothing may start in these cases any more."""
+        """Return whether a stop prevents steps with these `when` conditions from starting."""
         return self._end_of(cases) <= asyncio.get_running_loop().time()
 
     def _end_of(self, cases: Cases) -> float:
-        """When scopes of these cases end, on the loop's clock."""
+        """Return the event loop time at which scopes with these `when` conditions are cancelled."""
         if self.stop is None:
             return math.inf
         return self._cleanup_until if cases & self.stop.spares else 0.0
 
     @asynccontextmanager
     async def scope(self, deadline: float | None = None, cases: Cases = NO_CASES) -> AsyncIterator[None]:
-        """Cancel the block at a stop or at `deadline` (loop's clock), and raise StoppedError."""
+        """Cancel the block and raise StoppedError on a stop or at `deadline` (event loop time)."""
         self._check_lease()
         if self.is_over(cases):
             raise StoppedError(self.stop)

@@ -1,4 +1,4 @@
-"""Files that change while they are stored: the whole is tried again, and those that never rest are dealt with."""
+"""Retries an upload whose files change while they are read, and handles files that never stop changing."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from pistage.agent.runtimes.common.file_trees import shown
 from pistage.wire.bundles import BundleEntry
 
 _TRIES: Final = 4
-_CHANGES_MAX: Final = 1  # a file may just have been finished
+_CHANGES_MAX: Final = 1  # one change is normal: the file may just have been completed
 _AGAIN_S: Final = 0.5
 
-#: What is stored of a restless file, given the sizes that it had before: None leaves it out.
+#: Decides what to store of a file that keeps changing, given its earlier sizes. Returning None omits the file.
 Settle = Callable[[BundleEntry, Sequence[int]], BundleEntry | None]
 
 
@@ -25,8 +25,11 @@ async def store_at_rest(
     store: Callable[[Sequence[BundleEntry]], Awaitable[None]],
     settle: Settle,
 ) -> list[str]:
-    """Store what is found; returns the files that were left out. FileChangedError if one still changes in the end."""
-    sizes: dict[str, list[int]] = defaultdict(list)  # that each file had before each of its changes
+    """Call `store` with the entries from `find`, and retry if a file changes meanwhile.
+
+    Returns the paths that `settle` omitted. Raises FileChangedError if a file still changes during the last try.
+    """
+    sizes: dict[str, list[int]] = defaultdict(list)  # each file's size before each of its changes
     entries = await find()
     for _ in range(_TRIES - 1):
         with suppress(FileChangedError):

@@ -1,4 +1,7 @@
-"""The checkout of one attempt: made once, before its first step. A resume brings in the edits of a working tree."""
+"""The Git checkout of one attempt, created once before its first step.
+
+In a run of a local working tree, resuming a paused step also copies the user's edits into the workspace.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +25,10 @@ from pistage.core.repositories.commits import DIRECTORY, ENDINGS
 from pistage.core.values.sizes import size_text
 from pistage.wire.bundles import FileKind
 
-_DONE: Final = "checkout"  # journal key: the note for people
+_DONE: Final = "checkout"  # journal key: the user-facing checkout summary
 _USERS: Final = "checkout-users"  # journal key
-_DIGESTS: Final = "checkout-digests"  # journal key: JSON of what the workspace last got from a working tree
-_EDITS: Final = "checkout-edits:"  # journal key, before the number of a hold: a script that removed files, and a line
+_DIGESTS: Final = "checkout-digests"  # journal key: JSON digests of the files last copied from a working tree
+_EDITS: Final = "checkout-edits:"  # journal key prefix, plus the hold number: the removal script and the summary line
 _INPUTS: Final = "checkout-inputs"  # journal key: the digest of a working tree's files, for `reuse`
 _SHORT_CHARS: Final = 7
 _REMOVED_AT_ONCE: Final = 100
@@ -33,27 +36,27 @@ _NO_UTF8: Final = re.compile("[\udc80-\udcff]")
 
 
 def note_of(entry: JournalEntry) -> str:
-    """What the checkout has and how long it took, for people; "" without one."""
+    """Return a user-facing summary of the checkout's size and duration, or "" if there is no checkout."""
     return str(entry.read(_DONE) or "")
 
 
 def users_in(entry: JournalEntry) -> StepUsers:
-    """For whom the checkout was made, beside its owner."""
+    """Return which users other than its owner can use the checkout."""
     return StepUsers(entry.read(_USERS) or StepUsers.NOBODY)
 
 
 def inputs_digest_in(entry: JournalEntry) -> str:
-    """The digest of the files that a task with `reuse` has got from a working tree; "" for other tasks."""
+    """Return the digest of the files that a task with `reuse` received from a working tree, or "" for other tasks."""
     return str(entry.read(_INPUTS) or "")
 
 
 def has_edits(entry: JournalEntry) -> bool:
-    """Whether files of the workspace were exchanged after the first step had begun."""
+    """Return whether edits from the working tree were applied to the workspace after the first step started."""
     return any(line for _, (_, line) in entry.notes(_EDITS))
 
 
 class AttemptCheckout:
-    """Puts the checkout into the workspace, if the task has one."""
+    """Creates the checkout in the workspace, if the task has one."""
 
     def __init__(self, entry: JournalEntry, executor: Executor, checkouts: Checkouts | None, remarks: Remarks) -> None:
         self._entry = entry
@@ -63,11 +66,11 @@ class AttemptCheckout:
         self._editing = asyncio.Lock()  # parallel steps are resumed together
 
     async def put(self) -> None:
-        """Call it unless a step is known to have begun. ExecutionError if it fails."""
+        """Create the checkout. Call this unless a step is known to have started. Raises ExecutionError on failure."""
         assign = self._entry.assign
         if assign.task.checkout is None:
             return
-        if note_of(self._entry):  # a step may have begun without a record
+        if note_of(self._entry):  # a step may have started without being recorded
             if not self._entry.is_of_this_boot:
                 raise ExecutionError(FailureClass.LOST, "the machine was restarted right after the checkout")
             return
@@ -95,16 +98,18 @@ class AttemptCheckout:
         await self._entry.flush()
 
     async def bring_edits(self, hold: int, run: Callable[[str], Awaitable[None]]) -> str:
-        """Repeat in the workspace what has changed in the working tree since it was copied; returns a line about that.
+        """Apply the changes made in the working tree since it was last copied, and return a one-line summary.
 
-        All else stays as the steps have left it, `.git` too. `run` runs a script at the top of the workspace; a later
-        agent process is given the same one, to find its command again. ExecutionError if that fails.
+        All other files, including `.git`, stay as the steps left them. `run` executes a script in the workspace root.
+        After an agent restart it is called with the same script, so that it can reattach to the command. Raises
+        ExecutionError on failure.
         """
         async with self._editing:
             if self._entry.read(_DIGESTS) is None:
                 return ""
             if (known := self._entry.read(f"{_EDITS}{hold}")) is None:
-                await asyncio.sleep(1 - time.time() % 1)  # times are whole seconds, and edits must be newer than builds
+                # Mtimes are whole seconds, and edits must be newer than build results.
+                await asyncio.sleep(1 - time.time() % 1)
                 self._entry.write(f"{_EDITS}{hold}", known := await self._bring_edits(run))
             elif known[0]:
                 await run(known[0])
@@ -122,9 +127,9 @@ class AttemptCheckout:
             unsure = {path: "" for path in (*written, *gone) if DIRECTORY_DIGEST not in {old.get(path), new.get(path)}}
             self._entry.write(_DIGESTS, json.dumps(old | unsure))  # if this fails halfway, the next resume repairs it
             kinds = {path: old[path] == DIRECTORY_DIGEST for path in gone}
-            plain = [path for path in gone if not _NO_UTF8.search(path)]  # Docker cannot be asked for the others
+            plain = [path for path in gone if not _NO_UTF8.search(path)]  # Docker's API cannot query non-UTF-8 paths
             found = {one.path: one.kind is FileKind.DIRECTORY for one in await tree.look_at(plain)}
-            remade = {path for path in plain if found.get(path) != kinds[path]}  # or removed, by a step
+            remade = {path for path in plain if found.get(path) != kinds[path]}  # replaced or removed by a step
             if script := _removal({path: kinds[path] for path in kinds.keys() - remade}):
                 await run(script)
             return set(written)
@@ -145,11 +150,11 @@ class AttemptCheckout:
 
 
 def _removal(is_directory: Mapping[str, bool]) -> str:
-    """A script that removes the files at these paths, and the directories unless steps have left something in them."""
+    """Build a shell script that removes these files, and these directories if they are empty."""
     lines = []
     for command, wanted in (("rm -f {}", False), ("rmdir {} 2>/dev/null || :", True)):
         words = [shlex.quote(f"./{one}") for one in sorted(is_directory) if is_directory[one] == wanted]
-        for end in range(len(words), 0, -_REMOVED_AT_ONCE):  # what is in a directory comes first
+        for end in range(len(words), 0, -_REMOVED_AT_ONCE):  # children before their directory
             lines.append("command -p " + command.format(" ".join(words[max(0, end - _REMOVED_AT_ONCE) : end][::-1])))
-    # A script is text, so printf makes the bytes of names that are no UTF-8.
+    # The script must be valid UTF-8, so printf generates the invalid bytes in file names.
     return _NO_UTF8.sub(lambda found: f"'\"$(printf '\\{ord(found[0]) & 0xFF:o}')\"'", "\n".join(lines))

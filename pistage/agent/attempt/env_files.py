@@ -1,6 +1,7 @@
-"""The variables that the steps of an attempt hand to later ones, by files in $PISTAGE_ENV.
+"""Environment variables that a step passes to later steps by writing files in $PISTAGE_ENV.
 
-Each step has a directory of its own, which is read once, when the step ends. So no step gets half a value.
+Each step has its own directory, which is read once when the step finishes. No step can therefore receive a partially
+written value.
 """
 
 from __future__ import annotations
@@ -16,11 +17,14 @@ from pistage.core.plans.env_files import ENV, variables_in
 from pistage.core.plans.env_vars import bytes_of
 from pistage.core.plans.plan import FailureClass, Step
 
-_NOTE = "variables:"  # journal key, before a step's id: those that it has left
+_NOTE = "variables:"  # journal key prefix, plus a step id: the variables that the step set
 
 
 class HandedVariables:
-    """Does nothing unless its task `hands_on_variables`."""
+    """Collects the variables that steps set in $PISTAGE_ENV and provides them to later steps.
+
+    Does nothing unless the task has `hands_on_variables`.
+    """
 
     def __init__(self, entry: JournalEntry, executor: Executor, title_of: Callable[[str], str]) -> None:
         self._entry = entry
@@ -30,9 +34,10 @@ class HandedVariables:
         self._steps = {step.id: step for step in self._task.steps()} if self._task.hands_on_variables else {}
 
     def for_step(self, step: Step) -> dict[str, str]:
-        """What the steps that have ended hand to `step`; of two values the later one.
+        """Return the variables that finished steps have set for `step`. The latest value wins.
 
-        A value replaces the `env` that its writer had, which is usually that of the task, and no other.
+        A value overrides the step's `env` only if the step that set it had the same `env` value, usually the task-level
+        one.
         """
         return {
             name: value
@@ -42,7 +47,10 @@ class HandedVariables:
         }
 
     async def collect(self, step: Step, masks: Masks) -> None:
-        """Read what `step` has left, before its container is removed. ExecutionError if any of it is refused."""
+        """Read the variables that `step` has set. Call this before its container is removed.
+
+        Raises ExecutionError if any variable is rejected.
+        """
         if not self._task.hands_on_variables or not (files := await self._executor.variables(step)):
             return
         try:
@@ -61,7 +69,7 @@ class HandedVariables:
             raise ValueError(f"the variables in ${ENV} have {size} bytes; {most}: keep data in files")
 
     def _refuse_secrets(self, variables: Mapping[str, str], masks: Masks) -> None:
-        """The journal and the engine write variables to their disks."""
+        """Raise ValueError if a variable contains a secret, because the journal and the engine write variables to disk."""
         for name, value in variables.items():
             if (secret := masks.secret_in(name) or masks.secret_in(value)) is not None:
                 has = (

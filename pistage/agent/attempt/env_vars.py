@@ -1,4 +1,4 @@
-"""The environment of a step: its own variables, and those that describe the run, the task and the attempt."""
+"""A step's environment variables: its own `env`, and the predefined ones for the run, the task and the attempt."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _NOTED_MAX = 10
 
 
 def notes_of(task: Task) -> tuple[str, ...]:
-    """Notes about parameters that are too long for the environment, for the person who looks at the attempt."""
+    """Return user-facing notes about parameters that are too long to be passed as environment variables."""
     names = dict.fromkeys(parameter.name for step in task.steps() for parameter in omitted_parameters(step))
     return tuple(
         f"the parameter {name!r} is too long for the environment of steps, so {variable_of(name)} is not set there"
@@ -41,14 +41,15 @@ def step_environment(
     handed: Mapping[str, str] | None = None,
     has_several_users: bool = False,
 ) -> Mapping[str, str]:
-    """The variables to add to those of the image. PISTAGE_* is reserved: such names in the definition are ignored.
+    """Return the step's environment variables, which are added to those of its image.
 
-    `has_failed` says whether a step before it has. `handed` is what earlier steps have left for it.
+    PISTAGE_* names are reserved, and are ignored in the pipeline file's `env`. `has_failed` is whether an earlier step
+    has failed. `handed` contains the variables that earlier steps set in $PISTAGE_ENV.
     """
     own = {name: value for name, value in step.env.items() if not name.startswith(_RESERVED)}
     facts = _of_plugin(assign, step, now_ms, has_failed=has_failed) if step.is_plugin else {}
     own |= {name: value for name, value in (handed or {}).items() if name not in facts}
-    is_reusable = assign.task.reuse is not None  # then it gets nothing that its key does not cover
+    is_reusable = assign.task.reuse is not None  # such a task gets only variables that its reuse key covers
     fixed = OF_COMMITS if step.is_plugin and assign.git is not None and not is_reusable else frozenset()
     own = facts | {name: value for name, value in own.items() if name not in fixed}
     if assign.is_traced and not is_reusable:
@@ -61,12 +62,12 @@ def step_environment(
     if step.compat is not None:
         theirs = compat_variables(step.compat, assign.git, known).items()
         own = {name: text for name, text in theirs if not (is_reusable and is_fact_of_run(step.compat, name))} | own
-        known.pop("CI", None)  # both systems let a file override it
+        known.pop("CI", None)  # GitHub Actions and GitLab CI let a pipeline override CI
     return environment_of(replace(step, env=own)) | known
 
 
 def _of_run(assign: Assign, agent: str, own: Mapping[str, str], *, has_several_users: bool) -> dict[str, str]:
-    """The variables of the run, its commit, and of the attempt."""
+    """Return the variables that describe the run, its commit and the attempt."""
     known = {
         "PISTAGE_RUN_ID": assign.run_id,
         "PISTAGE_RUN_NUMBER": str(assign.run_number),
@@ -80,7 +81,8 @@ def _of_run(assign: Assign, agent: str, own: Mapping[str, str], *, has_several_u
     if assign.git is not None:
         known |= git_variables(assign.git)
     if assign.task.checkout is not None:
-        is_local = assign.git is not None and assign.git.event is GitEvent.LOCAL  # it has the files as they are
+        # A working tree already has the LFS contents.
+        is_local = assign.git is not None and assign.git.event is GitEvent.LOCAL
         has_lfs = assign.task.checkout.has_lfs or is_local
         known |= git_environment(own, has_lfs=has_lfs, has_several_users=has_several_users)
     return known
@@ -99,7 +101,7 @@ def _of_date(assign: Assign) -> dict[str, str]:
 
 
 def _of_plugin(assign: Assign, step: Step, now_ms: int, *, has_failed: bool) -> dict[str, str]:
-    """What images read that were made as plugins of other tools."""
+    """Return the variables that plugin images written for other CI systems expect."""
     created_ms = time_of(assign.run_id) if is_id(assign.run_id) else now_ms
     facts = PluginFacts(
         run_name=assign.run_name,

@@ -1,4 +1,4 @@
-"""Hints: recognises common mistakes in the last output of a failed step."""
+"""Hints for failed steps, derived by recognizing common mistakes in the end of their log."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _MISSING = re.compile(
     re.VERBOSE,
 )
 
-#: A full disk, as the C library, Node, Git and the runtimes put it.
+#: Matches the disk-full messages of the C library, Node.js, Git and the runtimes.
 NO_SPACE = re.compile(
     r"no space (?:left|for its log)|\bENOSPC\b(?!: System limit)|out of diskspace|git \S+ failed: unable to write",
     re.IGNORECASE,
@@ -32,17 +32,20 @@ _MISSES_SOMETHING = re.compile(
     re.IGNORECASE,
 )
 _WORKSPACE = "/workspace"
-#: Where people keep their own files, and images hardly any.
+#: Directories that typically contain users' files on a host, and are rarely used by images.
 _PLACES_OF_PEOPLE = ("/data", "/home", "/media", "/mnt", "/opt", "/srv", "/Users", "/var/lib", "/var/www")
 
 
 def of_full_disk(last_words: str) -> str:
-    """A hint if the step could not write for lack of space; else ""."""
+    """Return a hint if the end of the log reports a full disk, otherwise ""."""
     return "it found no space left on a disk" if NO_SPACE.search(last_words) else ""
 
 
 def of_missing_file(task: Task, step: Step, last_words: str) -> str:
-    """A hint if the missing file is one of the machine, or one that an earlier step made elsewhere; else ""."""
+    """Return a hint for a "file not found" error, or "" if no likely cause is recognized.
+
+    The file may exist only on the host, or an earlier step may have created it in another container.
+    """
     if (path := _missing_file(step, last_words)) is None:
         return ""
     is_in_workspace = path.is_relative_to(_WORKSPACE)
@@ -67,7 +70,7 @@ def of_missing_file(task: Task, step: Step, last_words: str) -> str:
 
 
 def of_reuse(task: Task, step: Step, last_words: str) -> str:
-    """For a task with `reuse`, a hint at what it lacks because no key covers that; else ""."""
+    """Return a hint if a task with `reuse` needed a variable or file that its reuse key excludes, otherwise ""."""
     if task.reuse is None:
         return ""
     if (found := RUN_VARIABLE.search(last_words)) is not None:
@@ -78,7 +81,7 @@ def of_reuse(task: Task, step: Step, last_words: str) -> str:
         return "a task with 'reuse' has no .git: pass what Git would tell in with 'env'"
     path = PurePosixPath(posixpath.normpath(_missing_file(step, last_words) or "/"))
     name = str(path.relative_to(_WORKSPACE)) if path.parent.is_relative_to(_WORKSPACE) else ""
-    brought = [posixpath.normpath(one.directory) for one in task.files if one.directory]  # by artifacts
+    brought = [posixpath.normpath(one.directory) for one in task.files if one.directory]  # provided by artifacts
     if name and not expression_of_list([*task.reuse.paths, *brought]).fullmatch(name):
         return f"if {shortened(name, 200)} is in the repository, add it to reuse.paths: the task has only those files"
     listed = shortened(", ".join(task.reuse.paths), 100)
@@ -87,7 +90,7 @@ def of_reuse(task: Task, step: Step, last_words: str) -> str:
 
 
 def _missing_file(step: Step, last_words: str) -> PurePosixPath | None:
-    """The last file that the step has missed; None for a program that was looked for in PATH."""
+    """Return the last file that the log reports as missing. Return None if there is none, or for a PATH lookup."""
     found = list(_MISSING.finditer(last_words))
     if not found:
         return None
@@ -97,13 +100,13 @@ def _missing_file(step: Step, last_words: str) -> PurePosixPath | None:
 
 
 def _of_shell(step: Step, path: PurePosixPath) -> str:
-    """A hint if the missing file is the shell that was to run the step's script."""
+    """Return a hint if the missing file is the shell that should have run the step's script."""
     is_shell = str(path) == "/bin/sh" and step.script is not None
     return "its image has no shell for 'run': write 'command' and 'entrypoint' instead" if is_shell else ""
 
 
 def _of_file_of_machine(task: Task, step: Step, path: PurePosixPath) -> str:
-    """A hint if the file seems to be on the user's machine, of which a step sees only what is mounted."""
+    """Return a hint if the missing file appears to be on the user's machine and is not mounted."""
     if any(path.is_relative_to(mount.target) for mount in task.context_of(step).mounts):
         return ""
     if any(path.is_relative_to(place) for place in _PLACES_OF_PEOPLE):
@@ -115,7 +118,7 @@ def _of_file_of_machine(task: Task, step: Step, path: PurePosixPath) -> str:
 
 
 def _shares(one: Context, other: Context, path: PurePosixPath) -> bool:
-    """Whether both contexts have the same volume or host directory mounted above `path`."""
+    """Return whether both contexts mount the same volume or host directory at a parent of `path`."""
     shared = {(mount.kind, mount.source, mount.target) for mount in one.mounts}
     return any(
         (mount.kind, mount.source, mount.target) in shared and path.is_relative_to(mount.target)

@@ -1,6 +1,7 @@
-"""The holds of an attempt: a step that has failed waits, with its container, until it is resumed or its time is over.
+"""Pause on failure: a failed step is paused for debugging ("hold" in identifiers).
 
-While a step is held no other begins, and the task's time stands still. A hold that ends without a resume is the last.
+The step's container stays available until a user resumes the step or the pause expires. While a step is paused, no
+other step starts and the task's timeout does not advance. If a pause ends without a resume, no later step is paused.
 """
 
 from __future__ import annotations
@@ -18,11 +19,13 @@ from pistage.core.plans.plan import Block, Node, Step
 from pistage.value import Frozen
 from pistage.wire import EndHold, now_ms
 
-_NOTE = "hold:"  # journal key, before the number of a hold: the tries of its step so far, and the place of its output
+_NOTE = "hold:"  # journal key prefix, plus the hold number: the step's try count and log position
 
 
 class StepHold(Frozen):
-    """A hold, with all that its step needs to go on: a later agent process looks at none of the earlier tries."""
+    """One pause of a step, with the state needed to continue it after an agent restart without revisiting earlier
+    tries.
+    """
 
     event: StepHeld
     tries: int
@@ -30,7 +33,7 @@ class StepHold(Frozen):
 
 
 class AttemptHolds:
-    """Does nothing unless its task has a `hold_s`."""
+    """Tracks the paused steps of one attempt. Does nothing unless the task sets `hold_s`."""
 
     def __init__(self, entry: JournalEntry, brake: Brake, report: Callable[[AttemptEvent], Awaitable[None]]) -> None:
         self._entry = entry
@@ -44,7 +47,7 @@ class AttemptHolds:
         self._changed = asyncio.Event()
         finished = {event.step for event in entry.events if isinstance(event, StepFinished)}
         last = {hold.event.step: self._ends.get(hold.event.number) for hold in self._holds}
-        #: Steps that keep others from beginning: from their hold until they are resumed, or have ended.
+        #: Steps that block other steps from starting. A step blocks from its pause until it is resumed or has finished.
         self._pausing = {step for step, end in last.items() if not _is_resume(end)} - finished
 
     def _noted(self, event: StepHeld) -> StepHold:
@@ -53,21 +56,21 @@ class AttemptHolds:
 
     @property
     def open(self) -> tuple[StepHeld, ...]:
-        """The holds that have not ended, the oldest first."""
+        """Return the active pauses, oldest first."""
         return tuple(hold.event for hold in self._holds if hold.event.number not in self._ends)
 
     @property
     def steps(self) -> tuple[str, ...]:
-        """The ids of the steps that are held now, the first to fail first."""
+        """Return the ids of the currently paused steps, in the order in which they failed."""
         return tuple(event.step for event in self.open)
 
     @property
     def is_pausing(self) -> bool:
-        """Whether no step may begin now."""
+        """Return whether a paused step currently prevents other steps from starting."""
         return bool(self._pausing)
 
     def held_s(self) -> float:
-        """For how long any step was held so far."""
+        """Return the total seconds during which at least one step was paused."""
         held_ms = reached = 0
         for hold in self._holds:
             end = self._ends.get(hold.event.number)
@@ -77,24 +80,24 @@ class AttemptHolds:
         return held_ms / 1000
 
     def last_of(self, step: Step) -> StepHold | None:
-        """The newest hold of a step, whether it has ended or not."""
+        """Return the step's most recent pause, whether or not it has ended."""
         return next((hold for hold in reversed(self._holds) if hold.event.step == step.id), None)
 
     def is_left_to_fail(self, node: Node) -> bool:
-        """Whether the hold of a step of `node` has ended without a resume."""
+        """Return whether the pause of any step in `node` ended without a resume."""
         own = {step.id for step in node.steps()} if isinstance(node, Block) else {node.id}
         ends = (self._ends.get(hold.event.number) for hold in self._holds if hold.event.step in own)
         return any(end is not None and not _is_resume(end) for end in ends)
 
     def may_hold(self, step: Step) -> bool:
-        """Whether `step` is held if it fails now."""
+        """Return whether `step` would be paused if it failed at this point."""
         task = self._assign.task
         if not task.hold_s or self._is_drained or self._brake.stop is not None or len(self._holds) >= limits.HOLDS_MAX:
             return False
         return all(map(_is_resume, self._ends.values())) and step.id in _steps_that_must_succeed(task.body)
 
     async def begin(self, step: Step, result: Result, *, tries: int, output: OutputPlace) -> StepHold:
-        """Hold a step that `may_hold` allows. Call `wait` next."""
+        """Pause a step for which `may_hold` is true. Call `wait` next."""
         at = now_ms()
         event = StepHeld(
             at=at,
@@ -114,7 +117,7 @@ class AttemptHolds:
         return hold
 
     async def wait(self, hold: StepHold) -> HoldEnded:
-        """Wait until the hold ends: by an order, a drain, its time, or a stop of the attempt."""
+        """Wait until the pause is ended by the masters, a drain, its expiry or a stop of the attempt."""
         number = hold.event.number
         if number in self._ends:
             return self._ends[number]
@@ -130,23 +133,23 @@ class AttemptHolds:
         return await self._end(hold.event, order.outcome, order.by)
 
     async def wait_unpaused(self) -> None:
-        """Wait until steps may begin."""
+        """Wait until no paused step prevents other steps from starting."""
         while self._pausing:
             await self._changed.wait()
 
     def take(self, order: EndHold) -> None:
-        """Take the masters' order for a hold; one for a hold that has ended changes nothing."""
+        """Accept the masters' request to end a pause. A request for a pause that already ended is ignored."""
         if any(event.number == order.number for event in self.open):
             self._orders.setdefault(order.number, order)
             self._wake()
 
     def drain(self) -> None:
-        """Let the held steps fail, and hold no other."""
+        """Fail the paused steps and disable further pauses, because the agent is draining."""
         self._is_drained = True
         self._wake()
 
     async def note_finished(self, step: Step) -> None:
-        """A step has ended: the others go on."""
+        """Record that a step has finished, which unblocks the other steps if it was paused."""
         if step.id not in self._pausing:
             return
         for event in self.open:

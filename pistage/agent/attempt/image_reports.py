@@ -1,4 +1,4 @@
-"""Reports the digests of an attempt's images, and waits for the digest that the jobs of a matrix share."""
+"""Reports the digests of an attempt's images, and waits for the digest that all jobs of a matrix share."""
 
 from __future__ import annotations
 
@@ -11,18 +11,21 @@ from pistage.core.attempt_events import AttemptEvent, ImageResolved
 from pistage.core.plans.plan import FailureClass
 from pistage.wire import Assign, now_ms
 
-_ANSWER_S: Final = 300.0  # the report is repeated to each new leader, and a lost lease ends the wait sooner
+_ANSWER_S: Final = 300.0  # the report is resent to each new leader, and lease expiry ends the wait sooner
 
 
 class ImageReports:
-    """Does nothing while a master of the cluster is too old to record digests."""
+    """Reports resolved image digests to the masters. Disabled while any master is too old to record digests."""
 
     def __init__(self, assign: Assign, report: Callable[[AttemptEvent], Awaitable[None]]) -> None:
         self._assign, self._report = assign, report
         self._answers: dict[str, asyncio.Future[str]] = {}
 
     async def record(self, name: str, digest: str, is_shared: bool) -> str:
-        """Report a digest, and return the one to use. Raise ExecutionError if no master answers."""
+        """Report an image's digest, and return the digest to use.
+
+        For a shared image this waits for the masters' choice, and raises ExecutionError if no master responds.
+        """
         assign = self._assign
         if not assign.records_images:
             return digest
@@ -37,6 +40,6 @@ class ImageReports:
             raise ExecutionError(FailureClass.LOST, f"no master confirmed the digest of image {name}") from None
 
     def take_answer(self, name: str, digest: str) -> None:
-        """Pass on the digest that the masters have recorded."""
+        """Deliver the digest that the masters recorded to the waiting `record` call."""
         if (answer := self._answers.get(name)) is not None and not answer.done():
             answer.set_result(digest)

@@ -1,4 +1,4 @@
-"""The outputs of an attempt: collects the files that its steps leave, and makes the values that later tasks get."""
+"""Task outputs: collects the files that steps write, and converts them to the values that later tasks receive."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from pistage.core import limits
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, Step, Task
 
-_NOTE = "outputs:"  # journal key: the files of a context, which may be gone when a later agent process asks
+_NOTE = "outputs:"  # journal key prefix: a context's output files, whose container may be gone after a restart
 
 
 class AttemptOutputs:
-    """The files in PISTAGE_OUTPUTS of one attempt. Does nothing if its task declares no outputs."""
+    """Collects the files in $PISTAGE_OUTPUTS for one attempt. Does nothing if the task declares no outputs."""
 
     def __init__(
         self, entry: JournalEntry, executor: Executor, title_of: Callable[[str], str] = lambda _: "one of the task"
@@ -27,15 +27,19 @@ class AttemptOutputs:
         self._entry = entry
         self._task = entry.assign.task
         self._executor = executor
-        self.masks = Masks(())  # set when the attempt begins
+        self.masks = Masks(())  # set when the attempt starts
 
     async def collect(self, step: Step) -> None:
-        """Read what the containers of `step` have left so far, before they are removed. ExecutionError if not."""
+        """Read the output files in the step's container. Call this before the container is removed.
+
+        Raises ExecutionError if they cannot be read or contain a secret.
+        """
         if not self._task.outputs:
             return
         declared = {one.name for one in self._task.outputs}
         found = await self._executor.outputs(self._task.context_of(step))
-        # Of other files only the names matter, for a hint. They may be no text, which neither journal nor masters take.
+        # Only the names of undeclared files are stored, for a hint. The names may be invalid UTF-8, which neither the
+        # journal nor the masters accept.
         files = {
             self.masks.in_text(name.encode(errors="replace").decode()): b"" for name in sorted(found.keys() - declared)
         } | {name: found[name] for name in sorted(found.keys() & declared)}
@@ -46,7 +50,7 @@ class AttemptOutputs:
             self._entry.write(note, files)
 
     async def with_values(self, result: Result) -> tuple[Result, str]:
-        """The result of the attempt, and its outputs as JSON. It has failed if one of them is missing or wrong."""
+        """Return the attempt's result and its outputs as JSON. A missing or invalid output turns success into failure."""
         if not self._task.outputs or result.state is State.LOST:
             return result, ""
         files = {name: data for _, some in self._entry.notes(_NOTE) for name, data in some.items()}
@@ -56,7 +60,10 @@ class AttemptOutputs:
         return result, text
 
     def _refuse_secrets(self, files: Mapping[str, bytes]) -> None:
-        """ExecutionError if a file has a secret, or the value that is made of it: a list may be JSON with escapes."""
+        """Raise ExecutionError if an output file or its parsed value contains a secret.
+
+        Both are checked because a list may be written as JSON, whose escapes can hide a secret.
+        """
         values = json.loads(_values(self._task, files)[0])
         for name, data in files.items():
             value = values.get(name, "")

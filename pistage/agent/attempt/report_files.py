@@ -1,4 +1,4 @@
-"""Report files: reads what the steps of an attempt have written about its tests and its coverage."""
+"""Reads and summarizes the test (JUnit) and coverage reports that an attempt's steps have written."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from pistage.core.reports.cleaning import ReportCleaner
 from pistage.wire.bundles import BundleEntry, FileKind
 
 _PIECE_BYTES: Final = 1 << 20
-_WITHIN_S: Final = 60.0  # of all reports; the attempt ends only after that
+_WITHIN_S: Final = 60.0  # time limit for reading all reports, which delays the attempt's result
 
 
 class _Reader(Protocol):
@@ -37,7 +37,7 @@ class _Reports(Protocol):
 
 
 class ReportFiles:
-    """The reports of one attempt. Nothing about them fails it: what cannot be read is a remark."""
+    """Reads the report files of one attempt. An unreadable report causes a warning and never fails the attempt."""
 
     def __init__(self, entry: JournalEntry, executor: Executor, remarks: Remarks) -> None:
         self._entry = entry
@@ -46,9 +46,9 @@ class ReportFiles:
         self._remarks = remarks
 
     async def summary(self, result: Result, masks: Masks | None = None) -> str:
-        """What they say together, as JSON; "" if there are none, or if the attempt was cancelled or lost.
+        """Return a JSON summary of all reports, or "" if there are none or the attempt was cancelled or lost.
 
-        It has no secrets if `masks` are given. The runner gives none, since it masks whatever it reports.
+        Secrets are masked if `masks` is given. `Runner` omits it because it masks every event that it reports.
         """
         has_begun = any(isinstance(event, StepStarted) for event in self._entry.events)
         if self._asked is None or not has_begun or result.state in {State.CANCELLED, State.LOST}:
@@ -74,7 +74,10 @@ class ReportFiles:
 
 
 async def _read(tree: FileTree, patterns: Sequence[str], reports: _Reports) -> list[str]:
-    """Read all files at `patterns` into `reports`; returns what is wrong with them, and so incomplete."""
+    """Parse the files that match `patterns` into `reports`, and return any problems.
+
+    A problem marks `reports` as incomplete.
+    """
     if not patterns:
         return []
     found = await tree.find(Selection(patterns))
@@ -117,7 +120,7 @@ def _lengths(size: int) -> list[int]:
 
 
 def _fed(reader: _Reader, cleaner: ReportCleaner, data: bytes) -> str:
-    """Read more of a report; returns why that is not possible, or ""."""
+    """Feed the next chunk of a report to `reader`. Return the parse error, or ""."""
     try:
         reader.feed(cleaner.feed(data))
     except ReportError as error:

@@ -1,4 +1,4 @@
-"""Results: how a step or an attempt ended, with a reason in words for the person who wrote the pipeline."""
+"""Builds the results of steps and attempts, with reasons written for the pipeline's author."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _ENDS_NO_PROCESS = {"SIGCHLD", "SIGCONT", "SIGSTOP", "SIGTSTP", "SIGTTIN", "SIGT
 
 
 def result_of(ended: Exit, context: Context | Service) -> Result:
-    """The result of a step whose last command ended like this."""
+    """Convert the exit status of a step's last command into the step's result."""
     if ended.code == 0:
         return Result(state=State.SUCCEEDED, exit_code=0)
     if ended.is_oom:
@@ -28,7 +28,7 @@ def result_of(ended: Exit, context: Context | Service) -> Result:
         return Result(state=State.FAILED, failure=FailureClass.OOM, exit_code=ended.code, reason=reason)
     reason = f"the command ended with exit code {ended.code}"
     if (name := _signal_name(ended.code)) is not None:
-        # Shells and engines report a signal as 128 + n, and a program may choose the same code: nobody can tell.
+        # Shells and engines report a signal as 128 + n, but a program may also exit with that code, so it is ambiguous.
         reason += f", which may mean signal {ended.code - 128} ({name})"
     return Result(state=State.FAILED, failure=FailureClass.FAILURE, exit_code=ended.code, reason=reason)
 
@@ -42,24 +42,24 @@ def _signal_name(code: int) -> str | None:
 
 
 def failed(failure: FailureClass, reason: str, exit_code: int | None = None) -> Result:
-    """A step or an attempt that failed for `reason`."""
+    """Build the result of a failed or lost step or attempt."""
     state = State.LOST if failure is FailureClass.LOST else State.FAILED
     return Result(state=state, failure=failure, exit_code=exit_code, reason=reason[: limits.REASON_CHARS_MAX])
 
 
 def with_complaints(result: Result, complaints: Iterable[str]) -> Result:
-    """The result with other failures added to its reason, such as those of services."""
+    """Return `result` with further failure messages, such as those of services, appended to its reason."""
     said = [result.reason, *(complaint for complaint in complaints if complaint not in result.reason)]
     return replace(result, reason="; ".join(filter(None, said))[: limits.REASON_CHARS_MAX])
 
 
 def skipped(reason: str) -> Result:
-    """A step that did not run."""
+    """Build the result of a skipped step."""
     return Result(state=State.SKIPPED, reason=reason[: limits.REASON_CHARS_MAX])
 
 
 def unmet(when: When, *, has_failed: bool) -> str | None:
-    """Why a step that runs `when` does not run, or None if it does."""
+    """Return why a step with the condition `when` is skipped, or None if it runs."""
     match when:
         case When.SUCCESS if has_failed:
             return "an earlier step failed"
@@ -70,7 +70,7 @@ def unmet(when: When, *, has_failed: bool) -> str | None:
 
 
 def masked(result: Result, masks: Masks) -> Result:
-    """The result with secrets masked: reasons may quote a command that could not start, or output of services."""
+    """Mask secrets in the result's reason, which may quote a command that failed to start or a service's log."""
     if not masks or not result.reason:
         return result
     is_cut = len(result.reason) >= limits.REASON_CHARS_MAX
@@ -78,5 +78,5 @@ def masked(result: Result, masks: Masks) -> Result:
 
 
 def seconds(amount: float) -> str:
-    """ "30 s" for people."""
+    """Format a duration for messages, as in "30 s"."""
     return f"{amount:g} s"

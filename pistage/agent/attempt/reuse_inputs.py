@@ -1,4 +1,4 @@
-"""What an attempt of a task with `reuse` has really run with, so that no result is stored under another key."""
+"""Records the actual inputs of a task with `reuse`, so that its result is never stored under the wrong key."""
 
 from __future__ import annotations
 
@@ -12,29 +12,32 @@ from pistage.agent.runtimes.common.registry.attempt_tags import PIN
 from pistage.core.plans.registries import digest_in
 from pistage.core.plans.reuse import ObservedInputs
 
-_IS_PINNED: Final = "images-pinned"  # journal key: no step was started by an older agent, which pins no images
+_IS_PINNED: Final = "images-pinned"  # journal key: no step was started by an older agent, which does not pin images
 _FAILED_TRY: Final = "failed-try"  # journal key: a step has failed and was retried in its container
 
 
 def note_failed_try(entry: JournalEntry) -> None:
-    """Record that a step is retried. Even if the attempt then passes, it proves nothing for `reuse`."""
+    """Record that a step is retried. The attempt's result is then not reusable, even if it succeeds."""
     if entry.assign.task.reuse is not None:
         entry.write(_FAILED_TRY, True)
 
 
 class InputObserver:
-    """Does nothing unless the task has `reuse`."""
+    """Observes the files and images that an attempt actually uses. Does nothing unless the task has `reuse`."""
 
     def __init__(self, entry: JournalEntry, runtime: Runtime) -> None:
         self._entry, self._runtime, self._task = entry, runtime, entry.assign.task
 
     async def begin(self) -> None:
-        """Call it before the first step."""
+        """Record that the attempt runs with pinned images. Call this before the first step."""
         if self._task.reuse is not None:
             self._entry.write(_IS_PINNED, True)
 
     async def end(self) -> ObservedInputs | None:
-        """Return the inputs of an attempt that has succeeded; None if a local image has been replaced meanwhile."""
+        """Return the inputs of a successful attempt, or None if its result must not be reused.
+
+        That is the case if a step was retried, if images were not pinned, or if a local image was replaced meanwhile.
+        """
         if self._entry.read(_FAILED_TRY) or not self._entry.read(_IS_PINNED):
             return None
         pins = {key.removeprefix(PIN): pin for key, pin in self._entry.notes(PIN) if pin}

@@ -1,4 +1,4 @@
-"""The runner: takes one attempt from its assignment to its reported end."""
+"""Runs one attempt of a task, from its assignment until its result is reported and its resources are removed."""
 
 from __future__ import annotations
 
@@ -48,13 +48,13 @@ log = logging.getLogger(__name__)
 
 _REMOVAL_RETRY_S = 5.0
 _KILL_RETRY_S = 0.5
-_HELD_CHECK_S = 1.0  # between two looks at the time of a task that is held just before its timeout
-_PLACED = "placed"  # journal key: when the task's time began, if the attempt had to wait for a place
+_HELD_CHECK_S = 1.0  # poll interval for a task that is paused just before its timeout
+_PLACED = "placed"  # journal key: when the task's timeout started, if the attempt had to wait for capacity
 _CLEANUP = frozenset({When.ALWAYS, When.FAILURE})
 
 
 class Runner:
-    """Runs one attempt; `run` is called once, in a task of the agent."""
+    """Runs one attempt of a task. The agent calls `run` once, in a separate asyncio task."""
 
     def __init__(
         self,
@@ -79,13 +79,13 @@ class Runner:
         self._runtime = runtime
         self._brake = Brake(check_lease)
         self._publish = publish
-        self.is_abandoned = False  # the masters have given it up
+        self.is_abandoned = False  # the masters have discarded the attempt
         self.is_fenced = False  # the lease has expired
-        self.is_done = False  # `run` has returned: nothing of it is left here
-        self.is_acknowledged = False  # the masters have committed its end
-        self._is_unplaced = False  # the runtime has told this process that it has no place
-        self._returns: set[FailureClass] = set()  # with which another agent may have it, unless a step has begun
-        self._masks = Masks(())  # set when the attempt begins
+        self.is_done = False  # `run` has returned and all resources are removed
+        self.is_acknowledged = False  # the masters have committed the result
+        self._is_unplaced = False  # the runtime has reported to this process that it is waiting for capacity
+        self._returns: set[FailureClass] = set()  # failures that return the task to the queue if no step has started
+        self._masks = Masks(())  # set when the attempt starts
         self._secrets = AttemptSecrets(entry.assign, fetch_secrets, fetch_login)
         self._executor: Executor = runtime.executor(entry.assign, entry, gpus, self._secrets.login)
         self._outputs = AttemptOutputs(entry, self._executor, self._secrets.title_of)
@@ -134,54 +134,54 @@ class Runner:
 
     @property
     def is_held(self) -> bool:
-        """Whether a step that has failed waits for a person."""
+        """Return whether a failed step is paused for debugging."""
         return bool(self.holds.open)
 
     @property
     def finished(self) -> Finished | None:
-        """The attempt's end, if it is recorded."""
+        """Return the attempt's `Finished` event, or None if it has not been recorded yet."""
         return next((event for event in self._entry.events if isinstance(event, Finished)), None)
 
     def cancel(self, reason: str, *, cleanup_s: float = limits.CLEANUP_S) -> None:
-        """Stop all steps by signal, then by kill; cleanup steps may run for `cleanup_s`.
+        """Stop all steps, first with SIGTERM and then with SIGKILL. Cleanup steps may run for `cleanup_s`.
 
-        `Finished` follows once everything is gone. Another call can only shorten the cleanup.
+        `Finished` is reported once all processes are gone. Another call can only shorten the cleanup time.
         """
         stop = Stop(state=State.CANCELLED, reason=reason, spares=frozenset({When.ALWAYS}))
         self._brake.request(stop, cleanup_s=cleanup_s)
 
     @property
     def shells_opened(self) -> list[ShellOpened]:
-        """The first shell of each person who had one."""
+        """Return one event for each user who opened a debug shell."""
         return [event for event in self._entry.events if isinstance(event, ShellOpened)]
 
     async def note_shell(self, step: str, by: str) -> None:
-        """Record that somebody gets a shell. Call it before that opens."""
+        """Record that the user `by` opens a debug shell. Call this before the shell is opened."""
         if self.finished is None and all(event.by != by for event in self.shells_opened):
             await self._report(ShellOpened(at=now_ms(), attempt_id=self.attempt_id, fence=self.fence, step=step, by=by))
 
     def repeat_holds(self) -> None:
-        """Report its holds and their ends once more."""
+        """Resend the events for all pauses of the attempt's steps."""
         if self._assign.task.hold_s and not self.is_abandoned:
             for event in self._entry.events:
                 if isinstance(event, StepHeld | HoldEnded):
                     self._publish(event)
 
     def evict(self, reason: str) -> None:
-        """Stop it as lost, without cleanup: it is retried on another agent."""
+        """Stop the attempt as lost, without running cleanup steps, so that it is retried on another agent."""
         if self._is_unplaced:
             self._returns.add(FailureClass.LOST)
         self._brake.request(Stop(state=State.LOST, failure=FailureClass.LOST, reason=reason, is_ordered=True))
 
     def recall(self) -> None:
-        """Give it back if it still has no place."""
+        """Return the attempt to the masters if it is still waiting for capacity in the runtime."""
         if self._is_unplaced:
             self.evict(f"moved before it began: {self._waits_for()}"[: limits.REASON_CHARS_MAX])
 
     def fence_off(self, reason: str, *, grace_s: float) -> Awaitable[None]:
-        """Stop it as lost because the lease has expired. `run` keeps its result and output for the next master.
+        """Stop the attempt as lost because the lease expired. `run` retains its result and logs for the next master.
 
-        The caller must await the result, which ensures that nothing runs once `grace_s` and a kill are over.
+        The caller must await the returned awaitable, which guarantees that nothing runs after `grace_s` and a kill.
         """
         self.is_fenced = True
         self._files.give_up()
@@ -190,19 +190,19 @@ class Runner:
         return self._kill_after(grace_s)
 
     async def _kill_after(self, grace_s: float) -> None:
-        masked_log.use(self._masks)  # this is a task of its own
+        masked_log.use(self._masks)  # this runs in a separate asyncio task
         with suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
                 await self._steps.wait_idle()
-        # Kill at once, whatever other stops are under way: a step may be in its grace period, or a helper may hang.
-        # Output of dead containers can still be read, so removal waits for that.
+        # Kill immediately, even if another stop is in progress: a step may be in its grace period, or a helper may
+        # hang. The logs of dead containers are still readable, so removal waits until they have been read.
         await self._retry(self._executor.kill, _KILL_RETRY_S)
         await self._steps.wait_idle()
-        with suppress(JournalError):  # `run` meets it as well
+        with suppress(JournalError):  # `run` encounters the same error
             await self._remove()
 
     def abandon(self, reason: str) -> None:
-        """Stop and remove it without reporting anything: the masters have given it up."""
+        """Stop and remove the attempt without reporting anything, because the masters have discarded it."""
         self.is_abandoned = True
         self._files.give_up()
         self._steps.shorten_grace()
@@ -210,7 +210,7 @@ class Runner:
         self._outbox.drop((*self._steps.stream_keys(), *self._services.stream_keys()))
 
     async def run(self) -> None:
-        """Run the attempt. On return its end is in the journal, and nothing of it is left on this machine."""
+        """Run the attempt. On return, its result is in the journal and its resources are removed from this machine."""
         if self.finished is None:
             try:
                 await self._open_secrets()
@@ -237,10 +237,10 @@ class Runner:
             result, outputs = await self._outputs.with_values(result)
             reports = await self._reports.summary(result)
             result = await self._files.store(result)
-            # After a success no process is left, except a container that waits for work, so removal may come later. In
-            # all other cases a new attempt may start at once, so this one must be proven gone. A lost attempt cannot be
-            # proven gone unless it was stopped by order, or only lacked space: the rest is removed when the engine is
-            # back.
+            # After a success only idle containers are left, so removal can wait. After any other result a new attempt
+            # may start immediately, so this one must be confirmed gone first. That is impossible for a lost attempt,
+            # unless it was stopped on request or only ran out of disk space. Its resources are removed when the engine
+            # is available again.
             can_be_proven_gone = result.state is not State.LOST or self._is_ordered or has_failed
             if result.state is not State.SUCCEEDED and can_be_proven_gone:
                 await self._remove()
@@ -257,12 +257,17 @@ class Runner:
                     is_returned=result.failure in self._returns and not self._steps.has_begun(self._assign.task.body),
                 )
             )
-            reason = results.masked(result, self._masks).reason  # it may be cut, which the log cannot know
+            # The log filter cannot know that the reason may be truncated.
+            reason = results.masked(result, self._masks).reason
             log.info("attempt=%s task=%s %s %s", self.attempt_id, self._assign.task.name, result.state, reason)
         await self._remove()
 
     async def _open_secrets(self) -> None:
-        """Get the secrets of the steps. ExecutionError if some have begun, and their output cannot be masked."""
+        """Fetch the steps' secrets.
+
+        If steps have already started, a failure raises ExecutionError, because their logs cannot be masked without the
+        secrets.
+        """
         if not self._secrets.is_needed:
             return
         if self._steps.has_begun(self._assign.task.body):  # by an earlier agent process
@@ -278,20 +283,21 @@ class Runner:
 
     async def _begin_masking(self) -> None:
         if secrets := (*self._assign.masks, *self._secrets.values):
-            # Encoding fifty keys of thirty lines each takes seconds.
+            # Computing the encoded forms of fifty 30-line keys takes seconds, so it runs in a thread.
             self._masks = await asyncio.to_thread(Masks, secrets)
             self._steps.masks = self._outputs.masks = self._remarks.masks = self._services.masks = self._masks
             masked_log.use(self._masks)
 
     def _fail_at_once(self, failure: ExecutionError) -> None:
-        result = results.failed(failure.failure, self._masks.in_text(failure.reason))  # the journal gets it
+        # Masked because it is written to the journal.
+        result = results.failed(failure.failure, self._masks.in_text(failure.reason))
         self._brake.request(Stop(state=result.state, failure=result.failure, reason=result.reason))
-        # Recorded here because perhaps no step is affected, and the attempt has failed anyway.
+        # Record the stop here: the attempt has failed even if no step is affected.
         self._steps.note_stop()
 
     async def give_up(self, reason: str) -> None:
-        """End the attempt after an internal or journal error: report it lost, and remove what can be removed."""
-        with suppress(ExecutionError):  # a lost attempt cannot be proven gone
+        """Abort the attempt after an internal or journal error: report it as lost and remove its resources."""
+        with suppress(ExecutionError):  # a lost attempt cannot be confirmed gone
             await self._executor.kill()
         result = results.failed(FailureClass.LOST, reason)
         lost = masked(Finished(at=now_ms(), attempt_id=self.attempt_id, fence=self.fence, result=result), self._masks)
@@ -301,8 +307,8 @@ class Runner:
                 self._entry.add_event(lost)
             await self._entry.flush()
         except JournalError:
-            # If the next process does not know the attempt, the masters take it as lost as well. From here on nothing
-            # of it waits for the disk.
+            # If the next agent process does not know the attempt, the masters also treat it as lost. After `drop`, the
+            # attempt does not wait for the disk again.
             self._entry.drop()
             if is_unreported:
                 self._entry.add_event(lost)
@@ -315,7 +321,7 @@ class Runner:
         return self._brake.stop is not None and self._brake.stop.is_ordered
 
     async def _remove(self) -> None:
-        """Remove everything of the attempt, retrying while the engine is away."""
+        """Remove all resources of the attempt, retrying while the engine is unavailable."""
         await self.shells.end()
         await self._retry(self._executor.close, _REMOVAL_RETRY_S)
 
@@ -337,7 +343,7 @@ class Runner:
                 await asyncio.sleep(wait_s)
 
     async def _report(self, event: AttemptEvent) -> None:
-        """The one way by which texts other than output leave the attempt."""
+        """Mask, journal and publish an event. Apart from logs, every string must leave the attempt through this method."""
         if self.is_abandoned:
             return
         event = masked(event, self._masks)
@@ -346,12 +352,13 @@ class Runner:
 
     async def _execute(self) -> Result:
         self._steps.resume_stop()
-        # A refused secret is the masters' decision, and an earlier agent process may have started a step unrecorded.
+        # Do not return the task if the masters denied a secret, or if an earlier agent process may have started a step
+        # without recording it.
         if self._brake.stop is None and not self._entry.is_inherited:
             self._returns.add(FailureClass.REFUSED)
         if self._assign.shows_pulls:
             self._executor.pulls.tell = partial(self._tell_waiting, is_pull=True)
-            if self._steps.has_begun(self._assign.task.body):  # an earlier agent process may have ended during a pull
+            if self._steps.has_begun(self._assign.task.body):  # an earlier agent process may have exited during a pull
                 await self._executor.pulls.tell("")
         self._check_alphabets()
         await self._wait_for_place()
@@ -364,7 +371,7 @@ class Runner:
         finally:
             self._deadline.cancel()
         stop = self._brake.stop
-        # If the attempt ended by itself, that is its result, whatever was ordered meanwhile.
+        # If the attempt finished on its own, that result counts, even if a stop was requested meanwhile.
         is_late = stop is not None and stop.failure is FailureClass.TIMEOUT
         ended_by_itself = self._steps.was_untouched and (is_ok or self._is_ordered or is_late)
         if stop is not None and not ended_by_itself:
@@ -372,15 +379,20 @@ class Runner:
         return Result(state=State.SUCCEEDED, exit_code=0) if is_ok else self._steps.first_failure()
 
     def _check_alphabets(self) -> None:
-        """Fail the attempt before it creates anything if an engine could misread one of its strings."""
+        """Fail the attempt before it creates anything if one of its strings has characters that an engine could
+        misparse.
+        """
         assign, has_images = self._assign, self._runtime.name in WITH_IMAGES
         problem = next(problems_of(assign.task, (*assign.volumes, *assign.networks), has_images=has_images), None)
         if problem is not None and not self._steps.has_begun(assign.task.body):
-            self._returns.discard(FailureClass.REFUSED)  # every agent would refuse it
+            self._returns.discard(FailureClass.REFUSED)  # every agent would reject it
             self._fail_at_once(refused(problem))
 
     async def _lost_if_crowded_out(self, result: Result) -> Result:
-        """A full disk is the machine's fault if a fetch has met it, or if the agent's idle caches had the space."""
+        """Convert a disk-full failure into a lost attempt, which is retried, if the machine was at fault.
+
+        The machine is at fault if a download ran out of space, or if the agent's unused caches occupied the space.
+        """
         is_possible = result.failure in {FailureClass.FAILURE, FailureClass.PULL, FailureClass.LOST}
         if self._free_more is None or not is_possible or not hints.NO_SPACE.search(result.reason):
             return result
@@ -393,13 +405,17 @@ class Runner:
         return results.failed(FailureClass.LOST, result.reason) if result.failure is FailureClass.PULL else result
 
     def _may_run_again(self) -> bool:
-        """Whether it may be retried as lost. A deployment's own words are no reason to repeat what it has done."""
+        """Return whether the attempt may be retried as lost.
+
+        A deployment or an approved task that has started may have had side effects, so its log output alone never
+        causes a retry.
+        """
         task = self._assign.task
         has_effects = task.deploys is not None or any(APPROVED_BY in step.env for step in task.steps())
         return bool(task.retry.limits.get(FailureClass.LOST)) and not (has_effects and self._steps.has_begun(task.body))
 
     def _time_out(self) -> None:
-        """Stop the attempt at the task's timeout; cleanup and `when: failure` steps get time of their own."""
+        """Stop the attempt at the task's timeout. Cleanup and `when: failure` steps get additional time."""
         if self.is_held or (self.holds.held_s() and self._time_left_s()):
             wait_s = max(self._time_left_s(), _HELD_CHECK_S if self.is_held else 0.0)
             self._deadline = asyncio.get_running_loop().call_later(wait_s, self._time_out)
@@ -418,7 +434,7 @@ class Runner:
         return next((event.at for event in self._entry.events if isinstance(event, Accepted)), now_ms())
 
     async def _wait_for_place(self) -> None:
-        """Wait until the runtime has a place. That counts against `queue_timeout`, and not against `timeout`."""
+        """Wait until the runtime has capacity for the attempt. The wait counts against `queue_timeout`, not `timeout`."""
         if self._steps.has_begun(self._assign.task.body):
             return
         most_s, deadline = self._assign.task.queue_timeout_s, None
@@ -448,7 +464,7 @@ class Runner:
             await self._report(replace(waits, is_pull=is_pull))
 
     async def _resolve_tags(self) -> None:
-        if self._brake.stop is None:  # the names of a refused task must not reach an engine
+        if self._brake.stop is None:  # the image names of a rejected task must not reach an engine
             await self._executor.resolve_tags()
 
     async def _prepare(self) -> None:

@@ -1,4 +1,4 @@
-"""The secrets of an attempt: asked for when it begins, kept in memory alone, and gone with it."""
+"""An attempt's secrets: fetched from the masters when it starts, held only in memory, and discarded with it."""
 
 from __future__ import annotations
 
@@ -28,34 +28,38 @@ from pistage.wire.secrets import (
 )
 from pistage.wire.stored_files import pack_fields, unpack_fields
 
-_TOGETHER_S: Final = 0.05  # a request may take long, while Vault does not answer a master
+_TOGETHER_S: Final = 0.05  # longest wait for a batch; the previous request may be stuck on a slow Vault
 _TOGETHER_MAX: Final = 100
 
-#: Asks the masters for the values of all secrets that an attempt names. PistageError for a refusal.
+#: Fetches the values of all secrets that an attempt uses. Raises PistageError if the masters deny them.
 FetchSecrets = Callable[[Assign], Awaitable[Mapping[str, str]]]
 
 
 async def no_secrets(_: Assign) -> Mapping[str, str]:
-    """For attempts whose steps name none."""
+    """Return no secrets. This is the default `FetchSecrets`, for attempts whose steps use none."""
     return {}
 
 
 def secret_fetcher(calls: MasterCalls, incarnation: str) -> FetchSecrets:
-    """Asks the masters, as this process of the agent; one of these is for all of its attempts."""
+    """Return a function that fetches secrets from the masters. All attempts of an agent process share one."""
     return _SecretCalls(calls, incarnation).fetch
 
 
 class _SecretCalls:
-    """Attempts that begin while a master is asked for others share the next request, which delays its loop less."""
+    """Fetches secrets from the masters in batches.
+
+    Attempts that start while a request is in flight share the next request, which reduces the load on the master's
+    event loop.
+    """
 
     def __init__(self, calls: MasterCalls, incarnation: str) -> None:
         self._calls, self._incarnation = calls, incarnation
-        self._answered = asyncio.Event()  # there is no request on its way
+        self._answered = asyncio.Event()  # set while no request is in flight
         self._answered.set()
         self._next: _Together | None = None
 
     async def fetch(self, assign: Assign) -> Mapping[str, str]:
-        """The values of all secrets that an attempt names. PistageError for a refusal."""
+        """Return the values of all secrets that an attempt uses. Raises PistageError if the masters deny them."""
         if (together := self._next) is not None and len(together.attempts) < _TOGETHER_MAX:
             together.attempts[assign.attempt_id] = assign.fence
             values = (await asyncio.shield(together.answer)).get(assign.attempt_id)
@@ -64,7 +68,7 @@ class _SecretCalls:
         return await self._ask(assign) if values is None else values
 
     async def _begin(self, assign: Assign) -> Mapping[str, str] | None:
-        """Collect attempts until the request before this one is answered, and ask for all of them."""
+        """Start a batch, collect attempts until the previous request completes, and fetch the secrets of all of them."""
         together = self._next = _Together({assign.attempt_id: assign.fence})
         values: Mapping[str, Mapping[str, str]] = {}
         try:
@@ -75,7 +79,7 @@ class _SecretCalls:
                 self._next = None
             if len(together.attempts) > 1:
                 values = await self._ask_together(together)
-        finally:  # also if this attempt was stopped: then each of the others asks for itself
+        finally:  # if this attempt was stopped, the others send their own requests
             if self._next is together:
                 self._next = None
             together.answer.set_result(values)
@@ -87,7 +91,7 @@ class _SecretCalls:
             with self._under_way():
                 answer = await self._calls.ask("POST", SECRETS_OF_MANY_PATH, asked)
             return unpack_fields(ManyGivenSecrets, answer).values
-        except PistageError:  # of a master of an earlier release
+        except PistageError:  # older masters have no batch route
             return {}
 
     async def _ask(self, assign: Assign) -> Mapping[str, str]:
@@ -105,7 +109,7 @@ class _SecretCalls:
 
 
 class _Together(Frozen, kw_only=False):
-    """Attempts with their fences, and the secrets of those that the masters gave some."""
+    """A batch of secret requests: the attempts with their fences, and the future for the secrets that are granted."""
 
     attempts: dict[str, int]
     answer: asyncio.Future[Mapping[str, Mapping[str, str]]] = field(
@@ -114,7 +118,7 @@ class _Together(Frozen, kw_only=False):
 
 
 def login_fetcher(calls: MasterCalls, incarnation: str) -> FetchLogin:
-    """Asks the masters for logins of registries, as this process of the agent."""
+    """Return a function that fetches registry credentials from the masters on behalf of this agent process."""
 
     async def fetch(assign: Assign, registry: str) -> RegistryLogin | None:
         asked = RegistryLoginRequest(
@@ -131,7 +135,7 @@ def login_fetcher(calls: MasterCalls, incarnation: str) -> FetchLogin:
 
 
 class AttemptSecrets:
-    """The secrets that the steps of one attempt name, and the passwords that the masters keep for its images."""
+    """The secrets that one attempt's steps use, and the registry passwords that the masters store for its images."""
 
     def __init__(self, assign: Assign, fetch: FetchSecrets, fetch_login: FetchLogin = no_login) -> None:
         self._assign, self._fetch, self._fetch_login = assign, fetch, fetch_login
@@ -140,18 +144,20 @@ class AttemptSecrets:
 
     @property
     def values(self) -> Collection[str]:
-        """What must be masked."""
+        """Return the secret values, all of which must be masked."""
         return self._values.values()
 
     def title_of(self, value: str) -> str:
-        """What people call the secret that has this value: by its name if they gave it one, else by its variable."""
+        """Return how messages refer to the secret with this value: by its name if it has one, otherwise by its
+        variable.
+        """
         for use in self._assign.task.secret_uses():
             if self._values.get(use.name) == value:
                 return f"'{use.name}'" if re.fullmatch(SECRET_NAME, use.name) else f"${use.variable}"
         return "the password of a registry"
 
     async def open(self) -> None:
-        """Get the values. ExecutionError if the masters refuse them."""
+        """Fetch the secret values. Raises ExecutionError if the masters deny them."""
         try:
             self._values = await self._fetch(self._assign)
         except PistageError as refusal:
@@ -159,17 +165,17 @@ class AttemptSecrets:
             raise ExecutionError(FailureClass.LOST if is_over else FailureClass.REFUSED, str(refusal)) from None
 
     async def login(self, assign: Assign, registry: str) -> RegistryLogin | None:
-        """The login that the masters keep for a registry, or the password that has this name."""
+        """Return the credentials that the masters store for `registry`, or the fetched password with that name."""
         if registry in self._values:
             return RegistryLogin(username="", password=self._values[registry])
         return await self._fetch_login(assign, registry)
 
     def variables(self, step: Step | Service) -> dict[str, str]:
-        """The secrets that the step gets as variables."""
+        """Return the secrets that the step receives as environment variables."""
         return self._of(step, is_file=False)
 
     def files(self, step: Step | Service) -> dict[str, str]:
-        """The contents of files, by the variables that get their paths."""
+        """Return the contents of the step's secret files, keyed by the variable that receives each file's path."""
         return self._of(step, is_file=True)
 
     def _of(self, step: Step | Service, *, is_file: bool) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""The services of one attempt: started with their secrets, followed into logs of their own, and stopped at its end."""
+"""The service containers of one attempt: starts them with their secrets, captures their logs, and stops them."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from pistage.core.plans.service_steps import service_step
 from pistage.value import Frozen, replace
 from pistage.wire import now_ms
 
-_STOPPED: Final = "services:stopped"  # journal key: the complaints about them, from before they were killed
-_DRAIN_S: Final = 30.0  # for the rest of a service's output, once it is killed
+_STOPPED: Final = "services:stopped"  # journal key: the services' failure messages, recorded before killing them
+_DRAIN_S: Final = 30.0  # time to read the rest of a service's log after killing it
 
 
 class _ServiceLog(Frozen, kw_only=False):
@@ -36,7 +36,7 @@ class _ServiceLog(Frozen, kw_only=False):
 
 
 class AttemptServices:
-    """Call `start` and `stop` inside of `followed`."""
+    """Manages the services of one attempt. Call `start` and `stop` inside the `followed` context."""
 
     def __init__(
         self,
@@ -52,18 +52,18 @@ class AttemptServices:
         self._outbox = outbox
         self._secrets = secrets
         self._report = report
-        self.masks = Masks(())  # set when the attempt begins
+        self.masks = Masks(())  # set when the attempt starts
         self._logs: dict[int, _ServiceLog] = {}
-        self._failures: dict[int, Result] = {}  # of those that are not ready
+        self._failures: dict[int, Result] = {}  # results of the services that are not ready
         self._group: asyncio.TaskGroup | None = None
 
     def stream_keys(self) -> Iterator[StreamKey]:
-        """The streams that are in the outbox now."""
+        """Return the keys of the services' log streams that are currently in the outbox."""
         return (key for log in self._logs.values() for key in log.output.keys)
 
     @asynccontextmanager
     async def followed(self) -> AsyncIterator[None]:
-        """Own the tasks that read the output of services."""
+        """Run the task group that reads the services' logs for the duration of the block."""
 
         async def own_readers() -> None:
             async with asyncio.TaskGroup() as self._group:
@@ -82,7 +82,10 @@ class AttemptServices:
             self._outbox.drop(list(self.stream_keys()))
 
     async def start(self, *, is_new: bool) -> None:
-        """Start all, and wait until each is ready; ExecutionError if one is not. `is_new`: no step has begun."""
+        """Start all services and wait until they are ready. `is_new` means that no step has started yet.
+
+        Raises ExecutionError if a service does not become ready.
+        """
         if self._task.services and self._entry.read(_STOPPED) is None:
             await all_of(self._start(index, one, is_new=is_new) for index, one in enumerate(self._task.services))
 
@@ -102,7 +105,10 @@ class AttemptServices:
         del self._failures[index]
 
     async def _refuse_dangling_links(self, service: Service) -> None:
-        """A database without its seed data would start all the same."""
+        """Raise ExecutionError if a workspace path that the service needs is unavailable.
+
+        Otherwise a database, for example, would silently start without its seed data.
+        """
         covered = [mount.target for context in self._task.contexts for mount in context.mounts]
         for source in (link.source for link in service.links):
             why = ""
@@ -132,10 +138,13 @@ class AttemptServices:
         return None
 
     async def stop(self, *, is_lost: bool) -> Sequence[str]:
-        """Kill the services and complete their logs; returns their failures in sentences. `is_lost`: do not wait."""
+        """Kill the services, complete their logs, and return their failure messages.
+
+        With `is_lost`, only the messages are collected, without waiting for the services.
+        """
         if (complaints := self._entry.read(_STOPPED)) is not None:  # by an earlier agent process
             return list(complaints)
-        # The reason of the attempt has the first failure already, and of a service that never ran there is none.
+        # Omit the first failure, which is already in the attempt's reason, and services that never started.
         first = min((index for index, one in self._failures.items() if one.failure), default=None)
         mute = tuple(
             f"service {one.name} " for at, one in enumerate(self._task.services) if at == first or at not in self._logs
@@ -159,7 +168,7 @@ class AttemptServices:
             return
         log.output.is_cut_off = log.reading.cancel() or log.reading.result() is None
         await asyncio.wait([log.reading])
-        with suppress(OutputRefusedError):  # the ends say what is missing
+        with suppress(OutputRefusedError):  # the stream ends record what is missing
             await log.output.complete(commands=0)
         stdout, stderr = log.output.ends()
         assign, result = self._entry.assign, self._failures.get(index, result)

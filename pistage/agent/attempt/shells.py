@@ -1,4 +1,4 @@
-"""The shells that people have beside the steps of one attempt. Each ends with the container of its step."""
+"""Debug shells that users open in the containers of one attempt. A shell is closed with its step's container."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from pistage.wire import OpenShell
 from pistage.wire.shells import ShellAnswer, ShellFrame
 
 _START_S: Final = 30.0
-#: A command may be what lets its step end. It gets this long to end by itself, and to tell its exit code.
+#: A shell's command may be what lets its step finish. It gets this long to exit and report its exit code.
 _GRACE_S: Final = 1.0
-_REASON_S: Final = 3.0  # a container may be gone before its step is known to have ended
+_REASON_S: Final = 3.0  # a container may disappear before its step is known to have finished
 _TIDY_S: Final = 10.0
 
 
@@ -31,23 +31,33 @@ class _Open(Mutable, kw_only=False, eq=False):
 
 
 class AttemptShells:
-    """`command_of` has the context and the command of a step by its id and a key; None unless it is held or runs."""
+    """Runs the debug shells of one attempt.
+
+    `command_of` takes a step id and a command key, and returns the step's context and command. It returns None unless
+    the step is running or paused.
+    """
 
     def __init__(
         self, executor: Executor, command_of: Callable[[str, str], tuple[Context, StepCommand] | None]
     ) -> None:
         self._executor, self._command_of = executor, command_of
         self._open: set[_Open] = set()
-        self._ended: set[str | None] = set()  # contexts; None for all
+        self._ended: set[str | None] = set()  # ids of finished contexts; None means all
         self._has_secrets = asyncio.Event()
 
     def note_secrets(self) -> None:
-        """The attempt has its secrets. An agent that has started again may be asked for a shell before that."""
+        """Record that the attempt has fetched its secrets.
+
+        After an agent restart, a shell may be requested before that.
+        """
         self._has_secrets.set()
 
     async def serve(self, asked: OpenShell, line: ShellLine) -> ShellFrame:
-        """Run a shell to its end; returns its last frame, unsent. PistageError if it does not end by itself."""
-        with suppress(TimeoutError):  # then `command_of` refuses a step that has some
+        """Run a shell until it exits, and return its final frame without sending it.
+
+        Raises PistageError if the shell cannot be opened or is closed by something other than its own exit.
+        """
+        with suppress(TimeoutError):  # after a timeout, `command_of` rejects a step that uses secrets
             async with asyncio.timeout(_START_S):
                 await self._has_secrets.wait()
         try:
@@ -80,14 +90,14 @@ class AttemptShells:
 
     async def _forget_secrets(self, context: Context, command: StepCommand) -> None:
         if command.secret_files:
-            with suppress(ExecutionError, TimeoutError):  # they are in the memory of a container that is gone
+            with suppress(ExecutionError, TimeoutError):  # the files were in the memory of a container that is gone
                 async with asyncio.timeout(_TIDY_S):
                     await self._executor.forget_secrets(context, command)
 
     async def end(self, context_id: str | None = None) -> None:
-        """End the shells of a context that is over, else all, and open no more there."""
+        """Close the shells of a finished context, or all shells if `context_id` is None, and reject new ones there."""
         self._ended.add(context_id)
-        self._has_secrets.set()  # or will never have them
+        self._has_secrets.set()  # wake waiters, since the secrets may never arrive
         shells = [one for one in self._open if context_id in {None, one.context_id}]
         if not shells:
             return

@@ -1,4 +1,4 @@
-"""Runs one step: its command with retries and hooks, its deadline, its output and its result."""
+"""Runs individual steps, with their retries, hooks, timeouts, logs and results."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ from pistage.core.usage import StepUsage
 from pistage.value import replace
 from pistage.wire import now_ms
 
-_STOP = "stop"  # journal key: the stop that has changed how a step ended
-_COMMANDS = "commands:"  # journal key, before a step's id: how many it has started, if more than one
+_STOP = "stop"  # journal key: the stop that affected a step's result
+_COMMANDS = "commands:"  # journal key prefix, plus a step id: the number of commands started, if above one
 _KILL_AGAIN_S = 10.0
-_LAUNCH_S = 5.0  # for the engine to confirm the start of a command that is to be stopped
+_LAUNCH_S = 5.0  # time for the engine to confirm the start of a command that must be stopped
 
 
 class StepRunner:
-    """Runs the steps of one attempt and remembers which failed first."""
+    """Runs the steps of one attempt and records which one failed first."""
 
     def __init__(
         self,
@@ -68,7 +68,7 @@ class StepRunner:
         self._brake = brake
         self._agent_name = agent_name
         self._grace_s = grace_s
-        self.masks = Masks(())  # secrets to hide in output and results; set when the attempt begins
+        self.masks = Masks(())  # secrets to mask in logs and results; set when the attempt starts
         self.shells = AttemptShells(executor, self._shell_command)
         self._report = report
         self.holds = AttemptHolds(entry, brake, report)
@@ -77,36 +77,39 @@ class StepRunner:
         self._failures: list[tuple[Step, Result]] = []
         self._started = {event.step: event for event in entry.events if isinstance(event, StepStarted)}
         self._resumed = frozenset(self._started)
-        self._ended: set[str] = set()  # steps of which no command runs any more
+        self._ended: set[str] = set()  # steps whose commands have all exited
         self._has_ended = asyncio.Event()
         self._finished = {event.step: event for event in entry.events if isinstance(event, StepFinished)}
         steps = list(self._assign.task.steps())
         self._left = Counter(step.context for step in steps if step.id not in self._finished)
-        #: Whether every step has run, or was skipped, as it would have without a stop.
+        #: Whether every step so far ran or was skipped exactly as it would have without a stop.
         self.was_untouched = entry.read(_STOP) is None
 
     def stream_keys(self) -> Iterator[StreamKey]:
-        """The streams that are in the outbox now."""
+        """Return the keys of the steps' log streams that are currently in the outbox."""
         return (key for output in list(self._outputs.values()) for key in output.keys)
 
     def shorten_grace(self, grace_s: float = 0.0) -> None:
-        """Kill after at most `grace_s`; 0 if another attempt of the task may already be running."""
+        """Limit the time between SIGTERM and SIGKILL to `grace_s`. Use 0 if another attempt may already be running."""
         self._grace_s = min(self._grace_s, grace_s)
 
     async def wait_idle(self) -> None:
-        """Wait until no started command runs any more. Call it after a stop, when nothing new starts."""
+        """Wait until all started commands have exited. Call this after a stop, when no new command can start."""
         while set(self._started) - set(self._finished) - self._ended:
             self._has_ended.clear()
             await self._has_ended.wait()
 
     def first_failure(self) -> Result:
-        """The attempt's result after a failure: that of the first step that failed, with its name."""
+        """Return the result of a failed attempt: that of the first failed step, with the step's name in the reason."""
         step, result = self._failures[0]
         label = f"step {step.id}" if step.name in {"", step.id} else f"step {step.id} ({step.name})"
         return results.failed(result.failure or FailureClass.FAILURE, f"{label}: {result.reason}", result.exit_code)
 
     def excuse(self, block: Block) -> bool:
-        """Forget the failures of steps in a block that may fail; false if it ended in another way."""
+        """Discard the step failures of a block that is allowed to fail.
+
+        Returns False and discards nothing if the block has no failures, or if one of its steps was stopped or lost.
+        """
         own = {step.id for step in block.steps()}
         failures = [result for step, result in self._failures if step.id in own]
         if not failures or not all(map(_is_failure_of_its_own, failures)):
@@ -115,25 +118,28 @@ class StepRunner:
         return True
 
     def has_begun(self, node: Node) -> bool:
-        """Whether a step of `node` was started."""
+        """Return whether any step of `node` has started."""
         return any(step.id in self._started for step in _steps_of(node))
 
     def has_ended(self, node: Node) -> bool:
-        """Whether all steps of `node` have finished."""
+        """Return whether all steps of `node` have finished."""
         return all(step.id in self._finished for step in _steps_of(node))
 
     def is_due(self, node: Node) -> bool:
-        """Whether a step of `node` has neither finished nor is skipped by the plan."""
+        """Return whether `node` has an unfinished step that the plan does not skip."""
         return any(step.id not in self._finished and step.skip_reason is None for step in _steps_of(node))
 
     def resume_stop(self) -> None:
-        """Continue a stop that an earlier agent process had begun. Masters repeat theirs, with the time left."""
+        """Restore a stop that an earlier agent process recorded.
+
+        The masters resend their stops with the remaining time.
+        """
         if (note := self._entry.read(_STOP)) is not None:
             stop, until = note
             self._brake.request(codec.from_plain(Stop, stop), cleanup_s=until - now_ms() / 1000)
 
     async def run(self, step: Step, *, skip_reason: str | None, cases: Cases = NO_CASES) -> bool:
-        """Run a step to its reported end; returns whether later steps may treat it as a success."""
+        """Run a step and report its result. Return whether later steps may treat it as a success."""
         if (known := self._finished.get(step.id)) is not None:
             return self._note(step, known.result)
         reason = skip_reason or step.skip_reason
@@ -144,7 +150,7 @@ class StepRunner:
             return False
         is_new, home = step.id not in self._started, {**step.env, **self._variables.for_step(step)}.get("HOME", "")
         if is_new:
-            with suppress(StoppedError):  # the command meets it as well
+            with suppress(StoppedError):  # the stop is handled when the command starts
                 async with self._brake.scope(cases=cases):
                     await self._caches.put_back(step, home)
         output = self._outputs[step.id] = StepOutput(
@@ -153,8 +159,9 @@ class StepRunner:
         try:
             result = await self._outcome(step, output, cases)
             result = await self._with_outputs(step, result)
-            if result.state is State.SUCCEEDED and not checkout.has_edits(self._entry):  # keys may be of older files
-                with suppress(StoppedError):  # the next step meets it
+            # Cache keys may predate the edits.
+            if result.state is State.SUCCEEDED and not checkout.has_edits(self._entry):
+                with suppress(StoppedError):  # the next step handles the stop
                     async with self._brake.scope(cases=cases):
                         await self._caches.store(step, home)
             return await self._finish(step, result, output.ends())
@@ -163,7 +170,7 @@ class StepRunner:
             self._outbox.drop(output.keys)
 
     async def _outcome(self, step: Step, output: StepOutput, cases: Cases) -> Result:
-        """The step's result, once the master holds all output that it will hold."""
+        """Run the step, and return its result once the master has stored as much of its log as it will accept."""
         result: Result | None = None
         try:
             result = await self._tries(step, output, cases)
@@ -175,7 +182,7 @@ class StepRunner:
                 self._brake.request(Stop(state=State.LOST, failure=FailureClass.LOST, reason=failure.reason))
             output.is_cut_off |= failure.is_cut_off
         except OutputRefusedError:
-            pass  # `complete` meets the same refusal and reports it
+            pass  # `complete` raises the same error, which is reported below
         finally:
             self._ended.add(step.id)
             self._has_ended.set()
@@ -195,7 +202,10 @@ class StepRunner:
         return result if hint in result.reason else replace(result, reason=f"{result.reason}; {hint}")
 
     async def _with_outputs(self, step: Step, result: Result) -> Result:
-        """The result, once outputs and variables are collected; a failure if a successful step left wrong ones."""
+        """Collect the step's outputs and variables.
+
+        Return `result`, or a failure if a successful step wrote invalid ones.
+        """
         if result.state is State.LOST:
             return result
         try:
@@ -213,7 +223,7 @@ class StepRunner:
         return results.failed(FailureClass.TIMEOUT, f"exceeded its timeout of {results.seconds(step.timeout_s)}")
 
     def note_stop(self) -> Stop:
-        """Return the stop after recording that it has changed how a step ended, for a later agent process."""
+        """Record in the journal that the stop has affected a step's result, and return the stop."""
         stop = self._brake.stop
         assert stop is not None, "nothing is over without a stop"
         if self.was_untouched:
@@ -252,15 +262,15 @@ class StepRunner:
     # --- retries and hooks ----------------------------------------------------------------------------------
 
     async def _tries(self, step: Step, output: StepOutput, cases: Cases) -> Result:
-        """Run the command with its hooks, again as `retries` allows, and for each resume; returns the last result."""
-        if (hold := self.holds.last_of(step)) is not None:  # of an earlier agent process
+        """Run the command and its hooks, repeating it for each retry and each resume. Return the last result."""
+        if (hold := self.holds.last_of(step)) is not None:  # paused by an earlier agent process
             output.skip_to(hold.output)
             result = hold.event.result
         else:
             result, tries = await self._own_tries(step, output, cases)
             hold = await self._hold(step, result, tries, output)
         while hold is not None and (end := await self.holds.wait(hold)).outcome is HoldOutcome.RESUMED:
-            with suppress(StoppedError):  # the command meets it as well
+            with suppress(StoppedError):  # the stop is handled when the command starts
                 async with self._brake.scope(cases=cases):
                     await output.say(f"--- pistage: resumed by {end.by}, try {hold.tries + 1} ---")
             began = now_ms()
@@ -274,7 +284,7 @@ class StepRunner:
         return result
 
     async def _bring_edits(self, step: Step, hold: StepHold, output: StepOutput, cases: Cases) -> Result | None:
-        """Bring in what was edited in the working tree, if the run is of one. Returns the failure if that fails."""
+        """Apply the user's edits if this is a run of a working tree. Return a failed result on error, otherwise None."""
 
         async def run(script: str) -> None:
             command = replace(
@@ -294,7 +304,7 @@ class StepRunner:
         return None
 
     async def _own_tries(self, step: Step, output: StepOutput, cases: Cases) -> tuple[Result, int]:
-        """The result of the last try that `retries` allows, and how many there were."""
+        """Run the step with up to `retries` retries. Return the last result and the number of tries."""
         bounds = StopConditions(self._deadline(step), cases)
         result, number = Result(state=State.FAILED), 0
         for number in range(step.retries + 1):
@@ -308,7 +318,7 @@ class StepRunner:
         return result, number + 1
 
     async def _hold(self, step: Step, result: Result, tries: int, output: StepOutput) -> StepHold | None:
-        """Hold the step if it has failed and may be held. By then the master has all its output."""
+        """Pause the step if it failed and pausing is allowed, after the master has received its complete log."""
         if result.state is not State.FAILED or output.is_cut_off or not self.holds.may_hold(step):
             return None
         try:
@@ -316,7 +326,7 @@ class StepRunner:
                 place = await output.place()
         except (StoppedError, OutputRefusedError):
             return None
-        if not self.holds.may_hold(step):  # any more
+        if not self.holds.may_hold(step):  # may have changed during the wait
             return None
         return await self.holds.begin(step, self._with_hint(step, result, output), tries=tries, output=place)
 
@@ -368,7 +378,8 @@ class StepRunner:
             secret_files=self._secrets.files(step),
             workdir=step.workdir,
             user=step.user,
-            is_resumed=step.id in self._resumed and self.holds.last_of(step) is None,  # after a hold none was reported
+            # Commands after a pause are not reported.
+            is_resumed=step.id in self._resumed and self.holds.last_of(step) is None,
             variables_of=step.id if self._assign.task.hands_on_variables else "",
         )
 
@@ -379,7 +390,7 @@ class StepRunner:
         return self._assign.task.context_of(step), self._command_of(step, key)
 
     def _deadline(self, step: Step, *, since: int | None = None) -> float | None:
-        """The step's deadline on the loop's clock; counts the time `since` a resume, or since it was started."""
+        """Return the step's deadline in event loop time, counted from the resume at `since` or from the step's start."""
         if step.timeout_s is None:
             return None
         if since is None and step.id in self._started:
@@ -393,17 +404,17 @@ class StepRunner:
     # --- one command ----------------------------------------------------------------------------------------
 
     async def _command(self, step: Step, command: StepCommand, output: StepOutput, bounds: StopConditions) -> Exit:
-        """Run one command to its end. If it is interrupted, it is stopped first, by signal or kill."""
+        """Run one command until it exits, then remove its secret files. An interrupted command is terminated first."""
         try:
             return await self._run(step, command, output, bounds)
         finally:
             if command.secret_files:
-                with suppress(ExecutionError):  # they are in the memory of a container that is gone
+                with suppress(ExecutionError):  # the files were in the memory of a container that is gone
                     await self._executor.forget_secrets(self._assign.task.context_of(step), command)
 
     async def _run(self, step: Step, command: StepCommand, output: StepOutput, bounds: StopConditions) -> Exit:
         output.begin_part()
-        # A command that an earlier process started is looked up even if it is to be stopped: for its signal and output.
+        # Reattach to a command of an earlier agent process even after a stop, to signal it and read its log.
         is_running = step.id in self._resumed and output.commands < self._commands_of(step)
         began, loop = asyncio.get_running_loop().time(), asyncio.get_running_loop()
         scope = nullcontext() if is_running else self._brake.scope(cases=bounds.cases)
@@ -411,7 +422,7 @@ class StepRunner:
         output.commands += 1
         if output.commands > max(1, self._commands_of(step)):
             self._entry.write(_COMMANDS + step.id, output.commands)
-        if bounds.deadline is not None:  # a command's time starts with the command, not with its container
+        if bounds.deadline is not None:  # the timeout excludes the container's startup
             bounds = StopConditions(bounds.deadline + loop.time() - began, bounds.cases)
         async with asyncio.TaskGroup() as group:
             ended = group.create_task(_outcome_of(running, output), name=f"step {step.id}")
@@ -432,16 +443,17 @@ class StepRunner:
                 return outcome
             case OutputRefusedError():
                 await self._stop_discarding_output(running)
-        raise outcome  # here, because inside the group it would become a group of errors
+        raise outcome  # raised outside the task group to avoid an ExceptionGroup
 
     def _commands_of(self, step: Step) -> int:
-        """How many commands of the step were started, by this agent process or an earlier one."""
+        """Return how many commands this or an earlier agent process has started for the step."""
         return int(self._entry.read(_COMMANDS + step.id) or step.id in self._started)
 
     async def _start(self, step: Step, command: StepCommand, scope: AbstractAsyncContextManager[None]) -> Running:
-        """Start a command. A stop cancels that, unless the command may already run: then it is started, to be stopped.
+        """Start a command. A stop cancels the start, unless the command may already be running.
 
-        The engine may be slow to confirm that a container runs, while that already prints output.
+        In that case the start is allowed to complete, so that the command can be stopped properly. The engine may be
+        slow to confirm the start of a container that is already printing output.
         """
         context = self._assign.task.context_of(step)
         stopped: StoppedError | None = None
@@ -457,7 +469,7 @@ class StepRunner:
                     starting.cancel()
                     stopped = error
         if stopped is not None:
-            raise stopped  # here, because inside the group it would become a group of errors
+            raise stopped  # raised outside the task group to avoid an ExceptionGroup
         if isinstance(started := starting.result(), Exception):
             raise started
         return started
@@ -476,7 +488,7 @@ class StepRunner:
         await self._report(started)
 
     async def _stop(self, running: Running, ended: asyncio.Task[Exit | ExecutionError | OutputRefusedError]) -> None:
-        """Send a stop signal and, after the grace period, kill. Output of the command is still read."""
+        """Send SIGTERM, then SIGKILL after the grace period. The command's log is still read meanwhile."""
         signals, wait_s = iter(["TERM"]), self._grace_s
         while not ended.done():
             await running.signal(next(signals, "KILL"))
@@ -484,7 +496,7 @@ class StepRunner:
             wait_s = _KILL_AGAIN_S
 
     async def _stop_discarding_output(self, running: Running) -> None:
-        """Stop a command whose output was refused, and discard further output."""
+        """Stop a command whose log the master rejected, and discard its further output."""
         discarding = _DiscardingSink()
         async with asyncio.TaskGroup() as group:
             ended = group.create_task(_outcome_of(running, discarding))
@@ -492,7 +504,7 @@ class StepRunner:
 
 
 def _is_failure_of_its_own(result: Result) -> bool:
-    """Whether a step failed by itself, not because it was stopped or lost."""
+    """Return whether a step failed on its own, as opposed to being stopped or lost."""
     return result.failure not in {None, FailureClass.LOST}
 
 
@@ -501,7 +513,7 @@ def _steps_of(node: Node) -> Iterable[Step]:
 
 
 async def _started(executor: Executor, context: Context, command: StepCommand) -> Running | Exception:
-    """Start a command and return its error as a value: raised, it would end the group that waits for it."""
+    """Start a command, and return any error instead of raising it, which would cancel the waiting task group."""
     try:
         return await executor.start(context, command)
     except Exception as error:
@@ -511,7 +523,10 @@ async def _started(executor: Executor, context: Context, command: StepCommand) -
 async def _outcome_of(
     running: Running, output: StepOutput | _DiscardingSink
 ) -> Exit | ExecutionError | OutputRefusedError:
-    """Wait for a command and return its error as a value: raised, it would end the group that must stop the command."""
+    """Wait for a command to exit, and return its exit status or error.
+
+    Raising the error would cancel the task group that still has to stop the command.
+    """
     outcome: Exit | ExecutionError
     try:
         try:
@@ -525,7 +540,7 @@ async def _outcome_of(
 
 
 class _DiscardingSink:
-    """Accepts output and discards it."""
+    """A log sink that discards everything written to it."""
 
     is_discarding = True
 

@@ -1,7 +1,7 @@
-"""The output of one step: masks, counts and hashes both streams on their way into the outbox.
+"""The log of one step: masks, counts and hashes stdout and stderr before they enter the outbox.
 
-Offsets of the engine count what one command printed. Offsets of the stream count what is sent: the masked output of all
-commands of the step, one after the other. This file translates the first into the second.
+Engine offsets count the bytes that one command printed. Stream offsets count the bytes that are sent, which are the
+masked output of all the step's commands, concatenated. This module translates engine offsets into stream offsets.
 """
 
 from __future__ import annotations
@@ -19,27 +19,30 @@ from pistage.core.plans.plan import FailureClass
 from pistage.value import Frozen
 from pistage.wire import GapReason
 
-_TAIL_BYTES = 1_000  # searched for why a step failed
+_TAIL_BYTES = 1_000  # the end of the log that is searched for failure hints
 
 
 class OutputPlace(Frozen):
-    """How far the master holds a step's output after some `commands`; each tuple is of stdout and stderr."""
+    """A position in a step's log: how much the master has stored after `commands` commands.
+
+    Each tuple has one element for stdout and one for stderr.
+    """
 
     commands: int
-    kept: tuple[tuple[int, int], ...]  # the length, and the bytes of it that are missing
+    kept: tuple[tuple[int, int], ...]  # (length, missing bytes) of each stream
     last_bytes: tuple[bytes, ...]
 
 
 class StepOutput:
-    """The streams of a step. Each of its commands (a retry, a hook) writes the next part."""
+    """The stdout and stderr log streams of a step. Each of its commands (including retries and hooks) appends one part."""
 
     is_discarding = False
 
     def __init__(self, outbox: Outbox, attempt_id: str, step: str, *, is_new: bool, masks: Masks) -> None:
         self._outbox = outbox
         self._masks = masks
-        self.commands = 0  # that were started or found again
-        self.is_cut_off = False  # what one of them printed last may be missing
+        self.commands = 0  # commands started or reattached so far
+        self.is_cut_off = False  # the end of a command's output may be missing
         self._streams = {number: _Stream(StreamKey(attempt_id, step, number)) for number in (STDOUT, STDERR)}
         for stream in self._streams.values():
             outbox.open(stream.key, is_new=is_new)
@@ -49,20 +52,20 @@ class StepOutput:
         return [stream.key for stream in self._streams.values()]
 
     def begin_part(self) -> None:
-        """Begin the output of the next command."""
+        """Start the part of the log that belongs to the next command."""
         for stream in self._streams.values():
             stream.taken, stream.gap_at = 0, -1
             stream.masker = Masker(self._masks) if self._masks else None
 
     async def end_part(self) -> None:
-        """End the command's output: what was held back, in case it began a secret, is sent."""
+        """Finish the command's part, flushing the bytes that were withheld because they might start a secret."""
         for stream in self._streams.values():
             async with stream.lock:
                 if stream.masker is not None:
                     await self._send(stream, stream.masker.finish())
 
     async def place(self) -> OutputPlace:
-        """Where the output stands between two commands, once it is `kept`."""
+        """Wait until the master has stored the log, and return the current position. Call this between commands."""
         await self.kept()
         return OutputPlace(
             commands=self.commands,
@@ -71,14 +74,14 @@ class StepOutput:
         )
 
     def skip_to(self, place: OutputPlace) -> None:
-        """Go on at the `place` of an earlier agent process. Call it before anything is written."""
+        """Continue at a position that an earlier agent process recorded. Call this before any write."""
         self.commands = place.commands
         for stream, kept, last in zip(self._streams.values(), place.kept, place.last_bytes, strict=True):
             self._outbox.open(stream.key, is_new=False, kept=kept)
             stream.length, stream.tail, stream.is_hashed = kept[0], last, not kept[0]
 
     async def say(self, line: str) -> None:
-        """Write a line of ours to stderr between two commands; readers get it before what the next one prints."""
+        """Write a Pistage message to stderr between two commands. Readers receive it before the next command's output."""
         for stream in self._streams.values():
             if stream.tail[-1:] not in {b"", b"\n"}:
                 await self._send(stream, b"\n")
@@ -88,7 +91,7 @@ class StepOutput:
             self._outbox.reopen(key)
 
     def length_of(self, stream: int) -> int:
-        """How many bytes of the current command's `stream` were accepted."""
+        """Return how many bytes of the current command's `stream` have been accepted."""
         return self._streams[stream].taken
 
     async def write(self, stream: int, offset: int, chunk: bytes) -> None:
@@ -103,17 +106,20 @@ class StepOutput:
             await self._send(target, target.masker.feed(fresh) if target.masker is not None else fresh)
 
     async def note_gap(self, stream: int, offset: int) -> None:
-        """Record that the engine was away after the command had printed `offset` bytes; a repeat is skipped."""
+        """Record a possible gap: the engine was unavailable after the command printed `offset` bytes.
+
+        A duplicate call is ignored.
+        """
         target = self._streams[stream]
         async with target.lock:
             if target.gap_at < offset == target.taken:
                 target.gap_at = offset
-                # Placed before output that masking holds back, so that the stream is the same for an agent that sees no
-                # gap.
+                # The gap is placed before any bytes that the masker is withholding, so that the stream is identical for
+                # an agent process that sees no gap.
                 self._outbox.note_gap(target.key, target.length, GapReason.ENGINE)
 
     async def complete(self, *, commands: int) -> None:
-        """As `kept`, with a gap at the end unless all was read that the step's `commands` printed."""
+        """Wait until the log is stored, and add a final gap unless the output of all `commands` commands was read."""
         await self.kept()
         is_behind = any(self._outbox.kept_of(stream.key)[0] > stream.length for stream in self._streams.values())
         if self.is_cut_off or is_behind or self.commands < commands:
@@ -121,14 +127,14 @@ class StepOutput:
             await self.kept()
 
     async def note_cut_off(self) -> None:
-        """Record that output may be missing at the end."""
-        await self.kept()  # only the master knows how far the streams went
+        """Record a gap at the end of the log, where output may be missing."""
+        await self.kept()  # only the master knows the streams' full length
         ends = {key: self._outbox.kept_of(key)[0] for key in self.keys}
         for key in [key for key, end in ends.items() if end] or list(ends)[:1]:
             self._outbox.note_gap(key, ends[key], GapReason.ENGINE)
 
     def last_words(self) -> str:
-        """The end of the output on stderr."""
+        """Return the last bytes of stderr as a string."""
         return self._streams[STDERR].tail.decode(errors="replace")
 
     async def _send(self, target: _Stream, data: bytes) -> None:
@@ -140,21 +146,24 @@ class StepOutput:
             target.digest.update(part)
 
     async def kept(self) -> None:
-        """Wait until the master holds all it will hold of both streams; OutputRefusedError if it will not."""
+        """Wait until the master has stored as much of both streams as it will accept.
+
+        Raises OutputRefusedError if the master rejects a stream.
+        """
         for key in self.keys:
             self._outbox.end(key)
         for key in self.keys:
             await self._outbox.kept(key)
 
     def ends(self) -> tuple[StreamEnd, StreamEnd]:
-        """Length, checksum and missing bytes of stdout and stderr."""
+        """Return the length, checksum and number of missing bytes of stdout and stderr."""
         stdout, stderr = (self._end(self._streams[number]) for number in (STDOUT, STDERR))
         return stdout, stderr
 
     def _end(self, stream: _Stream) -> StreamEnd:
         kept_to, missing = self._outbox.kept_of(stream.key)
         if kept_to > stream.length:
-            # An earlier agent process read more than could be read again, so the full output is not known.
+            # An earlier agent process read more than this one could re-read, so the checksum is unknown.
             return StreamEnd(length=kept_to, sha256="", missing=missing)
         missing += stream.length - kept_to
         sha256 = stream.digest.hexdigest() if stream.is_hashed else ""
@@ -165,10 +174,10 @@ class _Stream:
     def __init__(self, key: StreamKey) -> None:
         self.key = key
         self.taken = 0  # bytes the current command has printed
-        self.gap_at = -1  # offset of the newest gap among those
-        self.length = 0  # bytes sent, of all commands
+        self.gap_at = -1  # offset of the latest gap in the current command's output
+        self.length = 0  # bytes sent for all commands
         self.digest = hashlib.sha256()
-        self.is_hashed = True  # `digest` has seen all of them
+        self.is_hashed = True  # whether `digest` covers all bytes sent
         self.tail = b""  # the last bytes sent
         self.masker: Masker | None = None
         self.lock = asyncio.Lock()

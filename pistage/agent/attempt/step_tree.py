@@ -1,7 +1,7 @@
-"""Walks the tree of a task's steps and decides which of them run, given earlier failures and stops.
+"""Walks the tree of a task's steps and decides which ones run, given earlier failures and stops.
 
-Steps after an `async` one start at once, and see its failure only if it has failed by then. If only steps with `when:
-failure` are left, they wait for the `async` ones, whose failure they could not see otherwise.
+Steps after an `async` step start immediately, and see its failure only if it has already failed. If only `when:
+failure` steps remain, they wait for the `async` steps, whose failures they would otherwise miss.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pistage.core.plans.plan import Block, Node, Step, When
 
 
 class AttemptWalk:
-    """Runs the tree of an attempt's steps, once."""
+    """Runs the sequences and parallel blocks of an attempt's steps. Each instance is used once."""
 
     def __init__(self, steps: StepRunner, brake: Brake, holds: AttemptHolds | None = None) -> None:
         self._holds = holds
@@ -26,7 +26,7 @@ class AttemptWalk:
         self._brake = brake
 
     async def through(self, block: Block, cases: Cases = NO_CASES) -> bool:
-        """Run a block that itself runs in these cases; returns whether nothing in it failed."""
+        """Run a block, and return whether it succeeded. `cases` are the `when` conditions that the block runs under."""
         if block.kind == "sequence":
             return await self._in_order(block.children, cases)
         async with asyncio.TaskGroup() as group:
@@ -42,7 +42,8 @@ class AttemptWalk:
                     await asyncio.wait(background)
                 has_failed |= await self._wait_for_holds(children, place)
                 has_failed = has_failed or any(task.done() and not task.result() for task in background)
-                # Cleanup comes after other work: a first step with `when: always` is stopped like any other.
+                # Only steps that follow other work count as cleanup: a first step with `when: always` is stopped like
+                # any other.
                 node = self._node(child, cases | {child.when} if has_begun else cases, has_failed=has_failed)
                 if child.is_async and not self._steps.has_ended(child):
                     background.append(group.create_task(node))
@@ -52,9 +53,10 @@ class AttemptWalk:
         return not has_failed and all(task.result() for task in background)
 
     async def _wait_for_holds(self, children: Sequence[Node], place: int) -> bool:
-        """Wait before a child while a step is held, unless an earlier agent process had passed it.
+        """Wait while a step is paused before running `children[place]`, unless an earlier agent process got past it.
 
-        Returns whether one before it was left to fail meanwhile: if that is `async`, it may not have ended yet.
+        Returns whether the pause of an earlier child ended without a resume. If that child is `async`, it may not have
+        finished yet, but it counts as failed.
         """
         if self._holds is None or not self._holds.is_pausing:
             return False
@@ -66,7 +68,7 @@ class AttemptWalk:
     async def _node(self, node: Node, cases: Cases, *, has_failed: bool) -> bool:
         reason = self._reason_to_skip(node.when, has_failed=has_failed)
         if reason is not None and results.unmet(node.when, has_failed=has_failed) is None and self._steps.is_due(node):
-            self._steps.note_stop()  # or a timeout while no command runs would end as a success
+            self._steps.note_stop()  # otherwise a timeout between two commands would count as success
         match node:
             case Step():
                 return await self._steps.run(node, skip_reason=reason, cases=cases)
@@ -81,7 +83,7 @@ class AttemptWalk:
         stop = self._brake.stop
         if stop is None:
             return results.unmet(when, has_failed=has_failed)
-        # After a timeout, or without a container, the attempt has failed, even if no step has.
+        # After a timeout or a container failure, the attempt has failed even if no step has.
         has_failed = has_failed or stop.state is State.FAILED
         reason = results.unmet(when, has_failed=has_failed)
         return stop.reason if reason is not None and has_failed else reason

@@ -1,4 +1,4 @@
-"""Remarks: what people should know of an attempt beside its result, such as that a cache was not stored."""
+"""Warnings about an attempt ("remarks" in identifiers), for example that a cache could not be stored."""
 
 from __future__ import annotations
 
@@ -15,29 +15,29 @@ _NAMES_MAX: Final = 3
 
 
 class Remarks:
-    """The remarks on one attempt, each once. They survive this process."""
+    """The deduplicated warnings of one attempt. They are stored in the journal, so they survive an agent restart."""
 
     def __init__(self, entry: JournalEntry) -> None:
         self._entry = entry
-        self.masks = Masks(())  # set when the attempt begins; the journal has no secrets
+        self.masks = Masks(())  # set when the attempt starts; the journal must not contain secrets
 
     def add(self, text: str) -> None:
-        """Add a sentence."""
+        """Mask and add a warning, unless it is a duplicate or the limit is reached."""
         known = self.all()
         text = self.masks.in_text(text)[: limits.REASON_CHARS_MAX]
         if text not in known and len(known) < _COUNT_MAX:
             self._entry.write(_NOTE, [*known, text])
 
     def all(self) -> tuple[str, ...]:
-        """All of them, in order."""
+        """Return all warnings in the order in which they were added."""
         return tuple(self._entry.read(_NOTE) or ())
 
     def of_run(self) -> tuple[str, ...]:
-        """The same for who looks at the run and its other tasks."""
+        """Return all warnings prefixed with the task's name, for display on the run."""
         return tuple(f"{self._entry.assign.task.name}: {text}"[: limits.REASON_CHARS_MAX] for text in self.all())
 
 
 def some_of(names: Sequence[str]) -> str:
-    """The first of several names, and how many more there are."""
+    """Join the first few names for a message, followed by the number of remaining ones."""
     more = len(names) - _NAMES_MAX
     return ", ".join(names[:_NAMES_MAX]) + (f" and {more} more" if more > 0 else "")

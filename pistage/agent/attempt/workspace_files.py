@@ -1,4 +1,4 @@
-"""Files of the workspace that survive the task: what it begins with, its artifacts and its checkpoints."""
+"""Transfers workspace files for an attempt: restores its input files, and stores its artifacts and checkpoints."""
 
 from __future__ import annotations
 
@@ -33,12 +33,15 @@ from pistage.wire import now_ms
 from pistage.wire.bundles import BundleEntry, FileKind
 from pistage.wire.stored_files import UploadRequest
 
-_STORED: Final = "artifact:"  # journal key: an artifact that was stored after the last step
-_LAST_CHECKPOINT_S: Final = 10.0  # at least, for a task that was stopped
+_STORED: Final = "artifact:"  # journal key prefix: an artifact that was stored after the last step
+_LAST_CHECKPOINT_S: Final = 10.0  # minimum time for the final checkpoint of a stopped task
 
 
 class WorkspaceFiles:
-    """The stored files of one attempt. `report` reports an event; `grace_s` is what an ordered stop leaves for them."""
+    """Restores the input files of one attempt and stores its artifacts and checkpoints.
+
+    `report` sends an event to the masters. `grace_s` is the time allowed for storing files after a requested stop.
+    """
 
     def __init__(
         self,
@@ -61,21 +64,26 @@ class WorkspaceFiles:
         self._grace_s = max(grace_s, _LAST_CHECKPOINT_S)
         self._is_given_up = False
         self._last_chance: asyncio.Timeout | None = None
-        self._seen: dict[str, Sequence[BundleEntry]] = {}  # of each artifact, as it was stored last
-        self._sizes: dict[str, dict[str, int]] = {}  # of the files in its last checkpoint, also of another attempt
+        self._seen: dict[str, Sequence[BundleEntry]] = {}  # each artifact's entries when it was last stored
+        # File sizes in each artifact's last checkpoint, even of an earlier attempt.
+        self._sizes: dict[str, dict[str, int]] = {}
 
     def give_up(self) -> None:
-        """Store nothing more: another attempt of the task may run."""
+        """Stop storing files, because another attempt of the task may be running."""
         self._is_given_up = True
         if self._last_chance is not None and not self._last_chance.expired():
             self._last_chance.reschedule(0)
 
     async def put_at_start(self) -> None:
-        """Put into the workspace what the task begins with. Call it before the first step; ExecutionError if not."""
+        """Restore the artifacts of other tasks and the task's own checkpoints into the workspace.
+
+        Call this before the first step. Raises ExecutionError on failure.
+        """
         there = {posixpath.normpath(files.directory) for files in self._assign.files if files.directory}
         for wanted in self._assign.task.files:
             directory = posixpath.normpath(wanted.directory)
-            if not any(directory in {one, posixpath.dirname(one) or "."} for one in there):  # or that of a leg
+            # Or a matrix job's subdirectory.
+            if not any(directory in {one, posixpath.dirname(one) or "."} for one in there):
                 where = f"there is no directory {wanted.directory}" if wanted.directory else "files are missing"
                 self._remarks.add(f"{where}: {wanted.task} left no artifact {wanted.artifact}")
         if not self._assign.files:
@@ -100,7 +108,7 @@ class WorkspaceFiles:
 
     @asynccontextmanager
     async def checkpoints(self) -> AsyncIterator[None]:
-        """Store artifacts with `every` from time to time during the block, in which the steps run."""
+        """Store checkpoints (artifacts with `every`) periodically while the steps run inside the block."""
         repeated = [artifact for artifact in self._assign.task.artifacts if artifact.every_s is not None]
         async with running(*(self._store_again_and_again(artifact) for artifact in repeated)):
             yield
@@ -115,7 +123,10 @@ class WorkspaceFiles:
                 self._remarks.add(f"artifact {artifact.name} was not stored while steps ran: {error.reason}")
 
     async def store(self, result: Result) -> Result:
-        """Store the artifacts of an attempt that ends like this. Returns how it ends then."""
+        """Store the artifacts that apply to `result`.
+
+        Return the final result, which is a failure if a required upload fails.
+        """
         if result.state is State.SUCCEEDED:
             due = [artifact for artifact in self._left() if artifact.when is not KeepWhen.FAILURE]
             try:
@@ -136,10 +147,13 @@ class WorkspaceFiles:
         return [one for one in self._assign.task.artifacts if self._entry.read(_STORED + one.name) is None]
 
     async def _store_after(self, result: Result) -> None:
-        """Store what is wanted after a failure and, of a task that was stopped, the last checkpoints. Nothing fails."""
+        """Store the artifacts that are configured for failures, and the final checkpoints of a stopped task.
+
+        Errors only cause warnings.
+        """
         stop = self._brake.stop
         is_lost = result.state is State.LOST
-        # What is lost goes on elsewhere. Its files are as they should be only if this agent had to stop it.
+        # A lost task continues on another agent. Its files are consistent only if this agent stopped it on request.
         was_stopped = stop is not None and stop.state is result.state and (stop.is_ordered or not is_lost)
         left_s = (
             None if not was_stopped else self._grace_s if is_lost else max(self._grace_s, self._brake.cleanup_left_s)
@@ -153,7 +167,7 @@ class WorkspaceFiles:
                 self._remarks.add(f"artifact {artifact.name} was not stored: {reason}")
 
     async def _reason_not_to_store(self, artifact: Artifact, within_s: float | None, *, is_wanted: bool) -> str | None:
-        """Store an artifact; returns why that did not work. There may be no file unless it `is_wanted`."""
+        """Store an artifact, and return the reason if that fails. Finding no files is an error only if `is_wanted`."""
         try:
             async with asyncio.timeout(within_s) as self._last_chance:
                 await self._store(artifact, is_last=is_wanted)
@@ -166,7 +180,7 @@ class WorkspaceFiles:
         return None
 
     async def _store(self, artifact: Artifact, *, is_last: bool) -> None:
-        """Store an artifact, and report it. ExecutionError if that fails, or if there is no file and must be one."""
+        """Store an artifact and report it. Raises ExecutionError on failure, or if required files are missing."""
         tree, top = LinkedTree(await self._executor.workspace()), ""
 
         async def find() -> list[BundleEntry]:
@@ -211,11 +225,15 @@ class WorkspaceFiles:
         self._sizes[artifact.name] = {entry.path: entry.size for entry in entries}
 
     async def _found(self, artifact: Artifact, tree: FileTree) -> tuple[list[BundleEntry], str]:
-        """The files of an artifact, without what cannot be in one, and the directory that it begins at."""
+        """Return an artifact's entries and its root directory.
+
+        Special files and escaping links are omitted with a warning.
+        """
         found = await tree.find(Selection(artifact.paths, artifact.exclude))
         top = top_of(artifact.paths, found.entries)
         kept, lost = [], []
-        # By the plan alone: whether the checkout was really opened depends on the images that the agent had.
+        # Decide from the plan alone. Whether the checkout's permissions were really widened depends on the images that
+        # the agent had.
         may_be_open = self._assign.task.checkout is not None and len(kinds_of_steps(self._assign.task)) > 1
         for entry in map(_closed, found.entries) if may_be_open else found.entries:
             if entry.path == top:
@@ -234,10 +252,11 @@ class WorkspaceFiles:
 
 
 def in_checkpoint(last: Mapping[str, int], file: BundleEntry, sizes: Sequence[int]) -> BundleEntry | None:
-    """What a checkpoint has of a file that keeps changing. `last` has the sizes of the files in the one before.
+    """Decide what a checkpoint contains of a file that keeps changing. `last` has the sizes in the previous checkpoint.
 
-    One that only grows is stored as far as it was found, as a power cut would leave it. One that is written anew is
-    left out, but never in place of an earlier whole: then the checkpoint before stays.
+    A file that only grows is stored up to the size that was found, as a power failure would leave it. A file that is
+    being rewritten is omitted, unless the previous checkpoint has a complete version. In that case the upload fails and
+    the previous checkpoint remains.
     """
     is_growing = all(one < other for one, other in pairwise([*sizes, file.size]))
     if is_growing and sizes[0] >= last.get(file.path, 0):
@@ -246,9 +265,10 @@ def in_checkpoint(last: Mapping[str, int], file: BundleEntry, sizes: Sequence[in
 
 
 def top_of(patterns: Sequence[str], entries: Sequence[BundleEntry]) -> str:
-    """The directory below the workspace that an artifact begins at: the nearest one that all its patterns share.
+    """Return an artifact's root: the deepest workspace directory that contains all of its patterns.
 
-    `public` begins in that directory, `dist/app` at `dist` if it is a file, and `packages/*/dist` at `packages`.
+    The root is `public` for the directory `public`, `dist` for the file `dist/app`, and `packages` for
+    `packages/*/dist`.
     """
     directories = {entry.path for entry in entries if entry.kind is FileKind.DIRECTORY}
     tops = []
@@ -259,9 +279,9 @@ def top_of(patterns: Sequence[str], entries: Sequence[BundleEntry]) -> str:
 
 
 def inner_target(link: BundleEntry, top: str, names: Sequence[str]) -> str | None:
-    """Where a link below `top` leads, wherever that is put; None if out of it.
+    """Return the relative target of a symbolic link under `top`, or None if the link points outside `top`.
 
-    `names` are the absolute paths of the workspace.
+    `names` are the absolute paths under which the workspace is known.
     """
     path = link.path[len(top) :].strip("/")
     if not link.target.startswith("/"):
@@ -273,12 +293,12 @@ def inner_target(link: BundleEntry, top: str, names: Sequence[str]) -> str | Non
 
 
 def _closed(entry: BundleEntry) -> BundleEntry:
-    """The entry without the permissions that a checkout has only for the users of other steps."""
+    """Remove the group and world write permissions that a checkout has only for the users of other steps."""
     return entry if entry.kind is FileKind.LINK else replace(entry, mode=entry.mode & ~0o022)
 
 
 def _clean(path: str) -> str:
-    """A path below the workspace; "" is the workspace itself."""
+    """Normalize a workspace-relative path. The workspace itself becomes ""."""
     clean = posixpath.normpath(path)
     return "" if clean == "." else clean
 

@@ -1,4 +1,6 @@
-"""Failure detector: declares silent agents lost, and evicts attempts that were not accepted in time or must move."""
+"""Failure detector: declares silent agents lost, and evicts attempts that are not accepted in time or are on drained
+agents.
+"""
 
 from __future__ import annotations
 
@@ -16,25 +18,28 @@ from pistage.master.state.queries import agent_queries, attempt_queries, cluster
 log = logging.getLogger(__name__)
 
 _CHECK_EVERY_S = 1.0
-_ACCEPT_MS = 60_000  # an agent whose disk hangs still sends heartbeats, but must not keep work it cannot start
+# Time for an agent to accept an attempt. An agent whose disk hangs still sends heartbeats, but must not hold on to work
+# that it cannot start.
+_ACCEPT_MS = 60_000
 _MARGIN_S = 1.0
-#: If so many agents, and more than this share of all, are silent at once, then probably the masters are cut off.
+#: If at least this many agents, and more than this fraction of all agents, are silent at once, the masters themselves
+#: are probably partitioned from the network.
 _MANY = 3
 _MANY_OF_ALL = 0.1
-_PAUSES_APART = 3  # times `patience_s`; agents that are silent soon after a pause are lost
+_PAUSES_APART = 3  # in multiples of `patience_s`; within this time after a pause, silent agents are lost
 
 
 def patience_s(lease_s: float) -> float:
-    """How long an agent may be silent before it is declared lost.
+    """Return how long an agent may be silent before it is declared lost.
 
-    By then a living agent has stopped its work: its clock may run 10 % slower than ours, and it may take a quarter of
-    the lease to kill its steps (see `pistage.agent.session.lease`).
+    By that time an agent that is still alive has stopped its work. The formula allows for its clock running 10 % slower
+    than the master's, and for a quarter of the lease to kill its steps (see `pistage.agent.session.lease`).
     """
     return 1.1 * 1.25 * lease_s + _MARGIN_S
 
 
 class FailureDetector:
-    """Checks all agents and their unaccepted attempts. Run `serve` while this master leads."""
+    """Detects lost agents and attempts that were not accepted in time. Run `serve` while this master is the leader."""
 
     def __init__(
         self, replica: Replica, sessions: Sessions, *, lease_s: float, retirement: Retirement | None = None
@@ -45,14 +50,14 @@ class FailureDetector:
         self._patience_s = patience_s(lease_s)
 
     async def serve(self) -> None:
-        """Check once a second, until cancelled."""
+        """Check the agents and their attempts once a second, until cancelled."""
         while True:
             await asyncio.sleep(_CHECK_EVERY_S)
             try:
                 await self._check()
                 if self._retirement is not None:
                     await self._retirement.check()
-            except PistageError as refusal:  # the state has changed, or this master leads no longer
+            except PistageError as refusal:  # the state changed, or leadership was lost
                 log.info("failure detector: %s", refusal)
 
     async def _check(self) -> None:
@@ -82,7 +87,7 @@ class FailureDetector:
         return self._sessions.silent_s(agent.agent_id) > max(self._patience_s, patience_s(agent.lease_s))
 
     async def _suspect_this_master(self, silent: int, up: int) -> None:
-        """Declare nobody lost for a while, and hand leadership to another master if there is one."""
+        """Pause declaring agents lost for a while, and transfer leadership to another master if there is one."""
         reason = f"{silent} of {up} agents are silent at one time: it may be this master that is cut off"
         log.warning("%s; no agent is declared lost for %.0f s", reason, self._patience_s)
         until = self._replica.now_ms() + round(self._patience_s * 1000)
@@ -91,12 +96,12 @@ class FailureDetector:
 
     async def _declare_lost(self, agent: agent_queries.AgentUp) -> None:
         silent_s = self._sessions.silent_s(agent.agent_id)
-        if not self._is_silent(agent):  # it was heard again meanwhile
+        if not self._is_silent(agent):  # a message from the agent arrived in the meantime
             return
         log.warning("agent=%s silent for %.0f s: lost", agent.name, silent_s)
         reason = f"agent {agent.name} was not heard of for {silent_s:.0f} s"
         command = LoseAgent(agent_id=agent.agent_id, epoch=agent.epoch, reason=reason)
-        # Disconnect first: while the command is under way, no heartbeat may be answered, and nothing may be sent.
+        # Disconnect first: while the command is in flight, the agent must get no heartbeat response or other message.
         self._sessions.drop(agent.agent_id)
         try:
             await self._replica.propose(command)

@@ -1,8 +1,10 @@
-"""The stored files that are an invited agent's own: those that its running tasks begin with, and those that it sent.
+"""Access control for artifact and cache blocks, for agents that used a join token.
 
-A digest proves nothing, since that of a short file can be guessed. So for each block that an agent sends the masters
-keep a receipt, and take from it only bundles for whose blocks it has receipts. A receipt is a block itself: every
-master can find it, and it goes as all blocks do that nothing names.
+Such an agent may access only the files that its running tasks start with, and the files that it uploaded itself.
+Knowing a digest proves nothing, because the digest of a short file can be guessed. The masters therefore store a
+receipt for each block that an agent uploads, and accept a bundle from the agent only if it has receipts for all its
+blocks. A receipt is itself a block, so every master can find it, and it is garbage collected like any unreferenced
+block.
 """
 
 from __future__ import annotations
@@ -31,47 +33,51 @@ from pistage.wire.bundles import block_of, unpack_root
 
 log = logging.getLogger(__name__)
 
-_ATTEMPTS_KEPT: Final = 1_000  # of others the state says again what they may read
+_ATTEMPTS_KEPT: Final = 1_000  # attempts whose readable blocks are cached; others are looked up in the state again
 
 
 class _Readable(Mutable, kw_only=False):
-    """The bundles that an attempt was found to have, and the digests of all their blocks."""
+    """The bundles that an attempt may read, and the digests of all their blocks."""
 
     bundles: set[str] = field(default_factory=set)
     digests: set[bytes] = field(default_factory=set)
 
 
 class OwnFiles:
-    """Decides which blocks an invited agent may read, store and name."""
+    """Decides which blocks an agent that used a join token may read, upload and reference in its reports."""
 
     def __init__(self, replica: Replica, blocks: BlockStore, token: str | None) -> None:
         self._replica, self._blocks = replica, blocks
         self._key = (token or "").encode("utf-8", "surrogateescape")
-        self._readable: OrderedDict[str, _Readable] = OrderedDict()  # by attempt, the last used at the end
+        self._readable: OrderedDict[str, _Readable] = OrderedDict()  # by attempt id, most recently used last
 
     # --- reading ------------------------------------------------------------------------------------------------
 
     async def refuse_foreign_block(self, agent: InvitedAgent, digest: bytes) -> None:
-        """PistageError `forbidden` unless a running task of the agent has the block, whether that exists or not."""
+        """Raise PistageError `forbidden` unless a task running on the agent may read the block.
+
+        The error does not reveal whether the block exists.
+        """
         if not await self._may_read(agent, digest):
-            await until_fresh(self._replica)  # maybe the task came a moment ago, and this master is behind
+            await until_fresh(self._replica)  # the task may have just been assigned, and this master may be lagging
             if not await self._may_read(agent, digest):
                 raise PistageError(Code.FORBIDDEN, "no task that runs on this agent has this block")
 
     async def refuse_foreign_cache(self, attempt_id: str, key: str) -> None:
-        """PistageError `forbidden` unless a step of the attempt has a cache with this key."""
+        """Raise PistageError `forbidden` unless a step of the attempt declares a cache with this key."""
         if key not in _cache_keys(await self._task_of(attempt_id)):
             raise PistageError(Code.FORBIDDEN, "no step of this task has a cache with this key")
 
     async def let_read(self, attempt_id: str, bundle: str) -> None:
-        """Let an attempt read a bundle to its end, even if another takes its place meanwhile."""
+        """Allow an attempt to finish reading a bundle, even if a newer bundle replaces it in the meantime."""
         readable = self._readable.setdefault(attempt_id, _Readable())
         self._readable.move_to_end(attempt_id)
         if len(self._readable) > _ATTEMPTS_KEPT:
             self._readable.popitem(last=False)
         if bundle not in readable.bundles:
             with suppress(ValueError):
-                readable.digests.add(bytes.fromhex(bundle))  # if the root is lost, the agent is to be told so
+                # If the root block is lost, the agent must be able to find that out.
+                readable.digests.add(bytes.fromhex(bundle))
             readable.digests.update(await self._digests_in(bundle))
             readable.bundles.add(bundle)
 
@@ -90,13 +96,13 @@ class OwnFiles:
         return attempt_id in self._readable and digest in self._readable[attempt_id].digests
 
     async def _bundles_of(self, attempt: Row) -> list[str]:
-        """What an attempt begins with, and the caches that its steps may be given."""
+        """Return the bundles that an attempt starts with, and those of the caches that its steps may restore."""
         task = await self._task_of(attempt["id"])
         if task is None or not (task.files or task.artifacts or _cache_keys(task)):
             return []
         bundles: list[str] = []
         async with self._replica.reader.single() as snapshot:
-            with suppress(PistageError):  # it has ended, or lacks files; that must not hold up other attempts
+            with suppress(PistageError):  # a finished attempt, or missing files, must not block other attempts
                 bundles += await _caches_of(snapshot, attempt, task)
                 named = replace(task, name=attempt["name"])
                 bundles += [one.bundle for one in await file_queries.files_at_start(snapshot, attempt["run_id"], named)]
@@ -105,7 +111,7 @@ class OwnFiles:
     # --- storing ------------------------------------------------------------------------------------------------
 
     async def refuse_unless_storing(self, agent: InvitedAgent) -> None:
-        """PistageError `forbidden` unless a running task of the agent has an artifact or a cache."""
+        """Raise PistageError `forbidden` unless a task running on the agent declares an artifact or a cache."""
         if not await self._is_storing(agent):
             await until_fresh(self._replica)
             if not await self._is_storing(agent):
@@ -119,12 +125,12 @@ class OwnFiles:
         return False
 
     async def note_sent(self, agent: InvitedAgent, digest: bytes) -> None:
-        """Keep the receipt for a block that is stored. PistageError as for any block."""
+        """Store the receipt for a block that the agent uploaded. Raises the same errors as `BlockStore.put`."""
         receipt = self._receipt(agent, digest)
         await self._blocks.put(block_of(receipt).digest, receipt)
 
     async def missing(self, agent: InvitedAgent, digests: Sequence[bytes]) -> list[bytes]:
-        """Those of the blocks that the agent has to send. Of what others have stored it learns nothing."""
+        """Return the digests of the blocks that the agent must upload, without revealing what other agents have stored."""
         receipts = await self._blocks.run(self._receipts, agent, digests)
         unsent = set(await self._blocks.missing(receipts.values()))
         sent = {digest for digest, receipt in receipts.items() if receipt not in unsent}
@@ -132,19 +138,21 @@ class OwnFiles:
         return [digest for digest in receipts if digest not in sent]
 
     def _receipt(self, agent: InvitedAgent, digest: bytes) -> bytes:
-        """Its content, which nobody can make without the cluster's token."""
+        """Return the content of the receipt for a block: an HMAC that cannot be computed without the cluster token."""
         return hmac.digest(self._key, b"pistage receipt " + agent.credential.encode() + digest, "sha256")
 
     def _receipts(self, agent: InvitedAgent, digests: Sequence[bytes]) -> dict[bytes, bytes]:
-        """The digests of the receipts, by those of their blocks."""
+        """Return a mapping from each block's digest to the digest of its receipt."""
         return {digest: block_of(self._receipt(agent, digest)).digest for digest in digests}
 
-    # --- naming -------------------------------------------------------------------------------------------------
+    # --- referencing files in events ---
 
     async def checked(self, agent: InvitedAgent, events: Sequence[AttemptEvent]) -> tuple[AttemptEvent, ...]:
-        """What is recorded for these events of the agent. PistageError `unavailable` if that cannot be told now.
+        """Return the events to record, after checking that the agent owns the files that they reference.
 
-        A cache that is not its own is left out. For such an artifact the attempt is lost: it must not succeed without.
+        An event for a cache that the agent does not own is dropped. For such an artifact, the attempt is marked lost,
+        because it must not succeed without the artifact. Raises PistageError `unavailable` if ownership cannot be
+        checked at the moment.
         """
         return tuple([one for event in events if (one := await self._checked(agent, event)) is not None])
 
@@ -152,13 +160,14 @@ class OwnFiles:
         if not isinstance(event, ArtifactStored | CacheStored):
             return event
         attempt = next((one for one in await self._running(agent) if one["id"] == event.attempt_id), None)
-        if attempt is None or await self._is_own(agent, attempt, event):  # of one that has ended nothing is recorded
+        # Events of a finished attempt are not recorded anyway.
+        if attempt is None or await self._is_own(agent, attempt, event):
             return event
         log.warning("agent=%s attempt=%s names files that it has not sent", agent.agent_id, event.attempt_id)
         if isinstance(event, CacheStored):
             return None
         async with self._replica.reader.single() as snapshot:
-            # After a restart an agent repeats its events, also checkpoints whose receipts have long gone.
+            # After a restart, an agent repeats its events, including checkpoints whose receipts were deleted long ago.
             if await file_queries.is_recorded(snapshot, attempt["run_id"], event):
                 return None
         reason = "its agent reported an artifact with files that the masters did not get from it"
@@ -175,18 +184,19 @@ class OwnFiles:
         async with self._replica.reader.single() as snapshot:
             credential = await invitation_queries.credential(snapshot, agent.credential)
         granted_from = None if credential is None else credential["granted_from"]
-        if granted_from is None or attempt["fence"] < granted_from:  # it may have sent to masters that kept no receipts
+        # It may have uploaded to older masters, which stored no receipts.
+        if granted_from is None or attempt["fence"] < granted_from:
             return True
         digests = await self._digests_in(event.bundle)
         if digests and await self._has_sent(agent, digests):
             return True
         given = self._readable.get(event.attempt_id, _Readable()).bundles
-        return event.bundle in given or event.bundle in await self._bundles_of(attempt)  # a cache that did not change
+        return event.bundle in given or event.bundle in await self._bundles_of(attempt)  # an unchanged cache
 
     async def _has_sent(self, agent: InvitedAgent, digests: Sequence[bytes]) -> bool:
         receipts = await self._blocks.run(self._receipts, agent, digests)
         try:
-            for receipt in await self._blocks.missing(receipts.values()):  # while a master is away one copy is enough
+            for receipt in await self._blocks.missing(receipts.values()):  # while a master is down, one copy is enough
                 await self._blocks.get(receipt)
         except PistageError as refusal:
             if refusal.code is not Code.NOT_FOUND:
@@ -194,7 +204,7 @@ class OwnFiles:
             return False
         return True
 
-    # --- what all of that reads ---------------------------------------------------------------------------------
+    # --- shared queries ---
 
     async def _running(self, agent: InvitedAgent) -> list[Row]:
         async with self._replica.reader.single() as snapshot:
@@ -205,7 +215,9 @@ class OwnFiles:
             return await assignment_queries.task_of_attempt(snapshot, attempt_id)
 
     async def _digests_in(self, bundle: str) -> list[bytes]:
-        """The digests of all blocks of a bundle, its root included; none if there is no such bundle."""
+        """Return the digests of all blocks of a bundle, including its root, or an empty list if the bundle does not
+        exist.
+        """
         try:
             digest = bytes.fromhex(bundle)
             root = await asyncio.to_thread(unpack_root, await self._blocks.get(digest))
@@ -223,7 +235,7 @@ def _cache_keys(task: Task | None) -> set[str]:
 
 
 async def _caches_of(snapshot: Snapshot, attempt: Row, task: Task) -> list[str]:
-    """The bundles of all caches that an attempt could be given, the newest first."""
+    """Return the bundles of all caches that an attempt could restore, newest first."""
     storing = await file_queries.storing_attempt(snapshot, attempt["id"], attempt["fence"], None)
     found = [
         await file_queries.best_cache(snapshot, storing, key, files_hash)

@@ -1,4 +1,4 @@
-"""What an invited agent is to the cluster: it has the name and the labels that its invitation grants."""
+"""Limits an agent that used a join token ("invitation" in identifiers) to the name and labels that the token grants."""
 
 from __future__ import annotations
 
@@ -14,21 +14,25 @@ from pistage.master.consensus.replica import Replica
 from pistage.master.state.queries import invitation_queries
 from pistage.value import replace
 
-#: Labels that need no grant: like its capacity, they say what a machine can run. `host` says who it is.
+#: Labels that need no grant because, like capacity, they only describe what a machine can run. `host` is not included,
+#: because it identifies the machine.
 FOUND_LABELS: Final = frozenset({"os", "arch", "runtime", "gpu", "gpu_vendor"})
 _ID_END_CHARS: Final = 6
 _NOTED_CHARS: Final = 500
 
 
 class Grants:
-    """Describes invited agents, on the leader."""
+    """Applies the name and labels granted by a join token to an agent's self-description. Used on the leader."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._naming = asyncio.Lock()  # two agents must not find the same name free
+        self._naming = asyncio.Lock()  # prevents two agents from taking the same free name
 
     async def described(self, claimed: AgentInfo, credential: str) -> AgentInfo:
-        """The agent with this credential as it is granted. PistageError `forbidden` if it was revoked."""
+        """Return the agent's description, limited to what its join token grants.
+
+        Raises PistageError `forbidden` if the credential was revoked.
+        """
         async with self._replica.reader.single() as snapshot:
             grant = await invitation_queries.grant(snapshot, credential)
             if grant is None:
@@ -40,7 +44,7 @@ class Grants:
         return replace(claimed, name=name, labels=found | json.loads(grant["labels"]), is_ephemeral=is_ephemeral)
 
     async def _named(self, claimed: AgentInfo, credential: str, granted: str | None) -> str:
-        """Name an agent at its first connection. If the name is another's, the end of its id tells them apart."""
+        """Choose an agent's name on its first connection. If the name is taken, append the end of the agent's id."""
         wanted = granted or claimed.name
         async with self._naming:
             now = self._replica.now_ms()
@@ -59,7 +63,10 @@ class Grants:
 
 
 def note_on(claimed: AgentInfo, granted: AgentInfo) -> str:
-    """What an agent has claimed in vain, for people; "" if it is as it says. Every agent claims its `host`."""
+    """Return a note for users about the labels that an agent claimed but was not granted, or "" if there are none.
+
+    The `host` label is ignored, because every agent claims it.
+    """
     denied = [
         f"{key}={text}" for key, text in claimed.labels.items() if key != "host" and granted.labels.get(key) != text
     ]
@@ -70,7 +77,7 @@ def note_on(claimed: AgentInfo, granted: AgentInfo) -> str:
 
 
 def revoked_agent(*, is_once: bool = False) -> PistageError:
-    """The error for an agent that is let in no more. A one-task agent exits when it gets it."""
+    """Return the error for an agent whose credential was revoked. A one-task agent exits when it receives it."""
     if is_once:
         return PistageError(Code.GONE, "this one-task agent is retired", hint="start a new agent with a new join token")
     return PistageError(Code.FORBIDDEN, "this agent was revoked", hint="`pistage agent token` lets it in again")

@@ -1,8 +1,9 @@
-"""Answers the heartbeats of agents, which renews their leases; only a master that a majority follows may do so.
+"""Acknowledges agent heartbeats, which renews their leases. Only a leader that has a quorum may do so.
 
-A leader that is cut off does not know that another master leads, and has given up its agents. So a heartbeat is
-answered only after the group has confirmed, since it came, that this master still leads. One round of messages, at most
-ten times a second, confirms this for all waiting heartbeats. Without it there is no answer, and the agent tries again.
+A partitioned leader does not know that a new leader has been elected and has declared its agents lost. A heartbeat is
+therefore acknowledged only after a quorum has confirmed, later than the heartbeat's arrival, that this master is still
+the leader. One round of messages, at most ten times a second, confirms this for all waiting heartbeats. Without
+confirmation there is no response, and the agent retries.
 """
 
 from __future__ import annotations
@@ -19,14 +20,14 @@ from pistage.master.consensus.replica import Replica
 log = logging.getLogger(__name__)
 
 CONFIRM_EVERY_S: Final = 0.1
-#: After that, the agent has sent a newer heartbeat.
+#: Timeout for confirming leadership. By then, the agent has sent a newer heartbeat.
 CONFIRM_WAIT_S: Final = 2.0
 
 SendAnswer = Callable[[int], None]
 
 
 class Heartbeats:
-    """The heartbeats that wait for an answer, the newest of each agent. Run `serve` while this master leads."""
+    """The latest unacknowledged heartbeat of each agent. Run `serve` while this master is the leader."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -34,12 +35,12 @@ class Heartbeats:
         self._heard = asyncio.Event()
 
     def heard(self, agent_id: str, number: int, answer: SendAnswer) -> None:
-        """Call `answer` with `number` once it is confirmed that this master leads. That may never happen."""
+        """Queue a heartbeat: `answer(number)` is called once this master's leadership is confirmed, which may be never."""
         self._waiting[agent_id] = (number, answer)
         self._heard.set()
 
     async def serve(self) -> None:
-        """Answer heartbeats, until cancelled."""
+        """Acknowledge heartbeats until cancelled."""
         while True:
             await self._heard.wait()
             self._heard.clear()
@@ -61,5 +62,5 @@ class Heartbeats:
                 "heartbeats stay unanswered: %s", error or "the others did not confirm in time that this one leads"
             )
             return False
-        # A follower can confirm a leader, too, but that is another master: only the leader itself may renew leases.
+        # The confirmation also succeeds on a follower, but only the leader itself may renew leases.
         return has_led and self._replica.is_leading and self._replica.term == term

@@ -1,7 +1,7 @@
-"""Retires one-task agents whose task is over, and agents that have been idle for their `exit_when_idle`.
+"""Retires one-task agents whose task has finished, and agents that have been idle for their `exit_when_idle` time.
 
-The command that removes an agent also checks that it has no work. So an agent is told to exit only when no assignment
-can reach it any more.
+The Raft command that removes an agent also checks that it has no work. An agent is therefore asked to exit only after
+it has become impossible to assign it a task.
 """
 
 from __future__ import annotations
@@ -20,14 +20,15 @@ log = logging.getLogger(__name__)
 
 
 class Retirement(Mutable, kw_only=False):
-    """The failure detector calls `check` in each of its rounds."""
+    """Removes idle and one-task agents and asks them to exit. The failure detector calls `check` in each round."""
 
     replica: Replica
     sessions: Sessions
-    _checked: tuple[int, set[str]] | None = None  # a log index and idle agents for which nothing was due
+    # Raft index and idle agents of the last check that found no agent to retire.
+    _checked: tuple[int, set[str]] | None = None
 
     async def check(self) -> None:
-        """Retire the agents that nothing needs."""
+        """Retire the agents that are no longer needed."""
         index, idle = self.replica.applied_index, self.sessions.idle()
         if (index, idle) == self._checked or self.replica.command_version < versions.RETURNS_SINCE:
             return
@@ -44,7 +45,8 @@ class Retirement(Mutable, kw_only=False):
             await self.replica.propose(RemoveAgent(agent_id=agent_id, epoch=epoch, keeps_gangs=is_up))
         except PistageError as refusal:
             log.info("agent=%s not retired: %s", agent_id, refusal)
-            if refusal.code is not Code.CONFLICT:  # the command may still commit, which a new session finds out
+            # The command may still commit; the agent finds out when it reconnects.
+            if refusal.code is not Code.CONFLICT:
                 self.sessions.drop(agent_id)
             return
         log.info("agent=%s retired: %s", agent_id, reason)

@@ -1,4 +1,4 @@
-"""Sessions with agents: one WebSocket each, which carries work to the agent, and its reports and output back."""
+"""Agent sessions: one WebSocket per agent, which carries work to the agent and its reports and logs back."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ from pistage.value import replace
 log = logging.getLogger(__name__)
 
 _HELLO_TIMEOUT_S = 10.0
-_OUTGOING_MAX = 4096  # messages; when it is full, the session ends, and the agent connects again
+_OUTGOING_MAX = 4096  # queued messages; when the queue is full, the session closes and the agent reconnects
 _REFUSAL_CHARS = 200
-_PING_S = 2.0  # a living process answers sooner
+_PING_S = 2.0  # a live process responds to a ping within this time
 _TICK_S = 0.5
-_LATE_MAX_S = 0.5  # if the event loop is later than this, the process stood still
+_LATE_MAX_S = 0.5  # a longer event loop delay means that the process was suspended
 
 
 class Sessions:
-    """The sessions of all agents that are connected to this master."""
+    """Accepts and tracks the sessions of all agents that are connected to this master."""
 
     def __init__(
         self,
@@ -72,43 +72,49 @@ class Sessions:
         self._on_change = listener
 
     def on_left(self, listener: Callable[[str, int], None]) -> None:
-        """Call `listener` with the id and epoch of an agent that has left and will not come back."""
+        """Call `listener` with the id and epoch of each agent that leaves permanently."""
         self._on_left = listener
 
     def open(self) -> None:
-        """Begin to lead: every agent gets a full lease to connect before it counts as silent."""
+        """Start a term as leader: every agent gets a full lease period to connect before it counts as silent."""
         self._listening_since = self.opened_at = time.monotonic()
         self._last_heard.clear()
 
     async def close(self, *, leader: str = "") -> None:
-        """End every session, and send the agents to `leader` (a URL); without one they look for a master themselves."""
+        """Close every session and redirect the agents to the URL `leader`.
+
+        If it is empty, they find a master themselves.
+        """
         for session in self._sessions.values():
             session.leader = leader
             session.is_closing.set()
 
     def drop(self, agent_id: str) -> None:
-        """End the session of an agent that was declared lost, if it has one. It is up again after a new hello."""
+        """Close the session, if any, of an agent that was declared lost.
+
+        The agent is up again once it sends a new hello.
+        """
         if session := self._sessions.get(agent_id):
             session.is_closing.set()
 
     def retire(self, agent_id: str, epoch: int, reason: str) -> None:
-        """Tell an agent that was removed in this epoch to exit."""
+        """Ask a removed agent to exit, if its session still has this epoch."""
         if (session := self._sessions.get(agent_id)) and session.epoch == epoch:
             session.retirement = reason
             session.is_closing.set()
 
     def idle(self) -> set[str]:
-        """The agents that ask to be retired."""
+        """Return the ids of the idle agents that request retirement."""
         return {one.agent_id for one in self._sessions.values() if one.is_idle}
 
     def forget(self, agent_id: str) -> None:
-        """Forget when an agent that is removed was heard: machines may come and go for years."""
+        """Discard the last-contact time of a removed agent, so that memory does not grow as machines come and go."""
         self._last_heard.pop(agent_id, None)
 
     async def watch_the_clock(self) -> None:
-        """Renew all leases whenever this process itself stood still (stopped, or swapped out); until cancelled.
+        """Renew all leases whenever this process was suspended (stopped or swapped out). Runs until cancelled.
 
-        Messages that came meanwhile have not been read yet, so agents only seem to be silent.
+        Messages that arrived during the suspension have not been read yet, so agents only appear to be silent.
         """
         while True:
             due = time.monotonic() + _TICK_S
@@ -119,45 +125,50 @@ class Sessions:
                 self._listening_since = time.monotonic()
 
     async def answer_heartbeats(self) -> None:
-        """Answer heartbeats, until cancelled. Run it while this master leads."""
+        """Acknowledge heartbeats until cancelled. Run this while this master is the leader."""
         await self._heartbeats.serve()
 
     def is_connected(self, agent_id: str) -> bool:
-        """Whether the agent has a session here."""
+        """Return whether the agent has a session with this master."""
         return agent_id in self._sessions
 
     def end_of(self, agent_id: str) -> asyncio.Event | None:
-        """What is set when the present session of the agent ends; None if it has none."""
+        """Return the event that is set when the agent's current session closes, or None if it has no session."""
         session = self._sessions.get(agent_id)
         return None if session is None else session.is_closing
 
     def clock_offset_of(self, agent_id: str) -> int | None:
-        """How far the clock of the agent's machine is ahead; None if it is not connected, or has not reported it."""
+        """Return how many milliseconds the agent's clock is ahead, or None if it is disconnected or has not reported
+        it.
+        """
         session = self._sessions.get(agent_id)
         return None if session is None else session.clock_offset_ms
 
     @property
     def clock_offset_max_ms(self) -> int:
-        """The largest offset of any connected agent's clock, in either direction."""
+        """Return the largest absolute clock offset of any connected agent."""
         return max((abs(session.clock_offset_ms or 0) for session in self._sessions.values()), default=0)
 
     def takes_work(self, agent_id: str) -> bool:
-        """Whether work can be sent to the agent."""
+        """Return whether work can be sent to the agent."""
         return not self.refusal_of(agent_id)
 
     def refusal_of(self, agent_id: str) -> str:
-        """Why no work can be sent to the agent; "" if it can."""
+        """Return the reason why no work can be sent to the agent, or "" if it accepts work."""
         session = self._sessions.get(agent_id)
         if session is None:
             return "not connected"
         return (session.refusal or "it takes no more work") if session.is_leaving else ""
 
     def silent_s(self, agent_id: str) -> float:
-        """Seconds since the last message of the agent, or since this master began to listen if that was later."""
+        """Return the seconds since the agent's last message, or since this master started listening if that is later."""
         return time.monotonic() - max(self._last_heard.get(agent_id, 0.0), self._listening_since)
 
     def send(self, agent_id: str, message: wire.ToAgent) -> None:
-        """Send if the agent is connected; if it is not, it gets the same from the state when it connects."""
+        """Send a message to the agent if it is connected.
+
+        Otherwise, the message is rebuilt from the state when it connects.
+        """
         if session := self._sessions.get(agent_id):
             if isinstance(message, wire.Assign):
                 session.run_of[message.attempt_id], session.is_idle = message.run_id, False
@@ -168,7 +179,10 @@ class Sessions:
                 session.is_closing.set()
 
     async def ask(self, agent_id: str, asked: wire.AskImages) -> wire.ImageIds | None:
-        """The answer of an agent; None if it takes no work. The caller must set a deadline."""
+        """Request image ids from an agent and return its response, or None if the agent does not accept work.
+
+        The caller must set a timeout.
+        """
         if not self.takes_work(agent_id):
             return None
         answers = self._sessions[agent_id].answers
@@ -180,7 +194,7 @@ class Sessions:
             del answers[asked.question]
 
     async def serve(self, request: web.Request) -> web.WebSocketResponse:
-        """The WebSocket of an agent: msgpack messages of the session protocol."""
+        """Serve an agent's WebSocket, which carries the msgpack messages of the session protocol."""
         socket = web.WebSocketResponse(
             compress=False, max_msg_size=limits.SESSION_MESSAGE_BYTES_MAX, autoping=False, timeout=2.0
         )
@@ -220,15 +234,15 @@ class Sessions:
         if not isinstance(message, wire.Hello) or message.protocol != wire.PROTOCOL:
             raise PistageError(Code.INVALID, f"expected a hello of protocol {wire.PROTOCOL}", hint="upgrade the agent")
         info = await self._credentials.described(request, message.info)
-        # Older masters in the group would not store it.
+        # Older masters in the cluster would not store `is_ephemeral` and `features`.
         is_understated = self._replica.command_version == versions.FIRST
         if is_understated:
             info = replace(info, is_ephemeral=False, features=())
         is_early = self._replica.command_version < versions.OFFERS_SINCE and bool(info.lease_s or info.refuses)
-        if is_early:  # an older leader would not wait for its lease, and give it what it refuses
+        if is_early:  # an older leader would ignore the agent's lease, and assign tasks that it rejects
             info = replace(info, lease_s=0, refuses=(), runtimes=(), capacity=replace(info.capacity, slots=0))
         await self._refuse_twin(info)
-        self._last_heard[info.id] = time.monotonic()  # even if it cannot be registered now, because the disk is full
+        self._last_heard[info.id] = time.monotonic()  # even if a full disk prevents registration
         is_audited = self._replica.command_version >= versions.DECISIONS_SINCE
         with self._replica.witnessed_by(row_of_agent(request, info)) if is_audited else contextlib.nullcontext():
             outcome = await self._replica.propose(RegisterAgent(info=info))
@@ -242,9 +256,9 @@ class Sessions:
             session.is_leaving, session.refusal = True, "its runtime needs newer masters: upgrade all of them"
         if older := self._sessions.pop(info.id, None):
             older.is_closing.set()
-        self._sessions[info.id] = session  # from here on no decision about the agent is missed
+        self._sessions[info.id] = session  # from here on, no message for the agent is missed
         try:
-            if session.invited is not None:  # if it was revoked meanwhile, there was no session to drop
+            if session.invited is not None:  # check again: a revocation in the meantime found no session to close
                 await self._credentials.described(request, info)
             if note := note_on(message.info, info):
                 log.warning("agent=%s: %s", info.name, note)
@@ -255,10 +269,10 @@ class Sessions:
         return session
 
     async def _refuse_twin(self, info: AgentInfo) -> None:
-        """Refuse a second agent with the same id, which runs on a copy of the other's directory.
+        """Reject a second agent with the same id, which must be running on a copy of the first agent's data directory.
 
-        A killed process, or a machine that is off, may leave an open connection behind. So the older session counts
-        only if its process answers a ping.
+        A killed process or a powered-off machine may leave an open connection behind, so the older session counts only
+        if its process responds to a ping.
         """
         older = self._sessions.get(info.id)
         if older is None or older.incarnation == info.incarnation:
@@ -330,7 +344,8 @@ class Sessions:
         await session.socket.send_bytes(wire.pack_message(welcome))
         now = self._replica.now_ms()
         cancels = [cancel for attempt in live if (cancel := attempt.cancel(now)) is not None]
-        # Messages since the snapshot come after it: a cancellation is ignored if it arrives before its assignment.
+        # Messages queued since the state was read go last, because an agent ignores a cancellation that arrives before
+        # its assignment.
         since = [session.outgoing.get_nowait() for _ in range(session.outgoing.qsize())]
         for message in (*assigns, *cancels, *orders, *since):
             session.outgoing.put_nowait(message)

@@ -1,6 +1,6 @@
-"""Shells on the leader: keeps those that were asked for, and joins the socket of each person to one of the agent.
+"""Debug shells on the leader: tracks requested shells, and relays between the user's WebSocket and the agent's.
 
-A shell has sockets of its own, so whatever it sends holds up no heartbeat and no output. None of it is stored.
+Each shell has its own sockets, so its traffic cannot delay heartbeats or logs. Shell traffic is not stored.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from pistage.master.consensus.replica import Replica
 from pistage.value import Mutable, field
 from pistage.wire.shells import ShellFrame
 
-_CLAIM_S: Final = 30.0  # from the request for a shell to its socket
-_DIAL_S: Final = 20.0  # for the agent's socket
+_CLAIM_S: Final = 30.0  # time for the user to connect after requesting a shell
+_DIAL_S: Final = 20.0  # time for the agent to connect
 
 
 class AskedShell(Mutable, eq=False):
-    """A shell that `user` may open once, with the same `credential`."""
+    """A requested debug shell. `user` may open it once, with the `credential` that was used to request it."""
 
     order: wire.OpenShell
     run_id: str
@@ -37,8 +37,8 @@ class AskedShell(Mutable, eq=False):
     credential: str
     project: str = DEFAULT_PROJECT
     asked_at: float = field(default_factory=time.monotonic)
-    is_allowed: bool = False  # its run is marked
-    agent_line: asyncio.Future[ShellLine] | None = None  # once it is claimed
+    is_allowed: bool = False  # set once the shell is recorded on its run
+    agent_line: asyncio.Future[ShellLine] | None = None  # set when the user connects
     is_over: asyncio.Event = field(default_factory=asyncio.Event)
 
     @property
@@ -47,14 +47,17 @@ class AskedShell(Mutable, eq=False):
 
 
 class ShellRelay:
-    """The shells of a leader. Each lasts no longer than the session of its agent, and so than the leadership."""
+    """The leader's debug shells. A shell ends with its agent's session, and therefore also when the leader changes."""
 
     def __init__(self, replica: Replica, sessions: Sessions) -> None:
         self._replica, self._sessions = replica, sessions
         self._shells: dict[str, AskedShell] = {}
 
     def add(self, shell: AskedShell) -> None:
-        """Keep a shell until it is opened, or for a short time. PistageError `conflict` if there are too many."""
+        """Register a requested shell, which expires soon unless it is opened.
+
+        Raises PistageError `conflict` if there are too many shells.
+        """
         oldest = time.monotonic() - _CLAIM_S
         self._shells = {key: one for key, one in self._shells.items() if one.agent_line or one.asked_at > oldest}
         shells, attempt_id = self._shells.values(), shell.order.attempt_id
@@ -70,12 +73,12 @@ class ShellRelay:
         self._shells[shell.order.shell_id] = shell
 
     def drop(self, shell: AskedShell) -> None:
-        """Forget a shell."""
+        """Remove a shell and mark it as finished."""
         self._shells.pop(shell.order.shell_id, None)
         shell.is_over.set()
 
     def find(self, shell_id: str, *, run_id: str, user: str, credential: str) -> AskedShell:
-        """The shell that this caller has asked for, and not opened. PistageError `not_found`."""
+        """Return the shell that this caller requested and has not opened yet, or raise PistageError `not_found`."""
         shell = self._shells.get(shell_id)
         if shell and shell.is_waiting and (shell.run_id, shell.user, shell.credential) == (run_id, user, credential):
             return shell
@@ -83,7 +86,10 @@ class ShellRelay:
         raise PistageError(Code.NOT_FOUND, message, hint="ask for another")
 
     async def carry(self, shell: AskedShell, person: ShellLine) -> ShellFrame:
-        """Start a shell, and pass its frames on; returns the last one, unsent. PistageError if it is ended."""
+        """Start a shell on its agent and relay its frames. Return the final frame without sending it to the user.
+
+        Raises PistageError if the shell is cut short.
+        """
         shell.agent_line = asyncio.get_running_loop().create_future()
         try:
             async with running(self._raise_at_end_of_session(shell)):
@@ -104,7 +110,10 @@ class ShellRelay:
     async def attach(
         self, shell_id: str, agent_id: str | None, accept: Callable[[AskedShell], Awaitable[ShellLine]]
     ) -> None:
-        """`accept` the socket of the agent that was asked (None may be any), and return when the shell is over."""
+        """Accept the agent's socket for a shell by calling `accept`, and return when the shell has finished.
+
+        `agent_id` must be the shell's agent; None matches any agent.
+        """
         shell = self._shells.get(shell_id)
         if shell is None or shell.agent_line is None or agent_id not in {None, shell.agent_id}:
             raise PistageError(Code.NOT_FOUND, "no such shell waits for this agent")
@@ -118,7 +127,10 @@ class ShellRelay:
 
 
 async def relayed(person: ShellLine, far: ShellLine) -> ShellFrame:
-    """Pass orders to `far` and its answers back; returns the last one, unsent. PistageError, also if it is idle."""
+    """Relay frames between the user and `far`, and return the final frame from `far` without sending it.
+
+    Raises PistageError if a connection fails or the shell is idle for too long.
+    """
     active_at = time.monotonic()
 
     async def receive(line: ShellLine) -> ShellFrame:
@@ -144,12 +156,12 @@ async def relayed(person: ShellLine, far: ShellLine) -> ShellFrame:
 
 
 def agent_gone(shell: AskedShell) -> PistageError:
-    """The error of a shell whose agent cannot be reached."""
+    """Return the error for a shell whose agent is unreachable."""
     message = f"the shell has ended: the masters have lost their connection to the agent {shell.agent_name}"
     return PistageError(Code.UNAVAILABLE, message, hint="open another when it is back; see pistage why")
 
 
 def leader_gone() -> PistageError:
-    """The error of a shell whose leader has died, or leads no longer."""
+    """Return the error for a shell whose leader has died or lost leadership."""
     message = "the shell has ended: the leader has changed"
     return PistageError(Code.UNAVAILABLE, message, hint="the task continues: open another shell")

@@ -1,4 +1,4 @@
-"""The traffic of one session with an agent: work goes out, and its reports and output come back."""
+"""Message handling for one agent session: sends work to the agent, and receives its reports and logs."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ from pistage.value import Mutable, field, replace
 
 log = logging.getLogger(__name__)
 
-_INCOMING_MAX = 256  # unanswered reports, and frames; when it is full, the socket is not read (back-pressure)
+_INCOMING_MAX = 256  # unacknowledged reports or log frames; above this, the socket is not read (back-pressure)
 
 
 class AgentSession(Mutable, kw_only=False):
-    """The session of one connected agent."""
+    """The state of one connected agent's session."""
 
     agent_id: str
     name: str
@@ -39,37 +39,37 @@ class AgentSession(Mutable, kw_only=False):
     incarnation: str
     socket: web.WebSocketResponse
     outgoing: asyncio.Queue[wire.ToAgent]
-    run_of: dict[str, str] = field(default_factory=dict)  # attempt -> run, of this agent's own attempts
+    run_of: dict[str, str] = field(default_factory=dict)  # run id by attempt id, for this agent's attempts
     is_closing: asyncio.Event = field(default_factory=asyncio.Event)
     leader: str = ""  # URL of the master to connect to next, sent when the session closes
-    retirement: str = ""  # why the agent is to exit, sent when the session closes
-    is_leaving: bool = False  # it accepts no more work
-    refusal: str = ""  # and why, if it said so
-    is_ephemeral: bool = False  # once it has left, it does not come back
-    is_idle: bool = False  # it asks to be retired
-    is_understated: bool = False  # registered without what masters of the first release do not know
-    is_early: bool = False  # registered without its runtime, which not all masters know
+    retirement: str = ""  # reason why the agent must exit, sent when the session closes
+    is_leaving: bool = False  # the agent accepts no more work
+    refusal: str = ""  # the agent's reason for not accepting work, if it gave one
+    is_ephemeral: bool = False  # the agent will not return once it has left
+    is_idle: bool = False  # the agent requests retirement
+    is_understated: bool = False  # registered without the fields that first-release masters do not support
+    is_early: bool = False  # registered without its runtime, which some masters do not support yet
     lease_s: float = 0.0
-    clock_offset_ms: int | None = None  # of its machine, as reported by the agent
-    invited: InvitedAgent | None = None  # None if it has the cluster's token
-    answers: dict[str, asyncio.Future[wire.ImageIds]] = field(default_factory=dict)  # awaited, by question
+    clock_offset_ms: int | None = None  # offset of the machine's clock, as reported by the agent
+    invited: InvitedAgent | None = None  # None if the agent uses the cluster token
+    answers: dict[str, asyncio.Future[wire.ImageIds]] = field(default_factory=dict)  # pending responses, by request id
     pongs: int = 0
-    pong_or_end: asyncio.Event = field(default_factory=asyncio.Event)  # a ping was answered, or the session is over
+    pong_or_end: asyncio.Event = field(default_factory=asyncio.Event)  # set when a pong arrives or the session closes
 
     def goodbye(self) -> wire.Goodbye | None:
-        """The last message of the session, if the agent is to do more than connect again."""
+        """Return the final message that asks the agent to exit or switch leaders, or None if it should just reconnect."""
         if self.retirement:
             return wire.Goodbye(reason=self.retirement, is_final=True)
         return wire.Goodbye(reason="another master leads now", leader=self.leader) if self.leader else None
 
     def take_answer(self, ids: wire.ImageIds) -> None:
-        """Pass an answer to who still awaits it."""
+        """Deliver an agent's image ids to the request that is waiting for them, if any."""
         if (awaited := self.answers.get(ids.question)) is not None and not awaited.done():
             awaited.set_result(ids)
 
 
 class SessionTraffic:
-    """The traffic of one session. Reports and output are acknowledged once they are durable."""
+    """Reads and writes the messages of one agent session. Reports and logs are acknowledged once they are durable."""
 
     def __init__(
         self,
@@ -131,7 +131,8 @@ class SessionTraffic:
                 case wire.AgentHeartbeat(number=number, clock_offset_ms=offset_ms, is_idle=is_idle):
                     self._session.clock_offset_ms, self._session.is_idle = offset_ms, is_idle
                     if self._has_more_to_say():
-                        self._session.is_closing.set()  # it connects again, and is registered with all that it can do
+                        # The agent reconnects and is registered with all its capabilities.
+                        self._session.is_closing.set()
                     answer = partial(self._answer, wire.now_ms())
                     self._heartbeats.heard(self._session.agent_id, number, answer)
                 case wire.ImageIds() as ids:
@@ -163,7 +164,8 @@ class SessionTraffic:
             digests: tuple[tuple[str, str, str], ...] = ()
             if self._session.invited is not None and self._own_files is not None:
                 own, sent = await self._own_files.checked(self._session.invited, own), own
-                refused += [event.attempt_id for event in own if event not in sent]  # the masters end these
+                # The masters terminate these attempts.
+                refused += [event.attempt_id for event in own if event not in sent]
             if own:
                 outcome = await self._replica.propose(RecordEvents(events=own))
                 refused += [str(attempt) for attempt in outcome.value["refused"]]  # type: ignore[attr-defined]
@@ -174,7 +176,11 @@ class SessionTraffic:
                     self._session.run_of.pop(event.attempt_id, None)
 
     async def _checked_return(self, event: AttemptEvent) -> AttemptEvent:
-        """A refusal ends the task unless another agent fits. Older masters know no returns."""
+        """Decide whether an attempt that the agent gave back can be returned to the queue, and adjust the event.
+
+        If the agent rejected the task, the task is returned only if another agent matches it. Older masters do not
+        support returning attempts at all.
+        """
         if not (isinstance(event, Finished) and event.is_returned):
             return event
         is_returned = self._replica.command_version >= versions.RETURNS_SINCE
@@ -228,7 +234,7 @@ class SessionTraffic:
         try:
             answer = wire.HeartbeatAck(number=number, heard_at=heard_at, answered_at=wire.now_ms())
             self._session.outgoing.put_nowait(answer)
-        except asyncio.QueueFull:  # a heartbeat may get lost; `send` logs the slow agent, and ends its session
+        except asyncio.QueueFull:  # dropping a heartbeat is fine; `send` logs the slow agent and closes its session
             log.debug("agent=%s reads too slowly for its heartbeats", self._session.name)
 
     def _send(self, message: wire.ToAgent) -> None:
@@ -241,7 +247,10 @@ class SessionTraffic:
         return attempt_id in self._session.run_of or await self._looked_up(attempt_id) is not None
 
     async def _live_run_of(self, attempt_id: str) -> str | None:
-        """The run of an attempt that is running; None if it has ended, as all its output was acknowledged before."""
+        """Return the run id of a running attempt of this agent.
+
+        Returns None for a finished attempt, because all its logs were acknowledged before it finished.
+        """
         known = self._session.run_of
         if attempt_id not in known:
             run_id = await self._looked_up(attempt_id, is_live=True)

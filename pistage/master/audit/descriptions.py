@@ -1,4 +1,7 @@
-"""What a row says of a request and of its commands. Only what is listed here gets into a row, so no value does."""
+"""Builds the action, target and details of audit log entries from requests and Raft commands.
+
+Only the fields listed here are recorded, so that no secret value can reach the audit log.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +20,14 @@ from pistage.value import default_of
 Details = dict[str, str | int | bool]
 
 TEXT_CHARS_MAX: Final = 200
-#: Sessions and invitations are known by this many characters of their digests.
+#: Login sessions, join tokens and password links are identified by this many characters of their digests.
 SHORT_ID_CHARS: Final = 12
-#: The action of a secret that is handed to an attempt.
+#: The action recorded when a secret is handed to an attempt.
 SECRET_GIVEN_ACTION: Final = "secrets.give"
 DELIVERY_ACTION: Final = "webhooks.deliver"
 AGENT_JOIN_ACTION: Final = "agents.join"
 BACKUP_ACTION: Final = "backup"
-#: The actions of the routes whose paths say it badly.
+#: Explicit action names for routes whose paths do not describe them well.
 NAMED_ACTIONS: Final = {
     "POST /api/v1/session": "login",
     "POST /api/v1/session/token": "login",
@@ -42,10 +45,10 @@ NAMED_ACTIONS: Final = {
     "POST /agent/v1/checkouts": SECRET_GIVEN_ACTION,
 }
 _VERBS: Final = {"GET": "read", "PUT": "set", "DELETE": "remove"}
-#: The placeholders of paths that name a thing. Others may hold a ticket or a code.
+#: The path parameters that identify a resource. Other parameters may contain a ticket or a code.
 _TARGETS: Final = ("id", "name", "task", "artifact")
 _TOKEN: Final = re.compile(rf"({TOKEN_PREFIX}[0-9a-f]+_)[\w-]+")
-#: The fields of commands that rows show, and under which names.
+#: The command fields that are recorded in audit log entries, mapped to their names there.
 _SHOWN: Final = {
     "run_id": "run",
     "retry_of": "retry_of",
@@ -104,7 +107,7 @@ _SHOWN: Final = {
 
 
 def action_of(method: str, template: str) -> str:
-    """The action of a route: the fixed parts of its path, and a verb for the method, as in `secrets.set`."""
+    """Return a route's audit action, such as `secrets.set`: the fixed parts of its path, plus a word for the method."""
     if named := NAMED_ACTIONS.get(f"{method} {template}"):
         return named
     parts = [part for part in template.split("/") if part not in {"", "api", "v1"} and not part.startswith("{")]
@@ -114,18 +117,21 @@ def action_of(method: str, template: str) -> str:
 
 
 def target_in(placeholders: Mapping[str, str]) -> str:
-    """The thing that a path names."""
+    """Return the name of the resource that a request's path parameters identify, with API tokens masked."""
     target = "/".join(placeholders[name] for name in _TARGETS if name in placeholders)
-    return target and printable(_TOKEN.sub(r"\1*", target))  # people paste a token in place of its id
+    return target and printable(_TOKEN.sub(r"\1*", target))  # users sometimes paste a token instead of its id
 
 
 def target_of_secret(name: str) -> str:
-    """A secret by its name. That of a value which came with a run follows from the value, and is left out."""
+    """Return the audit target for a secret, which is normally its name.
+
+    The name of a secret value that was submitted with a run is derived from the value, so it is masked.
+    """
     return next((kind + "*" for kind in (KEPT_PASSWORD, SECRET_GIVEN) if name.startswith(kind)), printable(name))
 
 
 def details_of(command: c.Command) -> Details:
-    """The fields of a command that are shown, unless they are empty or have their default."""
+    """Return the fields of a command to record in the audit log, omitting empty and default values."""
     details: Details = {}
     kind: type = type(command)
     for label, path, default in _shown_fields(kind):
@@ -146,7 +152,7 @@ def details_of(command: c.Command) -> Details:
 
 
 def printable(text: str) -> str:
-    """The text cut to a limit, with an escape for each character that is not printable."""
+    """Return the string with unprintable characters escaped, truncated to `TEXT_CHARS_MAX`."""
     if not text.isprintable():
         text = "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text[: TEXT_CHARS_MAX + 1])
     return text if len(text) <= TEXT_CHARS_MAX else text[: TEXT_CHARS_MAX - 1] + "…"
@@ -181,7 +187,7 @@ def _details_of_kind(command: c.Command) -> Details:  # noqa: PLR0911 - one arm 
 
 @cache
 def _shown_fields(kind: type) -> list[tuple[str, tuple[str, ...], object]]:
-    """Label, path and default of the shown fields that a kind of command has."""
+    """Return the label, attribute path and default of each recorded field of a command class."""
     found: list[tuple[str, tuple[str, ...], object]] = []
     for dotted, label in _SHOWN.items():
         path = tuple(dotted.split("."))

@@ -1,4 +1,8 @@
-"""Brings rows into the audit trail, from any master: with the commands of a request, at once, or when they are due."""
+"""Writes audit log entries from any master.
+
+An entry is either committed together with the Raft commands of its request, written immediately by its own command, or
+buffered in memory and written later.
+"""
 
 from __future__ import annotations
 
@@ -23,28 +27,32 @@ from pistage.value import replace
 
 log = logging.getLogger(__name__)
 
-#: Where other masters send their rows to the leader.
+#: The path at which the leader receives audit log entries from other masters.
 AUDIT_PATH: Final = "/raft/v1/audit"
-#: Between two commands with the refusals of one master.
+#: Minimum interval between two commands that write a master's buffered entries.
 _PAUSE_S: Final = 1.0
 _ANSWER_S: Final = 10.0
-_PATIENCE_S: Final = 5.0  # of an answer that waits for its row; an election takes about one second
-_SHORT_WAIT_S: Final = 1.0  # of an error, and of a master that stops
-_LATE_MAX: Final = 1_000  # rows that wait for a leader; beyond that the oldest are dropped
-_REFUSED_BYTES_MAX: Final = 32 * limits.MIB  # room to remember 16,000 refused secrets
+_PATIENCE_S: Final = 5.0  # how long a response waits for its entry; an election takes about one second
+_SHORT_WAIT_S: Final = 1.0  # how long an error response or a shutdown waits for the audit log
+_LATE_MAX: Final = 1_000  # entries buffered while there is no leader; above this, the oldest are dropped
+_REFUSED_BYTES_MAX: Final = 32 * limits.MIB  # enough to remember 16,000 denied secrets
 
 
 class ChangeRow:
-    """The one row of a request. The entry of each of its commands carries it, with all details so far."""
+    """The single audit log entry of a request.
+
+    Each Raft command of the request carries the entry, with all details collected so far, and replaces the previous
+    version.
+    """
 
     def __init__(self, describe: Callable[[Command], AuditEntry]) -> None:
         self._describe = describe
         self._carried: AuditEntry | None = None
-        self.written: AuditEntry | None = None  # with `replaces`, so that it can be written again
+        self.written: AuditEntry | None = None  # has `replaces` set, so that it can be rewritten
 
     def entry_for(self, command: Command) -> AuditEntry | None:
-        """The row as this command leaves it."""
-        if isinstance(command, KeepGiven | RecordAudit):  # they only prepare a change, or record one
+        """Return the audit log entry updated with this command, or None if the command is not audited."""
+        if isinstance(command, KeepGiven | RecordAudit):  # these commands only prepare or record a change
             return None
         entry = self._describe(command)
         if (earlier := self.written) is not None:
@@ -54,13 +62,16 @@ class ChangeRow:
         return entry
 
     def applied(self, index: int) -> None:
-        """The command was carried out at this index of the log."""
+        """Record that the command carrying the entry was applied at this Raft log index."""
         assert self._carried is not None, "it carried the row"
         self.written = replace(self._carried, replaces=self._carried.replaces or index)
 
 
 class AuditTrail:
-    """Run `serve` on every master. Nothing is recorded while a master is too old for it."""
+    """The audit log writer of one master. Run `serve` on every master.
+
+    Nothing is recorded while any master in the cluster is too old to support the audit log.
+    """
 
     def __init__(self, replica: Replica, peers: Peers) -> None:
         self._replica, self._peers = replica, peers
@@ -69,7 +80,7 @@ class AuditTrail:
         self._refused: Recent[bool] = Recent(_REFUSED_BYTES_MAX)  # by attempt and secret
         self._has_news = asyncio.Event()
         self._writing = asyncio.Lock()
-        self.is_trial = False  # a trial restore records nothing
+        self.is_trial = False  # a test restore records nothing
 
     @property
     def is_on(self) -> bool:
@@ -78,19 +89,25 @@ class AuditTrail:
     # --- changes -------------------------------------------------------------------------------------------------
 
     def witnessed_by(self, row: ChangeRow | None) -> contextlib.AbstractContextManager[None]:
-        """The commands that this task proposes in the block carry that row."""
+        """Return a context manager in which the commands that the current task proposes carry this audit log entry."""
         return contextlib.nullcontext() if row is None or self.is_trial else self._replica.witnessed_by(row)
 
     async def correct(self, written: AuditEntry, outcome: AuditOutcome) -> None:
-        """Say in its row that a request did not end well after its change. Without leadership the row stays."""
+        """Update the outcome of an entry whose request failed after making its change.
+
+        If this master has lost leadership, the entry stays unchanged.
+        """
         with contextlib.suppress(PistageError, TimeoutError):
             async with asyncio.timeout(_SHORT_WAIT_S):
                 await self._replica.propose(RecordAudit(entries=(replace(written, outcome=outcome),)))
 
-    # --- what is no command --------------------------------------------------------------------------------------
+    # --- events without a command ---
 
     async def write(self, entries: Sequence[AuditEntry]) -> None:
-        """Return once the rows are durable, by one command. PistageError `unavailable` or `storage`."""
+        """Write audit log entries with a single command, and return once they are durable.
+
+        Raises PistageError `unavailable` or `storage`.
+        """
         if not entries or not self.is_on:
             return
         if self._replica.is_leading:
@@ -110,7 +127,7 @@ class AuditTrail:
         raise PistageError(Code.UNAVAILABLE, f"the leader did not write the audit log: {reason}", hint="try again")
 
     async def write_or_keep(self, entry: AuditEntry) -> None:
-        """Write a row; if the masters cannot do that now, keep it in memory until they can."""
+        """Write an audit log entry. If the cluster cannot store it at the moment, buffer it in memory until it can."""
         replica, now_ms = self._replica, self._replica.now_ms()
         if replica.is_serving:
             with contextlib.suppress(PistageError, TimeoutError):
@@ -121,9 +138,11 @@ class AuditTrail:
             self._has_news.set()
 
     async def write_refused(self, secrets: Sequence[AuditEntry]) -> bool:
-        """As `write`, for secrets that are refused. False if each has its row for that attempt: then count it.
+        """Write entries for secrets that were denied to an attempt, once per attempt and secret.
 
-        So asking again adds nothing, and there are at most as many rows as the attempts could have for given secrets.
+        Returns False if all of them were written before; the caller should then only count the rejection. Repeated
+        requests thus add no entries, and denied secrets produce no more entries than granted ones could. Raises like
+        `write`.
         """
         new = {key: one for one in secrets if not self._refused.get(key := (one.details["attempt"], one.target))}
         is_written = False
@@ -140,13 +159,13 @@ class AuditTrail:
             self._refused.keep(key, is_written, 0)
 
     def count_refusal(self, entry: AuditEntry) -> None:
-        """Count a refusal, in memory alone. `serve` writes its row."""
+        """Count a rejected request in memory. `serve` writes its audit log entry later."""
         if self.is_on:
             self._refusals.count(entry, self._replica.now_ms())
             self._has_news.set()
 
     async def serve(self) -> None:
-        """Write the rows that are due, by at most one command a second, until cancelled."""
+        """Write the buffered entries that are due, with at most one command per second, until cancelled."""
         is_failing = False
         while True:
             if not self._refusals and not self._late:
@@ -162,18 +181,21 @@ class AuditTrail:
             await asyncio.sleep(_PAUSE_S)
 
     async def flush(self, *, is_last: bool = True) -> None:
-        """Write what waits in memory: all of it, or what is due. After a PistageError it goes on waiting."""
+        """Write the buffered entries: all of them if `is_last`, otherwise those that are due.
+
+        If PistageError is raised, the entries stay buffered.
+        """
         async with self._writing:
             now_ms = self._replica.now_ms()
             late, refusals = list(self._late), self._refusals.due(now_ms, is_last=is_last)
             await self.write([*late, *refusals])
             self._refusals.written(refusals, now_ms)
             for entry in late:
-                if self._late and self._late[0] is entry:  # else it was dropped meanwhile
+                if self._late and self._late[0] is entry:  # otherwise it was evicted in the meantime
                     self._late.popleft()
 
     async def close(self) -> None:
-        """Write what waits in memory, if the masters can do that at once."""
+        """Write the buffered entries before shutdown, if the cluster can store them without delay."""
         if self._replica.is_serving:
             with contextlib.suppress(PistageError, TimeoutError):
                 async with asyncio.timeout(_SHORT_WAIT_S):

@@ -1,7 +1,8 @@
-"""Counts refusals until their rows are due, in bounded memory and with a bounded number of rows.
+"""Aggregates rejected requests for the audit log, with bounded memory and a bounded number of entries.
 
-The first refusal of a kind is due at once. Its repeats are counted, and each of their rows waits twice as long as the
-one before. A sender has few kinds of its own, so a flood takes no room from the refusals of others.
+The first rejection of each kind is written immediately. Repeats are counted, and the delay between their entries
+doubles each time. Each sender is limited to a few kinds, so a flood from one sender cannot crowd out the rejections of
+others.
 """
 
 from __future__ import annotations
@@ -14,21 +15,21 @@ from typing import Final
 from pistage.core.commands import AuditEntry, AuditOutcome
 from pistage.value import Mutable, replace
 
-#: The action of refusals that are only counted.
+#: The action recorded for rejections beyond the limits, which are only counted.
 OTHER: Final = "other"
 KINDS_OF_SENDER_MAX: Final = 10
 KINDS_OF_POOL_MAX: Final = 100
 _PAUSE_MIN_MS: Final = 1_000
-#: A kind that has not come again for this long is forgotten.
+#: Longest delay between entries. A kind of rejection that does not recur for this long is discarded.
 PAUSE_MAX_MS: Final = 600_000
 
 
 class _Pool(Enum):
-    """Senders that share room. Those without a credential cannot take that of users."""
+    """A class of senders with its own capacity, so that unauthenticated senders cannot use up the capacity of users."""
 
-    CALLERS = auto()  # by their name
-    NAMES = auto()  # without a credential, by the user or the webhook as which they failed
-    STRANGERS = auto()  # by their address
+    CALLERS = auto()  # authenticated callers, by name
+    NAMES = auto()  # unauthenticated, by the user or webhook name that they failed to authenticate as
+    STRANGERS = auto()  # anonymous senders, by address
 
 
 _Sender = tuple[_Pool, str]
@@ -38,14 +39,17 @@ _Kind = tuple[object, ...]
 class _Tally(Mutable, kw_only=False):
     sender: _Sender
     entry: AuditEntry
-    count: int = 0  # of those that no row has yet
-    first_ms: int = 0  # of these
+    count: int = 0  # rejections not yet written to the audit log
+    first_ms: int = 0  # time of the first of those rejections
     written_ms: int = 0
     pause_ms: int = 0
 
 
 class Refusals:
-    """Call `due`, write its rows, and call `written` with them. Times are milliseconds UTC."""
+    """Counters of rejected requests that have not been written to the audit log yet.
+
+    Call `due`, write the entries that it returns, and pass them to `written`. Times are milliseconds UTC.
+    """
 
     def __init__(self) -> None:
         self._tallies: dict[_Kind, _Tally] = {}
@@ -56,7 +60,10 @@ class Refusals:
         return len(self._tallies)
 
     def count(self, entry: AuditEntry, now_ms: int) -> None:
-        """Count a refusal. Beyond the limits it loses what was asked for, and then who asked."""
+        """Count a rejected request.
+
+        Above the per-sender limit, the requested action is not recorded. Above the pool's limit, neither is the sender.
+        """
         tally = self._tallies.get(_kind_of(entry)) or self._new_tally(entry)
         if not tally.count:
             tally.first_ms = now_ms
@@ -75,7 +82,7 @@ class Refusals:
         return self._tallies[kind]
 
     def due(self, now_ms: int, *, is_last: bool = False) -> list[AuditEntry]:
-        """The rows to write now; if this `is_last`, those of all that were counted."""
+        """Return the entries that are due to be written. With `is_last`, return entries for all counted rejections."""
         self._forget(now_ms)
         return [
             replace(tally.entry, count=tally.count, first_at=tally.first_ms)
@@ -84,7 +91,7 @@ class Refusals:
         ]
 
     def written(self, entries: Sequence[AuditEntry], now_ms: int) -> None:
-        """These rows, which `due` gave at that time, are in the state."""
+        """Record that the entries which `due` returned at `now_ms` have been stored."""
         for entry in entries:
             tally = self._tallies[_kind_of(entry)]
             tally.count -= entry.count

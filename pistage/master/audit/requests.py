@@ -1,4 +1,4 @@
-"""The one rule by which requests get into the audit trail: a middleware around authentication and every handler."""
+"""The middleware that records HTTP requests in the audit log. It wraps authentication and every handler."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ from pistage.master.web.http import Handler
 from pistage.master.web.permissions import IN_PROJECT, INTERNAL, OPEN, Permission
 from pistage.value import Frozen, Mutable, replace
 
-#: The name by which somebody tries to log in. A row has it only if it is a user's: it may be a password.
+#: The user name of a login attempt. It is recorded only if the user exists, because it may be a mistyped password.
 CLAIMED_USER: Final = web.RequestKey("claimed_user", str)
-#: The row of a refusal, if the handler knows more than the request says.
+#: The audit log entry for a rejection, set by handlers that know more than the request shows.
 REFUSED_AS: Final = web.RequestKey("refused_as", AuditEntry)
-#: A row for each secret that is refused to an attempt.
+#: One audit log entry for each secret that was denied to an attempt.
 REFUSED_SECRETS: Final[web.RequestKey[list[AuditEntry]]] = web.RequestKey("refused_secrets")
 
 _REFUSING: Final = frozenset({401, 403, 429})
@@ -43,17 +43,20 @@ _TOKEN_ID: Final = re.compile(rf"bearer +{TOKEN_PREFIX}([0-9a-f]{{12}})_", re.IG
 
 
 class AuditedRoute(Frozen):
-    """What the audit trail needs of the declaration of a route."""
+    """The properties of a route that the audit log needs."""
 
     action: str
     permission: Permission
     is_change: bool
     is_by_leader: bool
-    can_create: bool  # it answers 201 then
+    can_create: bool  # the route responds with 201 when it creates a resource
 
     @property
     def is_witnessed(self) -> bool:
-        """Whether its commands carry a row. Those of an agent's session do not, and a delivery has its own."""
+        """Return whether the route's Raft commands carry an audit log entry.
+
+        The commands of an agent session do not, and a webhook delivery writes its own entry.
+        """
         return self.is_by_leader or self.permission not in {*INTERNAL, Permission.WEBHOOK}
 
 
@@ -63,7 +66,7 @@ _NO_ROUTE: Final = AuditedRoute(
 
 
 def record_requests(trail: AuditTrail, directory: Directory, routes: Mapping[Handler, AuditedRoute]) -> Middleware:
-    """Middleware: a row for each request that changes something, and a count of those that are refused."""
+    """Return a middleware that writes an audit log entry for each request that makes a change, and counts rejections."""
 
     @web.middleware
     async def middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -73,12 +76,12 @@ def record_requests(trail: AuditTrail, directory: Directory, routes: Mapping[Han
         try:
             with trail.witnessed_by(row if route.is_witnessed else None):
                 response = await handler(request)
-        except ConnectionError:  # of a client that hung up on its answer
+        except ConnectionError:  # the client disconnected during the response
             raise
         except Exception as error:
             await audited.record(row, _status_of(error))
             raise
-        if not response.prepared:  # else it is a stream, or the answer of the leader, which has recorded it
+        if not response.prepared:  # otherwise it is a stream, or was forwarded to the leader, which recorded it
             await audited.record(row, response.status)
         return response
 
@@ -86,33 +89,33 @@ def record_requests(trail: AuditTrail, directory: Directory, routes: Mapping[Han
 
 
 def entry_of(request: web.Request, action: str) -> AuditEntry:
-    """The row of a request, with who sent it, by what and from where."""
+    """Return an audit log entry for a request, with its user, credential and client address."""
     user, credential = _sender_of(request)
     return AuditEntry(user=user, credential=credential, address=address_of(request), action=action)
 
 
 def row_of_agent(request: web.Request, info: AgentInfo) -> ChangeRow:
-    """The row of an agent that connects. It is written only if the agent is new, or describes itself differently."""
-    is_invited = AGENT in request  # it has joined by a request of its own
+    """Return the audit log entry for a connecting agent, to be written only if it is new or its description changed."""
+    is_invited = AGENT in request  # its join was a separate request, with its own entry
     entry = entry_of_agent(request, "agents.register" if is_invited else AGENT_JOIN_ACTION, info.name)
     return ChangeRow(lambda _: replace(entry, target=printable(info.id)))
 
 
 def entry_of_agent(request: web.Request, action: str, name: str) -> AuditEntry:
-    """As `entry_of`, for a request of the agent with this name."""
+    """Return an audit log entry for a request from the agent with this name."""
     entry = entry_of(request, action)
     credential = entry.credential or ("cluster token" if request.headers.get(hdrs.AUTHORIZATION) else "none")
     return replace(entry, user=printable(f"agent:{name}"), credential=credential)
 
 
 def _sender_of(request: web.Request) -> tuple[str, str]:
-    """Name and credential."""
+    """Return the name of a request's sender and a description of its credential."""
     caller = request.get(CALLER, NOBODY)
     if caller.name != ANONYMOUS:
         return caller.name, caller.credential
     if (agent_id := request.get(AGENT)) is not None:
         return printable(f"agent:{agent_id}"), printable(f"agent {agent_id}")
-    token = _TOKEN_ID.match(request.headers.get(hdrs.AUTHORIZATION, ""))  # one that has expired, or was revoked
+    token = _TOKEN_ID.match(request.headers.get(hdrs.AUTHORIZATION, ""))  # an expired or revoked token
     return "", f"token {token[1]}" if token else ""
 
 
@@ -123,7 +126,7 @@ class _AuditedRequest(Mutable, kw_only=False):
     route: AuditedRoute
 
     async def record(self, row: ChangeRow, status: int) -> None:
-        """Add to the trail what the commands of the request have not brought there."""
+        """Record the request's outcome in the audit log, unless its Raft commands have already done so."""
         request, route = self.request, self.route
         is_foreign_project = status == 404 and CALLER in request and CONFIRM not in request
         is_refused = status in _REFUSING or is_foreign_project
@@ -137,12 +140,12 @@ class _AuditedRequest(Mutable, kw_only=False):
             details = {**entry.details, "status": status}
             self.trail.count_refusal(replace(entry, details=details, outcome=AuditOutcome.REFUSED))
         elif route.is_change and status < 400 and route.permission not in OPEN | INTERNAL:
-            is_repeat = route.can_create and status == 200  # it is answered with what the first request made
+            is_repeat = route.can_create and status == 200  # a repeated request only returns what the first one created
             if not is_repeat:
                 await self.trail.write_or_keep(self._entry({}))
 
     def entry_for(self, command: c.Command) -> AuditEntry:
-        """The row of the request with this command. On an open route only the command says who it is."""
+        """Return the request's audit log entry for a command. On a public route, the user is taken from the command."""
         return self._entry(details_of(command), None if CALLER in self.request else self._actor_of(command))
 
     def _actor_of(self, command: c.Command) -> tuple[str, str]:  # noqa: PLR0911 - one arm a command
@@ -165,7 +168,10 @@ class _AuditedRequest(Mutable, kw_only=False):
                 return "", ""
 
     def _entry(self, details: Details, actor: tuple[str, str] | None = None) -> AuditEntry:
-        """Of what a stranger sends, the row has only the name of a user, of a project and of a webhook."""
+        """Build the request's audit log entry.
+
+        From an unauthenticated request, only the names of a user, a project and a webhook are recorded.
+        """
         request, permission = self.request, self.route.permission
         user, credential = actor or _sender_of(request)
         named, of_command = project_named(request, request.get(CALLER, NOBODY)), str(details.pop("project", ""))

@@ -1,4 +1,4 @@
-"""Removes the rows of the audit trail that are older than `audit_kept`."""
+"""Audit log retention: deletes entries that are older than the `audit_kept` setting."""
 
 from __future__ import annotations
 
@@ -21,13 +21,16 @@ _ROWS_AT_ONCE: Final = 1_000
 
 
 class AuditRetention:
-    """Run `serve` while this master leads. `earliest_ms` returns a time that has passed for certain."""
+    """Deletes old audit log entries. Run `serve` while this master is the leader.
+
+    `earliest_ms` returns a time that has certainly passed.
+    """
 
     def __init__(self, replica: Replica, earliest_ms: Callable[[], int], *, kept_s: float) -> None:
         self._replica, self._earliest_ms, self._kept_s = replica, earliest_ms, kept_s
 
     async def serve(self) -> None:
-        """Check once an hour, or as often as rows are kept for, until cancelled."""
+        """Delete old entries every hour, or once per retention period if that is shorter, until cancelled."""
         while True:
             try:
                 await self.remove_old_rows()
@@ -36,7 +39,7 @@ class AuditRetention:
             await asyncio.sleep(max(_CHECK_EVERY_MIN_S, min(self._kept_s, _CHECK_EVERY_S)))
 
     async def remove_old_rows(self) -> None:
-        """Remove them in batches, unless a restore is not confirmed yet."""
+        """Delete expired audit log entries in batches, unless a restore is still unconfirmed."""
         if await unconfirmed_restore(self._replica.reader):
             return
         before = round(max(0, self._earliest_ms() - self._kept_s * 1000))

@@ -1,4 +1,4 @@
-"""The rows of secrets that are handed to an attempt, or refused to it."""
+"""Audit log entries for secrets that are handed to an attempt or denied to it."""
 
 from __future__ import annotations
 
@@ -20,13 +20,19 @@ from pistage.wire.secrets import RegistryLoginRequest, SecretsRequest
 
 
 def handout_entries(request: web.Request, attempt: Row, names: Iterable[str]) -> list[AuditEntry]:
-    """A row for each secret that the agent of this request gets. `attempt` is from `asking_attempt`."""
+    """Return an audit log entry for each secret that the requesting agent receives.
+
+    `attempt` comes from `asking_attempt`.
+    """
     entry = _entry_of_attempt(request, attempt)
     return [replace(entry, target=target_of_secret(name)) for name in names]
 
 
 def note_refused(request: web.Request, attempt: Row, reasons: Mapping[str, str]) -> None:
-    """Have a row written for each of these secrets, by name, when the request ends with its refusal."""
+    """Attach an audit log entry for each denied secret to the request, to be written when the request is rejected.
+
+    `reasons` maps secret names to the reason for denial.
+    """
     entry = request[REFUSED_AS] = _entry_of_attempt(request, attempt)
     refused = replace(entry, outcome=AuditOutcome.REFUSED)
     request[REFUSED_SECRETS] = [
@@ -42,9 +48,10 @@ async def refusal_noted(
     asked: SecretsRequest | RegistryLoginRequest,
     explain: Callable[[Row], Awaitable[Mapping[str, str]]] | None = None,
 ) -> AsyncIterator[None]:
-    """If the block refuses a secret to the attempt, the row of that refusal names its project and its run.
+    """If the block denies a secret to the attempt, add the attempt's project and run to the audit log entry.
 
-    `explain` gives the reason for each secret that is refused to an attempt; without it the error names the `secret`.
+    `explain` returns the reason for each denied secret. Without it, the secret is taken from the error's `secret`
+    detail.
     """
     try:
         yield

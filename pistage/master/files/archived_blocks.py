@@ -1,4 +1,4 @@
-"""The blocks of artifacts in the archive: one more copy of each, which outlasts the disks of all masters."""
+"""Artifact blocks in the archive (an object store): an extra copy that survives the loss of all masters' disks."""
 
 from __future__ import annotations
 
@@ -15,30 +15,31 @@ _DIGEST: Final = re.compile(r"[0-9a-f]{64}")
 
 
 class ArchivedBlocks:
-    """The objects `CLUSTER/blocks/DIGEST`. Every method blocks. PistageError `unavailable` without an answer."""
+    """Access to the archive objects `CLUSTER/blocks/DIGEST`.
+
+    Every method is blocking, and raises PistageError `unavailable` if the archive does not respond.
+    """
 
     def __init__(self, archive: Archive, cluster_id: str) -> None:
         self._archive, self._directory = archive, f"{cluster_id}/blocks"
 
     def get(self, digest: bytes) -> bytes | None:
-        """The content of a block; None if it is not there, or damaged."""
+        """Return the content of a block, or None if it is missing or damaged."""
         data = self._archive.get(self._name(digest))
         return data if data is not None and sha256(data).digest() == digest else None
 
     def has(self, digest: bytes) -> bool:
-        """Whether a block is there."""
+        """Return whether the archive has the block."""
         return self._archive.size(self._name(digest)) is not None
 
     def put(self, digest: bytes, data: bytes) -> None:
-        """Store a block."""
         self._archive.put_bytes(self._name(digest), data)
 
     def delete(self, digest: bytes) -> None:
-        """Delete a block."""
         self._archive.delete(self._name(digest))
 
     def listed(self) -> dict[bytes, float]:
-        """All blocks, each with the time at which it was stored, in seconds since 1970."""
+        """Return the digests of all archived blocks, each with the Unix time in seconds at which it was stored."""
         found = self._archive.objects_below(self._directory)
         return {bytes.fromhex(name): at_s for name, at_s in found if _DIGEST.fullmatch(name)}
 
@@ -47,7 +48,7 @@ class ArchivedBlocks:
 
 
 async def archived_blocks(replica: Replica, url: str) -> ArchivedBlocks:
-    """The blocks of this cluster in the archive at `url`."""
+    """Open this cluster's blocks in the archive at `url`."""
     async with replica.reader.single() as snapshot:
         cluster_id = await cluster_queries.cluster_id(snapshot)
     return ArchivedBlocks(await asyncio.to_thread(archive_at, url), cluster_id)

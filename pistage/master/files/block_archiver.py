@@ -1,6 +1,6 @@
-"""Copies the blocks of artifacts to the archive, and deletes those there that no artifact has any more.
+"""Copies artifact blocks to the archive, and deletes archived blocks that no artifact references.
 
-The masters keep their own copies, and caches are not archived: they can be made again.
+The masters retain their own copies. Caches are not archived, because they can be rebuilt.
 """
 
 from __future__ import annotations
@@ -21,18 +21,21 @@ from pistage.wire.bundles import unpack_root
 log = logging.getLogger(__name__)
 
 _EVERY_S: Final = 60.0
-_COMPARE_EVERY_S: Final = 3_600.0  # listing the archive is paid for
+_COMPARE_EVERY_S: Final = 3_600.0  # object stores charge for listing
 
 
 class BlockArchiver:
-    """Run `lead` while this master leads. A block stays in the archive for at least `kept_s`."""
+    """Synchronizes artifact blocks with the archive. Run `lead` while this master is the leader.
+
+    A block stays in the archive for at least `kept_s` seconds.
+    """
 
     def __init__(self, replica: Replica, blocks: BlockStore, *, url: str, kept_s: float) -> None:
         self._replica, self._blocks, self._url, self._kept_s = replica, blocks, url, kept_s
-        self._there: dict[bytes, float] = {}  # what the archive has, as far as is known, and since when
+        self._there: dict[bytes, float] = {}  # blocks known to be in the archive, with their upload times
 
     async def lead(self) -> None:
-        """Store new artifacts once a minute, and compare all of them once an hour, until cancelled."""
+        """Archive new artifacts every minute, and reconcile the whole archive every hour, until cancelled."""
         compare_at_s, last_error = 0.0, ""
         while self._url:
             try:
@@ -49,18 +52,18 @@ class BlockArchiver:
             await asyncio.sleep(_EVERY_S)
 
     async def store_new(self) -> None:
-        """Store the artifacts whose root is not in the archive: that is stored last."""
+        """Archive the artifacts whose root block is not in the archive yet. The root is always uploaded last."""
         archive = await archived_blocks(self._replica, self._url)
         async for bundle, artifact in file_queries.bundles(self._replica.reader):
             if artifact is not None and bytes.fromhex(bundle) not in self._there:
                 await self._store(archive, bytes.fromhex(bundle))
 
     async def compare(self) -> None:
-        """Store whatever the archive lacks, and delete the old blocks there that no artifact has."""
+        """Upload the blocks that the archive lacks, and delete old archived blocks that no artifact references."""
         archive = await archived_blocks(self._replica, self._url)
         self._there = await asyncio.to_thread(archive.listed)
         unnamed = {digest for digest, at_s in self._there.items() if at_s < time.time() - self._kept_s}
-        is_known = True  # what every artifact consists of
+        is_known = True  # whether the block list of every artifact could be read
         async for bundle, artifact in file_queries.bundles(self._replica.reader):
             if artifact is not None:
                 named = await self._store(archive, bytes.fromhex(bundle))
@@ -73,7 +76,10 @@ class BlockArchiver:
             log.info("deleted %d blocks in the archive that no artifact has any more", len(unnamed))
 
     async def _store(self, archive: ArchivedBlocks, bundle: bytes) -> list[bytes]:
-        """Store what the archive lacks of a bundle. Returns all its blocks, none if its root is lost."""
+        """Upload the blocks of a bundle that the archive lacks.
+
+        Returns the digests of all its blocks, or an empty list if its root block is lost.
+        """
         digests: list[bytes] = []
         try:
             root = unpack_root(await self._blocks.get(bundle))
@@ -83,6 +89,6 @@ class BlockArchiver:
                     await asyncio.to_thread(archive.put, digest, await self._blocks.get(digest))
                     self._there[digest] = time.time()
         except PistageError as error:
-            if error.code not in {Code.NOT_FOUND, Code.INVALID}:  # the sweeper tells of what is lost
+            if error.code not in {Code.NOT_FOUND, Code.INVALID}:  # the sweeper reports lost blocks
                 raise
         return digests

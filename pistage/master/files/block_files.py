@@ -1,7 +1,7 @@
-"""The blocks on this master's disk: a file for each, named by its SHA-256.
+"""Artifact and cache blocks on this master's disk: one file per block, named by its SHA-256 digest.
 
-The time of a file's last change says when an upload last needed the block, and that of its last access when a sweep
-last found that something names it. Every method blocks, and may be called by several threads at the same time.
+A file's modification time records when an upload last needed the block. Its access time records when a sweep last found
+the block referenced. Every method is blocking and thread-safe.
 """
 
 from __future__ import annotations
@@ -28,24 +28,27 @@ _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 
 
 class BlockFiles:
-    """Files below `directory`. A file has its name only once it is complete and synced."""
+    """The block files under `directory`. A file gets its final name only after it is complete and synced."""
 
     def __init__(self, directory: Path, refuse_unless_space: Callable[[], None]) -> None:
         self._directory, self._refuse_unless_space = directory, refuse_unless_space
-        # A block must not be removed between the answer that it is here and the renewal of its time, nor a whole one
-        # in place of the damaged one that it has just replaced.
+        # Prevents two races: deleting a block between reporting it as present and renewing its timestamp, and deleting
+        # an intact block that has just replaced a damaged one.
         self._removing = threading.Lock()
         self._numbers = itertools.count()
 
     def open(self) -> None:
-        """Remove what an earlier process did not finish."""
+        """Create the directory, and delete incomplete files left by a previous process."""
         (self._directory / _UNFINISHED).mkdir(mode=0o700, parents=True, exist_ok=True)
         sync_directory(self._directory)
         for path in (self._directory / _UNFINISHED).iterdir():
             path.unlink()
 
     def write(self, digest: bytes, data: bytes) -> None:
-        """Store a block durably. PistageError `invalid` if `data` has another digest, `storage` if the disk is full."""
+        """Store a block durably.
+
+        Raises PistageError `invalid` if `data` does not match the digest, or `storage` if the disk is full.
+        """
         if sha256(data).digest() != digest:
             raise PistageError(Code.INVALID, "the block was damaged on its way", hint="send it again")
         if self.renew([digest]) and self.read(digest) is not None:
@@ -69,11 +72,14 @@ class BlockFiles:
             raise disk_full() if error.errno in _FULL else _failed(path, error) from None
 
     def read(self, digest: bytes) -> bytes | None:
-        """The content of a block; None if it is not here. A damaged one is removed: a copy will replace it."""
+        """Return the content of a block, or None if it is not on this disk.
+
+        A damaged block is deleted, so that a copy from another master can replace it.
+        """
         path = self._path(digest)
         try:
             with path.open("rb") as file:
-                for _ in range(2):  # the second time only to be certain
+                for _ in range(2):  # read twice before concluding that it is damaged
                     file.seek(0)
                     data = file.read()
                     if sha256(data).digest() == digest:
@@ -90,7 +96,7 @@ class BlockFiles:
         return None
 
     def _remove(self, path: Path, opened: BinaryIO) -> bool:
-        """Remove an opened file; returns whether it still had that name, and not one that was written meanwhile."""
+        """Delete `path` if it is still the opened file and has not been rewritten. Return whether it was deleted."""
         with self._removing:
             if not os.path.samestat(os.fstat(opened.fileno()), path.stat()):
                 return False
@@ -98,7 +104,7 @@ class BlockFiles:
             return True
 
     def renew(self, digests: Collection[bytes]) -> list[bytes]:
-        """Which of these blocks are here; they count as new from this moment."""
+        """Return the digests of the blocks that are on this disk, and timestamp them as newly uploaded."""
         found = []
         for digest in digests:
             with self._removing:
@@ -110,7 +116,7 @@ class BlockFiles:
         return found
 
     def mark(self, digests: Collection[bytes]) -> list[bytes]:
-        """Which of these blocks are here; they count as named at this moment."""
+        """Return the digests of the blocks that are on this disk, and timestamp them as referenced."""
         found = []
         for digest in digests:
             path = self._path(digest)
@@ -120,17 +126,17 @@ class BlockFiles:
         return found
 
     def present(self, digests: Collection[bytes]) -> list[bytes]:
-        """Which of these blocks are here, without renewing them."""
+        """Return the digests of the blocks that are on this disk, without changing their timestamps."""
         return [digest for digest in digests if self._path(digest).exists()]
 
     def remove_before(self, wall_s: float, marked_s: float | None = None) -> int:
-        """Remove the blocks that were neither written nor renewed since then, nor marked since `marked_s`.
+        """Delete the blocks that were neither written nor renewed since `wall_s`, nor marked since `marked_s`.
 
-        That is the same time unless given. Returns how many were removed.
+        `marked_s` defaults to `wall_s`. Returns the number of deleted blocks.
         """
         removed = 0
         for path in self._directory.glob("[0-9a-f][0-9a-f]/*"):
-            with self._removing, suppress(FileNotFoundError):  # a damaged one that a reader has removed meanwhile
+            with self._removing, suppress(FileNotFoundError):  # a reader may have just deleted a damaged block
                 status = path.stat()
                 if status.st_mtime < wall_s and status.st_atime < (wall_s if marked_s is None else marked_s):
                     path.unlink()
@@ -138,7 +144,7 @@ class BlockFiles:
         return removed
 
     def _create_directory(self, directory: Path) -> None:
-        """Create one of the 256 directories of blocks with its first block: most masters keep few files, or none."""
+        """Create one of the 256 block directories on first use, because most masters store few files or none."""
         with suppress(FileExistsError):
             directory.mkdir(mode=0o700)
             sync_directory(self._directory)

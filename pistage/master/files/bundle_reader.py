@@ -1,4 +1,4 @@
-"""Reads stored files from the masters' blocks: what a bundle holds, and any part of its content."""
+"""Reads artifacts and caches from blocks: lists the files of a bundle, and streams any range of their content."""
 
 from __future__ import annotations
 
@@ -14,36 +14,36 @@ from pistage.master.files.store import BlockStore
 from pistage.value import Frozen
 from pistage.wire.bundles import BundleEntry, BundleRoot, unpack_entries, unpack_root
 
-#: Entries whose places are kept in memory: the pages of a report ask for many files of one bundle.
+#: How many file offsets are cached in memory. The pages of a report request many files from the same bundle.
 _INDEXED_MAX: Final = 50_000
 
 
 class PlacedEntry(Frozen, kw_only=False):
-    """An entry, and where its content begins among that of all files."""
+    """A bundle entry, and the offset of its content within the concatenated content of all files."""
 
     entry: BundleEntry
     offset: int
 
 
 class BundleReader:
-    """Reads bundles for people. Has a few blocks in memory at a time, whatever the size of the files."""
+    """Reads bundles of stored files for users. Only a few blocks are in memory at a time, however large the files are."""
 
     def __init__(self, blocks: BlockStore) -> None:
         self._blocks = blocks
         self._slots = asyncio.Semaphore(limits.BLOCK_READERS_MAX)
-        self._indexes: OrderedDict[str, dict[str, PlacedEntry]] = OrderedDict()  # the last used at the end
+        self._indexes: OrderedDict[str, dict[str, PlacedEntry]] = OrderedDict()  # most recently used last
 
     async def root(self, bundle: str) -> BundleRoot:
-        """The root of a bundle. PistageError `not_found` if no master has it."""
+        """Return the root of a bundle. Raises PistageError `not_found` if no master has it."""
         return unpack_root(await self._blocks.get(bytes.fromhex(bundle)))
 
     async def entries(self, root: BundleRoot, number: int) -> list[BundleEntry]:
-        """The entries in one of the blocks `root.entries`."""
+        """Return the file entries stored in the block `root.entries[number]`."""
         packed = await self._blocks.get(root.entries[number].digest)
         return await self._blocks.run(unpack_entries, (packed,))
 
     async def find(self, bundle: str, root: BundleRoot, path: str) -> PlacedEntry | None:
-        """The entry of a path, None if there is none."""
+        """Return the entry and offset of `path` in a bundle, or None if there is no such path."""
         if bundle in self._indexes:
             self._indexes.move_to_end(bundle)
             return self._indexes[bundle].get(path)
@@ -67,17 +67,17 @@ class BundleReader:
             self._indexes.popitem(last=False)
 
     async def refuse_if_lost(self, root: BundleRoot, start: int, end: int) -> None:
-        """PistageError `not_found` if some of the content from byte `start` to `end` is lost."""
+        """Raise PistageError `not_found` if any block with content between bytes `start` and `end` is lost."""
         ends = list(accumulate(block.length for block in root.contents))
         blocks = root.contents[bisect_right(ends, start) : bisect_left(ends, end) + 1] if start < end else ()
         await self._blocks.refuse_unless_there([block.digest for block in blocks])
 
     async def refuse_unless_whole(self, root: BundleRoot) -> None:
-        """PistageError `not_found` if anything of the bundle is lost."""
+        """Raise PistageError `not_found` if any block of the bundle is lost."""
         await self._blocks.refuse_unless_there([block.digest for block in (*root.contents, *root.entries)])
 
     async def contents(self, root: BundleRoot, start: int, end: int) -> AsyncGenerator[memoryview, None]:
-        """The content of all files, one behind the other, from byte `start` to `end`. Close it when done."""
+        """Yield bytes `start` to `end` of the concatenated content of all files. The caller must close the generator."""
         ends = list(accumulate(block.length for block in root.contents))
         number = bisect_right(ends, start)
         while start < end:
@@ -89,7 +89,7 @@ class BundleReader:
 
 
 def _placed(entries: list[BundleEntry], offset: int) -> tuple[dict[str, PlacedEntry], int]:
-    """The entries by path, and where the content behind them begins."""
+    """Return the entries with their offsets by path, and the offset that follows the last entry."""
     placed = {}
     for entry in entries:
         placed[entry.path] = PlacedEntry(entry, offset)

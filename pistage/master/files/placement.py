@@ -1,4 +1,4 @@
-"""Which masters keep a block: decided by its digest and the members alone, so that no list is needed."""
+"""Block placement: which masters store a block. It depends only on the digest and the members, so needs no index."""
 
 from __future__ import annotations
 
@@ -6,18 +6,19 @@ from collections.abc import Iterable
 from hashlib import sha256
 from typing import Final
 
-#: How many masters have each block; all, if there are fewer.
+#: Number of masters that store each block. In a smaller cluster, all of them do.
 COPIES: Final = 2
 
 
 def placement_of(digest: bytes, members: Iterable[str]) -> list[str]:
-    """All members, in the order in which they are to keep the block: the first `COPIES` do.
+    """Return all members in order of preference for storing the block. The first `COPIES` members store it.
 
-    Rendezvous hashing (Thaler and Ravishankar, 1998): a member that joins or leaves moves only its own share.
+    This is rendezvous hashing (Thaler and Ravishankar, 1998): when a member joins or leaves, only its own share of the
+    blocks moves.
     """
     return sorted(members, key=lambda node_id: sha256(digest + node_id.encode()).digest())
 
 
 def belongs_to(node_id: str, digest: bytes, members: Iterable[str]) -> bool:
-    """Whether this member is to keep the block."""
+    """Return whether this member should store the block."""
     return node_id in placement_of(digest, members)[:COPIES]

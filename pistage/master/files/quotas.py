@@ -1,4 +1,4 @@
-"""How much may be stored: of each run's artifacts, and of all caches together."""
+"""Storage quotas for the artifacts of each run, and for all caches together."""
 
 from __future__ import annotations
 
@@ -15,24 +15,27 @@ from pistage.master.files.placement import COPIES
 from pistage.master.state.queries import file_queries
 from pistage.wire.stored_files import UploadRequest
 
-_RUNS_MAX: Final = 1_000  # that store artifacts at one time; beyond that the oldest are forgotten, which allows more
+# Runs whose pending uploads are tracked. Above this the oldest are evicted, which only makes the quota more lenient.
+_RUNS_MAX: Final = 1_000
 
 
 class FileQuotas:
-    """Decides on the leader whether files may be stored."""
+    """Checks uploads of artifacts and caches against the quotas, on the leader."""
 
     def __init__(self, replica: Replica, directory: Path, *, run_bytes_max: int, cache_share: float) -> None:
         self._replica, self._directory = replica, directory
         self._run_bytes_max, self._cache_share = run_bytes_max, cache_share
-        #: By run: artifacts on their way here, by attempt and name, with their sizes. Who asked last is at the end.
+        #: Sizes of the artifacts being uploaded, by run and then by attempt and name. The most recently active run is
+        #: last.
         self._under_way: OrderedDict[str, dict[tuple[str, str], int]] = OrderedDict()
-        # Legs of a matrix ask at the same time, and each must count what the others are about to store.
+        # Matrix jobs request uploads concurrently, and each check must count what the others are about to store.
         self._in_turn = asyncio.Lock()
 
     async def check(self, upload: UploadRequest, agent_id: str | None) -> None:
-        """PistageError `too_large` if the files would exceed a quota, `stale_fence` if the attempt has ended.
+        """Check that an upload may start.
 
-        It must be that of the agent; None may ask for any.
+        Raises PistageError `too_large` if the files would exceed a quota, or `stale_fence` if the attempt has finished.
+        The attempt must belong to `agent_id`; None allows any attempt.
         """
         async with self._in_turn:
             await self._check(upload, agent_id)
@@ -61,7 +64,7 @@ class FileQuotas:
             raise _too_large(f"the cache has {_size(size)}, all caches may have {_size(most)}", "cache_share")
 
     def cache_bytes_max(self) -> int:
-        """How much all caches may have together, as if each master's disk were like this one's."""
+        """Return the size limit for all caches together, assuming that every master's disk is as large as this one's."""
         members = len(self._replica.membership.members)
         room = shutil.disk_usage(self._directory).total * members // min(COPIES, members)
         return int(room * self._cache_share)

@@ -1,4 +1,4 @@
-"""Decides on the leader which artifacts and caches go: those whose time is over, and caches beyond their share."""
+"""Retention of artifacts and caches: the leader removes expired ones, and caches that exceed their share of the disk."""
 
 from __future__ import annotations
 
@@ -19,32 +19,35 @@ from pistage.master.state.queries.restore_queries import unconfirmed_restore
 log = logging.getLogger(__name__)
 
 _EVERY_S: Final = 60.0
-_USE_KNOWN_MS: Final = 6 * 3_600_000  # a use within this time after a recorded one is not recorded
+_USE_KNOWN_MS: Final = 6 * 3_600_000  # a cache's use is recorded at most once in this interval
 
 
 class FileRetention:
-    """Run `serve` while this master leads. `earliest_ms` returns a time (ms UTC) that has passed for certain."""
+    """Removes expired artifacts and least recently used caches. Run `serve` while this master is the leader.
+
+    `earliest_ms` returns a time (ms UTC) that has certainly passed.
+    """
 
     def __init__(self, replica: Replica, quotas: FileQuotas, earliest_ms: Callable[[], int]) -> None:
         self._replica, self._quotas, self._earliest_ms = replica, quotas, earliest_ms
         self._used: dict[CacheKey, None] = {}
 
     def note_use(self, cache: Row) -> None:
-        """A step begins with this cache: others are removed before it."""
+        """Note that a step restored this cache, so that other caches are evicted before it."""
         if cache["used_at"] + _USE_KNOWN_MS < self._replica.now_ms():
             self._used[file_queries.cache_key(cache)] = None
 
     async def serve(self) -> None:
-        """Check once a minute, until cancelled."""
+        """Apply the retention rules once a minute, until cancelled."""
         while True:
             try:
                 await self.check()
-            except PistageError as refusal:  # this master leads no longer, or another one is too old for these commands
+            except PistageError as refusal:  # leadership was lost, or another master is too old for these commands
                 log.info("stored files: %s", refusal)
             await asyncio.sleep(_EVERY_S)
 
     async def check(self) -> None:
-        """Record which caches are used, and remove what is kept no longer."""
+        """Record which caches were used, then remove expired artifacts and evict caches."""
         await self._record_use()
         if not await unconfirmed_restore(self._replica.reader):
             await self._remove_expired()

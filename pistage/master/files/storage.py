@@ -1,4 +1,4 @@
-"""The parts of a master that store files, put together."""
+"""Wires together the components of a master's artifact and cache storage."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from pistage.master.state.layout import MasterPath
 
 
 class FileStorage:
-    """Opens the directory for blocks. Call `close` at the end.
+    """A master's artifact and cache storage. The constructor opens the block directory; call `close` on shutdown.
 
-    `earliest_ms` returns a time (ms UTC) that has passed for certain, however wrong the clocks are.
+    `earliest_ms` returns a time (ms UTC) that has certainly passed, however wrong the clocks are.
     """
 
     def __init__(self, settings: MasterConfig, replica: Replica, peers: Peers, earliest_ms: Callable[[], int]) -> None:
@@ -45,10 +45,10 @@ class FileStorage:
         )
 
     def close(self) -> None:
-        """Wait for what still writes."""
+        """Wait for pending writes to finish."""
         self.blocks.close()
 
 
 def _is_short(settings: MasterConfig) -> bool:
-    """Whether the disk is close to refusing files, or does so already."""
+    """Return whether free disk space is close to, or below, the level at which uploads are rejected."""
     return shutil.disk_usage(settings.data_dir).free < 2 * settings.disk_free_min + limits.BLOCK_BYTES_MAX

@@ -1,4 +1,4 @@
-"""The blocks of all masters: each is stored on several of them, and read from any that has it whole."""
+"""Replicated block store: writes each block to several masters, and reads it from any master with an intact copy."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from pistage.master.files.placement import COPIES, belongs_to, placement_of
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
-_THREADS: Final = 4  # that read, hash, write and sync
-_ASKED_AT_ONCE: Final = 1_000  # blocks that one thread looks for at a time
-_REMEMBERED_MAX: Final = 256  # blocks that the archive did not give
-_AWAY_S: Final = 5.0  # for which a master that did not answer is asked last, or not at all
+_THREADS: Final = 4  # threads for reading, hashing, writing and syncing
+_ASKED_AT_ONCE: Final = 1_000  # blocks checked in one thread call
+_REMEMBERED_MAX: Final = 256  # how many failed archive reads are remembered
+_AWAY_S: Final = 5.0  # how long an unresponsive master is tried last or skipped
 
 
 class BlockGroup(Protocol):
-    """What the store needs to know of the masters' group; a Replica provides it."""
+    """The cluster membership information that `BlockStore` needs. `Replica` implements it."""
 
     @property
     def node_id(self) -> str: ...
@@ -38,20 +38,23 @@ class BlockGroup(Protocol):
 
 
 class BlockTransport(Protocol):
-    """Asks another master for what is on its own disk. PistageError, `unavailable` if it does not answer."""
+    """Accesses the blocks on another master's own disk.
+
+    Methods raise PistageError, with the code `unavailable` if that master does not respond.
+    """
 
     async def put(self, node_id: str, digest: bytes, data: bytes) -> None:
-        """Have it store a block."""
+        """Store a block on the master `node_id`."""
 
     async def get(self, node_id: str, digest: bytes) -> bytes | None:
-        """Read a block; None if it is not there."""
+        """Read a block from the master `node_id`; return None if it does not have the block."""
 
     async def held(self, node_id: str, digests: Sequence[bytes]) -> Collection[bytes]:
-        """Which of the blocks are there; they count as new from then on."""
+        """Return the digests of the blocks that the master has, and renew their timestamps there."""
 
 
 class BlockStore:
-    """Blocks of the whole group, and of its `archive` if it has one. Call `close` at the end."""
+    """Reads and writes blocks across all masters, with the `archive`, if any, as a fallback. Call `close` on shutdown."""
 
     def __init__(
         self,
@@ -63,23 +66,25 @@ class BlockStore:
         self._group, self._files, self._transport, self._archive = group, files, transport, archive
         self._threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="files")
         self._away_until: dict[str, float] = {}  # by node id, monotonic seconds
-        #: The last blocks that the archive did not give: one that is damaged there only seems to be there.
+        #: Blocks that recently could not be read from the archive. A damaged object there passes the existence check.
         self._not_given: deque[bytes] = deque(maxlen=_REMEMBERED_MAX)
-        #: Whoever has a block of a request in memory holds one; others wait, and their connections with them.
+        #: A request must hold a slot while it has a block in memory. Other requests wait, which stalls their
+        #: connections.
         self.slots = asyncio.Semaphore(limits.BLOCKS_AT_ONCE)
-        #: The same for requests of other masters: these wait for nobody, so two masters cannot block each other.
+        #: Separate slots for requests from other masters. Those requests never wait for another master, so two masters
+        #: cannot deadlock.
         self.peer_slots = asyncio.Semaphore(limits.BLOCKS_AT_ONCE)
 
     def close(self) -> None:
-        """Wait for the threads."""
+        """Wait for the worker threads to finish."""
         self._threads.shutdown()
 
-    # --- of the group ------------------------------------------------------------------------------------------
+    # --- across the cluster ---
 
     async def put(self, digest: bytes, data: bytes) -> None:
-        """Store a block. Returns once enough masters have it on their disks.
+        """Store a block, and return once enough masters have it on disk.
 
-        PistageError `storage` if too many disks are full, `unavailable` if too few masters answer.
+        Raises PistageError `storage` if too many disks are full, or `unavailable` if too few masters respond.
         """
         masters = iter(self._in_order(digest))
         copies = min(COPIES, len(self._group.membership.members))
@@ -91,7 +96,10 @@ class BlockStore:
                 raise outcome
 
     async def _put_once(self, masters: Iterator[str], digest: bytes, data: bytes) -> None:
-        """Store a copy at the first of the masters that takes it. They share the iterator, so each has another."""
+        """Store one copy on the first master that accepts it.
+
+        Concurrent calls share the `masters` iterator, so each copy goes to a different master.
+        """
         refusal = PistageError(Code.UNAVAILABLE, "too few masters can store files now", hint="try again")
         for node_id in masters:
             try:
@@ -105,9 +113,10 @@ class BlockStore:
         raise refusal
 
     async def get(self, digest: bytes) -> bytes:
-        """Read a block, from here, another master or the archive. One that belongs here is stored here again.
+        """Read a block from this master, another master or the archive. Restore the local copy if it is missing.
 
-        PistageError `not_found` if none has it, `unavailable` if one that may have it does not answer.
+        Raises PistageError `not_found` if the block is lost, or `unavailable` if a source that may have it does not
+        respond.
         """
         if (data := await self.get_here(digest)) is not None:
             return data
@@ -125,7 +134,7 @@ class BlockStore:
         raise refusal
 
     async def refuse_unless_there(self, digests: Sequence[bytes]) -> None:
-        """Raise the PistageError of `get` if one of these blocks is nowhere, without reading any."""
+        """Check that all these blocks exist somewhere, without reading them. Raises the same errors as `get`."""
         absent = set(digests).difference(await self.present_here(digests))
         refusal: PistageError | None = None
         for node_id in self._others(min(absent)) if absent else ():
@@ -172,11 +181,14 @@ class BlockStore:
     async def _mend(self, digest: bytes, data: bytes) -> None:
         try:
             await self.put_here(digest, data)
-        except PistageError as refusal:  # the reader has what it asked for
+        except PistageError as refusal:  # the read itself has succeeded
             log.warning("block %s is not stored here: %s", digest.hex(), refusal)
 
     async def missing(self, digests: Collection[bytes]) -> list[bytes]:
-        """Those of the blocks that too few masters have. The others stay for a while, even if nothing names them."""
+        """Return the digests of the blocks that too few masters have.
+
+        The existing copies are renewed, so they are retained for a while even if nothing references them.
+        """
         wanted = list(dict.fromkeys(digests))
         members = self._group.membership.members
         held: Counter[bytes] = Counter()
@@ -185,7 +197,10 @@ class BlockStore:
         return [digest for digest in wanted if held[digest] < min(COPIES, len(members))]
 
     async def in_place(self, digests: Sequence[bytes]) -> set[bytes]:
-        """Those of the blocks that every master has that is to keep them; this one should not be among these."""
+        """Return the digests of the blocks that are present on every master that should store them.
+
+        Pass only blocks that this master is not responsible for.
+        """
         members = self._group.membership.members
         wanted = await self.run(_by_master, members, digests)
         held: Counter[bytes] = Counter()
@@ -196,7 +211,7 @@ class BlockStore:
     async def _held_by(self, node_id: str, digests: Sequence[bytes]) -> Collection[bytes]:
         if node_id == self._group.node_id:
             return await self.held_here(digests)
-        if self._is_away(node_id):  # an upload asks for every few blocks
+        if self._is_away(node_id):  # avoid repeated timeouts: an upload makes this call every few blocks
             return ()
         try:
             return await self._asked(node_id, self._transport.held(node_id, digests))
@@ -204,7 +219,7 @@ class BlockStore:
             return ()
 
     def _in_order(self, digest: bytes) -> list[str]:
-        """All masters in the order in which they are to keep the block; those that just did not answer come last."""
+        """Return all masters in order of preference for the block, with recently unresponsive masters last."""
         return sorted(placement_of(digest, self._group.membership.members), key=self._is_away)
 
     def _is_away(self, node_id: str) -> bool:
@@ -218,22 +233,22 @@ class BlockStore:
                 self._away_until[node_id] = time.monotonic() + _AWAY_S
             raise
 
-    # --- of this master ----------------------------------------------------------------------------------------
+    # --- on this master ---
 
     async def put_here(self, digest: bytes, data: bytes) -> None:
         """Store a block on this master's disk; see `BlockFiles.write`."""
         await self.run(self._files.write, digest, data)
 
     async def get_here(self, digest: bytes) -> bytes | None:
-        """Read a block from this master's disk; None if it is not here, or damaged."""
+        """Read a block from this master's disk; return None if it is missing or damaged."""
         return await self.run(self._files.read, digest)
 
     async def held_here(self, digests: Sequence[bytes]) -> list[bytes]:
-        """Which of the blocks are here; they count as new from this moment."""
+        """Return the digests of the blocks that are on this master, and timestamp them as newly uploaded."""
         return await self._in_parts(self._files.renew, digests)
 
     async def mark_here(self, digests: Sequence[bytes]) -> list[bytes]:
-        """Which of the blocks are here; they count as named at this moment."""
+        """Return the digests of the blocks that are on this master, and timestamp them as referenced."""
         return await self._in_parts(self._files.mark, digests)
 
     async def _in_parts(self, look: Callable[[Sequence[bytes]], list[bytes]], digests: Sequence[bytes]) -> list[bytes]:
@@ -243,11 +258,11 @@ class BlockStore:
         return found
 
     async def present_here(self, digests: Sequence[bytes]) -> list[bytes]:
-        """Which of the blocks are here, without renewing them."""
+        """Return the digests of the blocks that are on this master, without changing their timestamps."""
         return await self.run(self._files.present, digests)
 
     async def remove_here(self, before_s: float, marked_s: float | None = None) -> int:
-        """Remove the blocks that are older than that (wall time); see `BlockFiles.remove_before`."""
+        """Delete local blocks that are older than the given Unix times; see `BlockFiles.remove_before`."""
         return await self.run(self._files.remove_before, before_s, marked_s)
 
     async def run(self, work: Callable[..., T], *arguments: Any) -> T:
@@ -258,7 +273,7 @@ class BlockStore:
 
 
 def _by_master(members: Sequence[str], digests: Sequence[bytes]) -> dict[str, list[bytes]]:
-    """Which of the blocks each master is to keep."""
+    """Group the digests by the masters that should store them."""
     wanted: dict[str, list[bytes]] = {}
     for digest in digests:
         for node_id in placement_of(digest, members)[:COPIES]:

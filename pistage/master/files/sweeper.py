@@ -1,8 +1,8 @@
-"""Keeps the blocks on this master's disk as they should be: fetches what is missing, removes what nothing names.
+"""Garbage collection and repair of the blocks on this master's disk: fetches missing ones, deletes unreferenced ones.
 
-What a bundle needs is marked in each sweep. So a block whose mark is older than the beginning of a sweep is needed by
-nothing, unless an upload is under way: that has the `grace_s` to its end. While the disk is short, a block waits only
-for the attempts that were running when it was last uploaded.
+Each sweep marks the blocks that bundles reference. A block whose mark is older than the start of a sweep is therefore
+unused, unless it belongs to an upload in progress, which has `grace_s` to finish. While disk space is low, a block is
+retained only for the attempts that were running when it was last uploaded.
 """
 
 from __future__ import annotations
@@ -27,17 +27,20 @@ from pistage.wire.bundles import BundleRoot, unpack_root
 log = logging.getLogger(__name__)
 
 _EVERY_S: Final = 3_600.0
-_AGAIN_S: Final = 60.0  # after a sweep that could not do all
-_SOON_S: Final = 2.0  # the least time between two sweeps, and between two looks at the disk
-_REST: Final = 4  # times as long as a sweep took, before the next one
+_AGAIN_S: Final = 60.0  # retry delay after an incomplete sweep
+_SOON_S: Final = 2.0  # minimum interval between sweeps, and between checks of free disk space
+_REST: Final = 4  # after a sweep, pause for this multiple of its duration
 _FETCHED_AT_ONCE: Final = 4
-_NAMED_AT_ONCE: Final = 20  # artifacts in one line of the log
-_CLOCK_SET_S: Final = 60.0  # a clock that changes by more than this at once was set
-_COARSE_S: Final = 2.0  # some file systems keep times no better
+_NAMED_AT_ONCE: Final = 20  # artifacts listed per log line
+_CLOCK_SET_S: Final = 60.0  # a larger jump of the wall clock means that it was set
+_COARSE_S: Final = 2.0  # timestamp resolution of some file systems
 
 
 class BlockSweeper:
-    """Run `serve` on every master. `is_short` says whether its disk has little room left."""
+    """Periodically repairs and garbage collects this master's blocks. Run `serve` on every master.
+
+    `is_short` returns whether disk space is low.
+    """
 
     def __init__(
         self, replica: Replica, blocks: BlockStore, *, grace_s: float, is_short: Callable[[], bool] = lambda: False
@@ -46,7 +49,7 @@ class BlockSweeper:
         self._members: Sequence[str] = ()
         self._has_new_members = asyncio.Event()
         self._clock = _WallClock()
-        self._told: frozenset[str] = frozenset()  # bundles whose artifacts were named as lost
+        self._told: frozenset[str] = frozenset()  # bundles already reported as lost
         self._has_told_of_restore = False
         replica.on_applied(self._on_applied)
 
@@ -55,7 +58,11 @@ class BlockSweeper:
             self._has_new_members.set()
 
     async def serve(self) -> None:
-        """Sweep now and then, until cancelled: sooner with a short grace or new members, often with a short disk."""
+        """Sweep periodically until cancelled.
+
+        Sweeps happen sooner if the grace period is short or the membership changes, and frequently while disk space is
+        low.
+        """
         due_s = 0.0
         while True:
             began_s = time.monotonic()
@@ -63,12 +70,12 @@ class BlockSweeper:
             self._has_new_members.clear()
             try:
                 if is_due:
-                    due_s = began_s  # until it succeeds
+                    due_s = began_s  # stays due until a sweep succeeds
                     due_s += min(self._grace_s, _EVERY_S if await self.sweep() else _AGAIN_S)
                 elif self._is_short():
                     await self.sweep(is_mending=False)
                 rest_s = _REST * (time.monotonic() - began_s)
-            except (PistageError, OSError) as error:  # no majority now, or the disk fails
+            except (PistageError, OSError) as error:  # no quorum, or a disk failure
                 log.warning("stored files are not looked after now: %s", error)
                 rest_s = _AGAIN_S
             with contextlib.suppress(TimeoutError):
@@ -76,24 +83,26 @@ class BlockSweeper:
                     await self._has_new_members.wait()
 
     async def sweep(self, *, is_mending: bool = True) -> bool:
-        """Look after every block once. Returns whether all of artifacts that belongs here is here.
+        """Run one sweep, and return whether this master has all the artifact blocks that it should store.
 
-        Unless `is_mending`, it only removes, and neither fetches nor tells of what is missing.
-        PistageError `unavailable` without a majority: files that were stored since then must be known. Nor does a
-        master look at them that is no member: all would belong to others.
+        Without `is_mending`, only delete: do not fetch or report missing blocks. Raises PistageError `unavailable`
+        without a quorum, because the sweep must know about recently stored files. A master that is not a member does
+        not sweep, because all its blocks would appear to belong to other masters.
         """
         began_s = time.time() - _COARSE_S
         await until_fresh(self._replica)
         self._members = self._replica.membership.members
         if self._replica.node_id not in self._members:
             return False
-        uploading_s = await self._uploading_s()  # first: an attempt may end, and name its blocks, during the sweep
-        is_known = True  # what every artifact consists of
+        # Read this first: an attempt may finish, and reference its blocks, during the sweep.
+        uploading_s = await self._uploading_s()
+        is_known = True  # whether the block list of every artifact could be read
         unread: dict[str, PistageError] = {}
         async for bundle, artifact in file_queries.bundles(self._replica.reader):
             root = await self._root(bundle)
             error = root if isinstance(root, PistageError) else await self._keep(root, is_mending=is_mending)
-            if artifact is not None and error is not None:  # the next step that wants a lost cache stores it anew
+            # Lost caches are ignored: the next step that uses one stores it again.
+            if artifact is not None and error is not None:
                 unread[bundle] = error
                 is_known = is_known and not isinstance(root, PistageError)
         if is_mending:
@@ -103,7 +112,10 @@ class BlockSweeper:
         return not unread
 
     async def _uploading_s(self) -> float:
-        """For how long an upload may have been under way: only attempts that run, and keep files, have one."""
+        """Return the longest time, in seconds, for which an upload may have been in progress.
+
+        Only running attempts that store files can be uploading.
+        """
         async with self._replica.reader.single() as snapshot:
             first_ms = await file_queries.storing_since(snapshot)
         return 0.0 if first_ms is None else (self._replica.now_ms() - first_ms) / 1000 + _CLOCK_SET_S
@@ -122,7 +134,7 @@ class BlockSweeper:
             log.info("removed %d blocks of files that are not kept any more", removed)
 
     async def _tell_of(self, unread: Mapping[str, PistageError]) -> None:
-        """Name every artifact that is lost and was not at the last sweep."""
+        """Log every artifact that has been lost since the previous sweep."""
         lost = [bundle for bundle, error in unread.items() if error.code not in TRANSIENT_CODES]
         if later := [error for error in unread.values() if error.code in TRANSIENT_CODES]:
             log.warning("%d artifacts miss blocks here for now: %s", len(later), later[0])
@@ -141,7 +153,10 @@ class BlockSweeper:
             )
 
     async def _root(self, bundle: str) -> BundleRoot | PistageError:
-        """The root of a bundle, or why it cannot be read. Every master has it: each sweep reads all of them."""
+        """Return the root of a bundle, or the error that prevented reading it.
+
+        Every master stores every root block, because each sweep reads all of them.
+        """
         try:
             digest = bytes.fromhex(bundle)
             packed = await self._blocks.get_here(digest)
@@ -156,7 +171,7 @@ class BlockSweeper:
             return PistageError(Code.INVALID, f"{bundle[:100]!r} is no digest")
 
     async def _keep(self, root: BundleRoot, *, is_mending: bool) -> PistageError | None:
-        """Mark the blocks of a bundle, and fetch those that are missing. Returns why one could not be fetched."""
+        """Mark the blocks of a bundle as referenced, and fetch missing ones. Return the first fetch error, if any."""
         digests = [block.digest for block in (*root.contents, *root.entries)]
         ours, others = await self._blocks.run(_split, self._replica.node_id, self._members, digests)
         held = set(await self._blocks.mark_here(ours))
@@ -176,7 +191,10 @@ class BlockSweeper:
         return None
 
     async def _keep_surplus(self, digests: Sequence[bytes]) -> None:
-        """Keep what belongs to other masters until these have it: then it is not marked, and goes in the end."""
+        """Mark blocks that belong on other masters until those masters have them.
+
+        Once unmarked, they are eventually deleted.
+        """
         if here := await self._blocks.present_here(digests):
             in_place = await self._blocks.in_place(here)
             await self._blocks.mark_here([digest for digest in here if digest not in in_place])
@@ -191,13 +209,13 @@ class BlockSweeper:
 
 
 class _WallClock:
-    """Notices that the machine's clock was set: the times of earlier files say nothing of their age then."""
+    """Detects jumps of the wall clock, after which existing file timestamps are no reliable measure of age."""
 
     def __init__(self) -> None:
         self._offset_s, self._set_at_s = time.time() - time.monotonic(), float("-inf")
 
     def steady_s(self) -> float:
-        """For how many seconds the clock has not been set, as far as this process knows."""
+        """Return the seconds since this process last saw the wall clock jump; infinity if it never did."""
         offset_s, now_s = time.time() - time.monotonic(), time.monotonic()
         if abs(offset_s - self._offset_s) > _CLOCK_SET_S:
             self._offset_s, self._set_at_s = offset_s, now_s
@@ -205,7 +223,7 @@ class _WallClock:
 
 
 def _split(node_id: str, members: Sequence[str], digests: Sequence[bytes]) -> tuple[list[bytes], list[bytes]]:
-    """The blocks that this master is to keep, and the others."""
+    """Split digests into the blocks that this master should store and all other blocks."""
     ours: list[bytes] = []
     others: list[bytes] = []
     for digest in digests:

@@ -1,1 +1,8 @@
-"""What reading a document takes: findings, the form of a key's declaration, and single values with their schemas."""
+"""Shared building blocks for reading a pipeline file.
+
+`findings` collects diagnostics. `declaration` has the types that declare keys. `fields`, `units` and `names` read and
+validate individual values, and `schemas` builds the matching JSON Schema. `unknown_keys`, `misplaced_work`,
+`foreign_hints` and `foreign_expressions` explain typos, wrong indentation and the syntax of other CI tools.
+
+See docs/reference/pipeline-syntax.md.
+"""

@@ -1,7 +1,7 @@
-"""Reads single values of a document, checks their type, and reports what is wrong.
+"""Type-checked readers for individual values of a pipeline file, which report invalid values as diagnostics.
 
-Each function returns None after an error. It also returns None, without an error, for a value that is not known yet
-since its template lacks a parameter.
+Each function returns None after an error. It also returns None, without an error, for a value that is still unknown
+because its template needs a missing parameter.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ E = TypeVar("E", bound=StrEnum)
 
 
 def describe_node(node: Node) -> str:
-    """A node in words, for a message."""
+    """Describe a node for an error message, such as "a list" or "the number 3"."""
     match node:
         case MapNode():
             return "a mapping"
@@ -57,7 +57,7 @@ def describe_node(node: Node) -> str:
 
 
 def wrong_kind(report: DocumentReport, node: Node, label: str, expected: str, hint: str) -> None:
-    """Report that `node` is not what `label` expects."""
+    """Report that the value of `label` has the wrong type."""
     report.error(node, "wrong-kind", f"{label} must be {expected}, not {describe_node(node)}", hint)
 
 
@@ -66,7 +66,7 @@ def _quoting(node: Node) -> str:
 
 
 def text_field(report: DocumentReport, node: Node | None, label: str) -> str | None:
-    """A non-empty text."""
+    """Read a non-empty string."""
     if node is None or _is_unknown(node):
         return None
     if not isinstance(node, ScalarNode) or node.kind is not ScalarKind.TEXT:
@@ -79,7 +79,7 @@ def text_field(report: DocumentReport, node: Node | None, label: str) -> str | N
 
 
 def word_field(report: DocumentReport, node: Node | None, label: str) -> str | None:
-    """A scalar of any kind as text: in an environment numbers and booleans are texts, too."""
+    """Read any scalar as a string, as needed for environment variables, where numbers and booleans are strings."""
     if node is None or _is_unknown(node):
         return None
     if not isinstance(node, ScalarNode):
@@ -91,7 +91,7 @@ def word_field(report: DocumentReport, node: Node | None, label: str) -> str | N
 
 
 def boolean_field(report: DocumentReport, node: Node | None, label: str, default: bool = False) -> bool:
-    """`true` or `false`."""
+    """Read `true` or `false`. Return `default` if the value is absent, unknown or invalid."""
     if node is None or _is_unknown(node):
         return default
     if not isinstance(node, ScalarNode) or node.kind is not ScalarKind.BOOLEAN:
@@ -103,7 +103,7 @@ def boolean_field(report: DocumentReport, node: Node | None, label: str, default
 
 
 def count_field(report: DocumentReport, node: Node | None, label: str, most: int, least: int = 0) -> int | None:
-    """A whole number from `least` to `most`."""
+    """Read an integer from `least` to `most`."""
     if node is None or _is_unknown(node):
         return None
     text = strip_invisible(node.text) if isinstance(node, ScalarNode) else ""
@@ -117,7 +117,7 @@ def count_field(report: DocumentReport, node: Node | None, label: str, most: int
 
 
 def choice_field(report: DocumentReport, node: Node | None, label: str, choices: type[E]) -> E | None:
-    """One of a few words."""
+    """Read one of the values of the enum `choices`."""
     if node is None or _is_unknown(node):
         return None
     known = [choice.value for choice in choices]
@@ -138,7 +138,7 @@ def measure_field(
     expected: str,
     sample: str,
 ) -> T | None:
-    """A scalar that `parse` accepts; `sample` is one for the hint."""
+    """Read a scalar with the function `parse`. `sample` is a valid example for the error's hint."""
     if node is None or _is_unknown(node):
         return None
     value = None
@@ -150,7 +150,7 @@ def measure_field(
 
 
 def duration_field(report: DocumentReport, node: Node | None, label: str) -> float | None:
-    """A duration in seconds, above 0 and at most limits.TASK_TIMEOUT_MAX_S."""
+    """Read a duration and return it in seconds. It must be positive and at most limits.TASK_TIMEOUT_MAX_S."""
 
     def parse(text: str) -> float | None:
         seconds = seconds_of(text)
@@ -162,7 +162,7 @@ def duration_field(report: DocumentReport, node: Node | None, label: str) -> flo
 
 
 def user_field(report: DocumentReport, node: Node | None, label: str = "user") -> str | None:
-    """A user, by name or number, perhaps with a group."""
+    """Read a container user: a name or a number, optionally with a group."""
     text = word_field(report, node, label)
     if text is None or node is None:
         return None
@@ -175,7 +175,7 @@ def user_field(report: DocumentReport, node: Node | None, label: str = "user") -
 
 
 def words_field(report: DocumentReport, node: Node | None, label: str) -> tuple[str, ...] | None:
-    """A command line: a list of words, or one text that is split like in a shell."""
+    """Read a command line, given as a list of arguments or as a string that is split as a shell would split it."""
     if node is None or _is_unknown(node):
         return None
     if isinstance(node, ListNode):
@@ -195,7 +195,7 @@ def map_field(
     expected: str = "a mapping",
     hint: str = "write 'name: value' lines below it",
 ) -> MapNode | None:
-    """A mapping."""
+    """Return the node if it is a mapping, and report an error if it has another type."""
     if node is None or isinstance(node, MapNode):
         return node
     if not _is_unknown(node):
@@ -204,7 +204,7 @@ def map_field(
 
 
 def list_field(report: DocumentReport, node: Node | None, label: str, expected: str = "a list") -> tuple[Node, ...]:
-    """The items of a list; none if the node is absent."""
+    """Return the items of a list node, or an empty tuple if the node is absent or not a list."""
     if node is None:
         return ()
     if isinstance(node, ListNode):
@@ -215,7 +215,7 @@ def list_field(report: DocumentReport, node: Node | None, label: str, expected: 
 
 
 def texts_field(report: DocumentReport, node: Node | None, label: str) -> tuple[str, ...] | None:
-    """A text or a list of texts; None if it is absent, or one of them is wrong or not known yet."""
+    """Read a string or a list of strings. Return None if the node is absent or any item is invalid or unknown."""
     if node is None or _is_unknown(node):
         return None
     if isinstance(node, ListNode):
@@ -231,7 +231,7 @@ def texts_field(report: DocumentReport, node: Node | None, label: str) -> tuple[
 
 
 def name_field(report: DocumentReport, node: Node | None, owner: SourcePosition, label: str = "name") -> str | None:
-    """A name: one line of at most limits.NAME_CHARS_MAX characters. If absent, an error is reported at `owner`."""
+    """Read a name: one line of at most limits.NAME_CHARS_MAX characters. Report a missing name at `owner`."""
     if node is None or (isinstance(node, ScalarNode) and node.kind is ScalarKind.NULL):
         report.error(node or owner, "no-name", f"there is no '{label}'", f"begin with '{label}: …'")
         return None
@@ -243,7 +243,11 @@ def name_field(report: DocumentReport, node: Node | None, owner: SourcePosition,
 
 
 def check_keys(report: DocumentReport, node: MapNode, level: Level) -> None:
-    """Report keys that have no meaning here. A key that holds work is a slip; one with a null value is a warning."""
+    """Report the keys of a mapping that are not valid at `level`.
+
+    An unknown key that contains commands is a probable mistake (see `DocumentReport.slip`). One with a null value is
+    only a warning.
+    """
     notes = {"error": report.error, "slip": report.slip, "warning": report.warn}
     found = [key for key in node.keys if key not in level.keys and not re.match(NOTE, key)]
     for key in found[: limits.FINDINGS_MAX]:
@@ -263,14 +267,17 @@ def check_keys(report: DocumentReport, node: MapNode, level: Level) -> None:
             report.slip(node.keys[key], MISPLACED_EVENT, unrecognized, hint)
         else:
             notes[severity](node.keys[key], said.code, said.message, said.hint)
-    if len(found) > limits.FINDINGS_MAX:  # the remaining keys are not checked, and might hold work
+    if len(found) > limits.FINDINGS_MAX:  # the remaining keys are unchecked and might contain commands
         message = f"{level.what} has more than {limits.FINDINGS_MAX} unknown keys"
         report.slip(node, "unknown-key", message, "start the names of custom keys with 'x-'", effect="")
     check_values(report, node, level)
 
 
 def with_first_spellings(report: DocumentReport, node: MapNode, spellings: Iterable[tuple[str, ...]]) -> MapNode:
-    """The mapping with each key in the first spelling of its row. Two spellings of one key are an error."""
+    """Return the mapping with each alias replaced by its canonical key, the first of its row in `spellings`.
+
+    Using two spellings of the same key is an error.
+    """
     names = {other: row[0] for row in spellings for other in row}
     entries: dict[str, Node] = {}
     keys: dict[str, ScalarNode] = {}

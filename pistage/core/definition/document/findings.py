@@ -1,4 +1,4 @@
-"""Findings: errors and warnings about a document, each with its place, and the report that collects them."""
+"""Diagnostics ("findings"): errors and warnings about a pipeline file, and the reports that collect them."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from pistage.core.values.nodes import ScalarNode, SourcePosition
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, asdict, replace
 
-PORTING_FINDINGS_MAX = 20 * limits.FINDINGS_MAX  # in a file of another tool nearly every line has one
-#: The codes of findings about keys that are ignored.
+PORTING_FINDINGS_MAX = 20 * limits.FINDINGS_MAX  # a file written for another tool has a diagnostic on nearly every line
+#: The codes of diagnostics about ignored keys.
 IGNORED_KEY_CODES = frozenset({"unknown-key", "misplaced-key", "misplaced-event"})
 
 
 class Finding(Frozen):
-    """One error or warning: what was expected and what was found, what to do, and where.
+    """An error or warning about a pipeline file, with its location and a hint on how to fix it.
 
-    `path` is the place in the document (`uses.main[0].run`), `line` and `column` count from 1, and `action` names the
-    action whose text is meant, or the path of another file of the commit; None for the document itself. For an input
-    given to a run, `path` is the place in the given values (`with.port`), while `line` and `column` are those of the
-    input's declaration.
+    `path` is the location in the file (`uses.main[0].run`), and `line` and `column` count from 1. `action` is the name
+    of the action, or the path of another file of the commit, that the diagnostic refers to; it is None for the file
+    itself. For an input passed to a run, `path` is the location in the supplied values (`with.port`), while `line` and
+    `column` point to the input's declaration.
     """
 
     severity: Literal["error", "warning"]
@@ -37,11 +37,11 @@ class Finding(Frozen):
     action: str | None = None
 
     def to_plain(self) -> dict[str, object]:
-        """The finding as JSON values."""
+        """Return the diagnostic as a JSON-compatible dict."""
         return asdict(self)
 
     def in_file(self, file: str) -> str:
-        """The finding as `FILE:LINE: message (hint)`, if the document itself is `file`."""
+        """Format the diagnostic as `FILE:LINE: message (hint)`, where `file` is the path of the root file."""
         origin = origin_of(self.action) or file
         place = f"{origin}:{self.line}" if self.line else origin
         said = f"{place}: {self.message}" + (f" ({self.hint})" if self.hint else "")
@@ -49,45 +49,47 @@ class Finding(Frozen):
 
     def __str__(self) -> str:
         inside = origin_of(self.action)
-        position = f"line {self.line}, column {self.column}" if self.line else ""  # 0 for what was given to a run
+        # Line 0 marks a value passed to a run.
+        position = f"line {self.line}, column {self.column}" if self.line else ""
         place = ", ".join(filter(None, (inside, position, self.path)))
         return f"{place}: {self.message}" if place else self.message
 
 
 def origin_of(action: str | None) -> str:
-    """What people call the text that `Finding.action` names; "" for the document itself."""
+    """Return the display name of the action or file in `Finding.action`, or "" for the root file."""
     if not action:
         return ""
     return action if action.startswith(f"{DIRECTORY}/") else f"action {action}"
 
 
 class KeyHome(Frozen):
-    """Where a key belongs, in the words of a finding about it in another place."""
+    """The levels where a key is valid, worded for the diagnostic that reports the key as misplaced."""
 
-    level: str | None = None  # the first of a definition, a group and a step that takes it
-    only: str = ""  # all places that take it, if it is to be reported as misplaced in any other
-    is_minor: bool = False  # that finding is a warning
+    level: str | None = None  # the first of file, task and step that accepts the key
+    only: str = ""  # all levels that accept the key; set if any other use is reported as misplaced
+    is_minor: bool = False  # a misplaced key is only a warning
 
 
 class StopError(Exception):
-    """Stops the check of a document: nothing more can be checked, or there are enough errors."""
+    """Raised to stop checking a file, because checking cannot continue or the error limit was reached."""
 
 
 class LintReport:
-    """The findings about one document and the actions it uses, in order, without repetitions.
+    """The ordered, deduplicated diagnostics for a pipeline file and the actions that it uses.
 
-    `is_stored`: the document was accepted before, perhaps by an earlier version, so its slips are warnings only.
-    `homes` say where the keys of the language belong; without them a misplaced key is reported as an unknown one.
-    With `rejects_unknown_keys`, as in a strict project, every ignored key counts as a slip.
+    `is_stored` means that the file was already accepted, possibly by an earlier version, so probable mistakes ("slips")
+    are only warnings. `homes` gives the valid levels of each key; without it, a misplaced key is reported as unknown.
+    With `rejects_unknown_keys`, as in a strict project, every ignored key counts as a probable mistake.
     """
 
     def __init__(
         self, *, is_stored: bool = False, homes: Mapping[str, KeyHome] | None = None, rejects_unknown_keys: bool = False
     ) -> None:
         self.is_stored, self.rejects_unknown_keys = is_stored, rejects_unknown_keys
-        self.sources: dict[str | None, SourceText] = {}  # by `Finding.action`
+        self.sources: dict[str | None, SourceText] = {}  # keyed by `Finding.action`
         self.homes = homes or {}
-        self.files: set[str] = set()  # of the commit, which a `dep` names: no actions, so their slips are errors
+        # Files of the commit called with `dep`. They are not actions, so probable mistakes in them are errors.
+        self.files: set[str] = set()
         self.findings_max = limits.FINDINGS_MAX
         self._findings: dict[Finding, None] = {}
         self._errors = 0
@@ -109,7 +111,7 @@ class LintReport:
         return tuple(finding for finding in self._findings if finding.severity == "warning")
 
     def add(self, finding: Finding) -> None:
-        """Add a finding. The error that reaches `findings_max` raises StopError; more warnings are dropped."""
+        """Add a diagnostic. Raise StopError when the errors reach `findings_max`; drop warnings beyond that limit."""
         if finding in self._findings:
             return
         if finding.severity == "error":
@@ -121,15 +123,15 @@ class LintReport:
             self._findings[finding] = None
 
     def sort(self) -> None:
-        """Put the findings into the order of their places."""
+        """Sort the diagnostics by line and column."""
         self._findings = dict.fromkeys(sorted(self._findings, key=lambda finding: (finding.line, finding.column)))
 
     def for_document(self, action: str | None = None) -> DocumentReport:
-        """The part of this report that is about one document: the root (None) or that of an action."""
+        """Return a reporter for one file: the named action, or the root file if `action` is None."""
         return DocumentReport(self, action)
 
     def refusal(self) -> PistageError:
-        """The exception for a document with errors: its message has the first one, its details have all findings."""
+        """Build the exception that rejects the file, with the first error as message and all diagnostics as details."""
         first, *others = self.errors
         more = f" (and {len(others)} more)" if others else ""
         return PistageError(
@@ -141,7 +143,7 @@ class LintReport:
 
 
 class DocumentReport:
-    """Reports findings about one document, the root or an action's."""
+    """Adds diagnostics about one file, either the root file or an action, to a `LintReport`."""
 
     def __init__(self, lint_report: LintReport, action: str | None) -> None:
         self.lint_report = lint_report
@@ -149,25 +151,24 @@ class DocumentReport:
 
     @property
     def source(self) -> SourceText | None:
-        """The document as it was written, if it was read for this report."""
+        """Return the source of the file, if it was read for this report."""
         return self.lint_report.sources.get(self.action)
 
     @property
     def forgives_slips(self) -> bool:
-        """Whether slips are warnings only: the document is stored, or an action."""
+        """Return whether probable mistakes are only warnings, which is true for stored files and actions."""
         return self.lint_report.is_stored or self.is_of_action
 
     @property
     def is_of_action(self) -> bool:
-        """Whether the document is a registered or a predefined action that another one uses."""
+        """Return whether the file is a registered or predefined action that another file calls."""
         return self.action is not None and self.action not in self.lint_report.files
 
     def error(self, at: SourcePosition, code: str, message: str, hint: str | None = None) -> None:
-        """Report an error at `at`."""
         self._add("error", at, code, message, hint)
 
     def warn(self, at: SourcePosition, code: str, message: str, hint: str | None = None) -> None:
-        """Report something odd at `at` with which the document can still run."""
+        """Report a problem that does not prevent a run. In a strict project, an ignored key becomes an error."""
         if code in IGNORED_KEY_CODES and self.lint_report.rejects_unknown_keys and not self.forgives_slips:
             message = f"{message.removesuffix(' and is ignored')}; a strict project allows no ignored keys"
             self._add("error", at, code, message, hint)
@@ -177,7 +178,7 @@ class DocumentReport:
     def slip(
         self, at: SourcePosition, code: str, message: str, hint: str | None = None, *, effect: str = "; it is ignored"
     ) -> None:
-        """Report a probable mistake: an error on submission, a warning in a stored document or an action."""
+        """Report a probable mistake: an error on submission, but a warning in a stored file or an action."""
         if self.forgives_slips:
             self._add("warning", at, code, f"{message}{effect}", hint)
         else:
@@ -185,7 +186,10 @@ class DocumentReport:
 
     @contextmanager
     def of_former_note(self) -> Iterator[DocumentReport]:
-        """For the value of a key that a release ignored: its mistakes are warnings, since it may be a note."""
+        """Yield a report that turns errors into warnings, for the value of a key that an earlier release ignored.
+
+        Existing files may use such a key as a note.
+        """
         own = LintReport()
         yield own.for_document(self.action)
         for one in own.findings:

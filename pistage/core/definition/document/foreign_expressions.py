@@ -1,4 +1,4 @@
-"""The expressions of GitHub Actions as they are written here, and the names that other tools have in templates."""
+"""Translation of GitHub Actions expressions to Pistage templates, and hints for other tools' template variables."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import Final
 
 from pistage.value import Frozen
 
-#: `${{ … }}`; it ends with the text if its braces do not.
+#: Matches `${{ … }}`, or up to the end of the string if the closing braces are missing.
 EXPRESSION: Final = re.compile(r"\$\{\{((?:(?!\}\}).)*)(?:\}\})?", re.DOTALL)
-#: Facts of a commit that other tools have, and `.git` has in another form.
+#: Expressions for commit metadata that other tools provide directly and `.git` provides in another form.
 SHORT_REF: Final = ".git.branch or .git.tag"
 EVENT_OR_PUSH: Final = ".git.event | replace('tag', 'push')"
 OWNER: Final = ".git.repository | split('/') | first"
@@ -21,14 +21,14 @@ _IN_A_SCRIPT: Final = "a script reads"
 
 
 class Translation(Frozen, kw_only=False):
-    """An expression as it is written here, None if it cannot be; and what else has to be done for its names."""
+    """A translated expression: its Pistage form (None if there is none), and notes on the remaining manual changes."""
 
     text: str | None
     notes: tuple[str, ...]
 
 
 def of_pull_request(name: str) -> str:
-    """The expression for a fact of the pull request, which is empty without one."""
+    """Return an expression for a field of the pull request, which is empty if there is no pull request."""
     return f".git.pull_request.{name} if .git.pull_request else ''"
 
 
@@ -36,8 +36,8 @@ def _fact(expression: str, note: str = "a file in .pistage/ has .git") -> tuple[
     return f"({expression})" if " " in expression else expression, note
 
 
-#: A name, what it is here (None: nothing), and a note. `\1` is as in the name, but with `_` for `-` and `.`.
-#: `\0` is the first part as it is.
+#: Each row has a pattern for a name, its Pistage equivalent (or None), and a note. `\1` is the captured group with `-`
+#: and `.` replaced by `_`. `\0` is the first captured group, unchanged.
 _NAMES: Final[tuple[tuple[str, str | None, str], ...]] = (
     (
         r"(?:secrets\.GITHUB_TOKEN|github\.token)",
@@ -117,7 +117,7 @@ _TOKEN: Final = re.compile(rf"{_TEXT}|[\w.*-]+|&&|\|\||[=!<>]=|\S")
 _SIGNS: Final = {"&&": "and", "||": "or", "!": "not", "null": "none"}
 _SAME: Final = re.compile(rf"{_TEXT}|-?\d[\d.]*|true|false|[=!<>]=|[<>()]|in")
 _NO_MORE: Final = r"[\w.-]+|'[^']*'"
-#: Calls that have the same meaning without one.
+#: Function calls that can be rewritten as equivalent expressions without a call.
 _CALLS: Final = (
     (rf"contains\(\s*({_NO_MORE})\s*,\s*({_NO_MORE})\s*\)", r"(\2 in \1)"),
     (r"startsWith\(\s*(\w+\.ref)\s*,\s*('refs/[^']*')\s*\)", r"(\2 in \1)"),
@@ -128,7 +128,7 @@ _CALLS: Final = (
 
 @lru_cache(maxsize=256)
 def translated(expression: str) -> Translation:
-    """An expression of GitHub Actions, without its braces."""
+    """Translate a GitHub Actions expression, given without its braces."""
     source = expression[:_CHARS_MAX]
     for call, same in _CALLS if "(" in source else ():
         source = re.sub(call, same, source)
@@ -139,13 +139,13 @@ def translated(expression: str) -> Translation:
         words.append(word)
         notes |= {note: None} if note else {}
     is_whole = bool(words) and None not in words and len(expression) <= _CHARS_MAX
-    is_whole = is_whole and not re.search(r"[^\s(=]''", source)  # a quote inside of a text
+    is_whole = is_whole and not re.search(r"[^\s(=]''", source)  # an escaped quote inside a string
     spaced = (word if word == ")" or before == "(" else f" {word}" for before, word in pairwise(["(", *words]))
     return Translation("".join(map(str, spaced)) if is_whole else None, tuple(notes))
 
 
 def hint_for_template(text: str) -> str | None:
-    """What to write for a name that other tools have in templates or conditions; None if `text` has none."""
+    """Return a hint if a template or condition uses a variable of another tool, otherwise None."""
     expressions = re.findall(r"\{\{([^}]*)", text) or [text]
     return next((note for expression in expressions for note in translated(expression).notes), None)
 

@@ -1,4 +1,4 @@
-"""What to write for the actions of GitHub, for conditions of other tools, and for what those tools do by themselves."""
+"""Hints that give the Pistage equivalent of GitHub actions and of other CI tools' conditions and built-in behavior."""
 
 from __future__ import annotations
 
@@ -37,18 +37,18 @@ _ACTIONS: Final = (
 
 
 def hint_for_action(name: str) -> str | None:
-    """What to write for an action of GitHub; None if `name` is none."""
+    """Return a hint on how to replace the GitHub action `name`, or None if `name` is not one."""
     if not re.fullmatch(r"(?:docker://\S+|\./\S*|[\w.-]+/[\w./-]+(?:@\S+)?)", name):
         return None
     known = next((hint for start, hint in _ACTIONS if name.startswith(start)), None)
     if known is None and re.fullmatch(r"[\w./-]+", name) and not name.startswith("./"):
-        return None  # such names have actions here, too
+        return None  # this could also be the name of a Pistage action
     return known or "write the commands that it runs as 'run', or an action of your own; pistage action ls lists others"
 
 
 # --- conditions ----------------------------------------------------------------------------------------------
 
-#: Conditions of other tools, with the word for each here; `manual` and `delayed` have none.
+#: Conditions of other tools and their Pistage equivalents. `manual` and `delayed` have none.
 _CONDITIONS: Final = {
     "on_success": When.SUCCESS,
     "succeeded": When.SUCCESS,
@@ -68,7 +68,7 @@ _CONDITIONS: Final = {
 
 
 def hint_for_condition(text: str) -> str:
-    """The hint for a condition of GitHub Actions, GitLab or Azure; "" for any other text."""
+    """Return a hint for a condition from GitHub Actions, GitLab or Azure, or "" for any other string."""
     word = text.strip().removeprefix("${{").removesuffix("}}").strip().lower()
     if (here := _CONDITIONS.get(word)) is None:
         return ""

@@ -1,7 +1,7 @@
-"""Finds commands and guards that wrong indentation has moved to a place where they have no effect.
+"""Detection of indentation mistakes that move a command or a guard (`when`, `needs`, ...) to where it has no effect.
 
-Such a place is an unknown key, a mapping of free names such as `env`, or a multi-line string. The last two can hold
-anything, so a finding there is an error only if the text has no other plausible meaning.
+The command or guard can end up under an unknown key, in a free-form mapping such as `env`, or in a multi-line string.
+The last two can contain anything, so there it is an error only if it has no other plausible meaning.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.unknown_keys import GUARDS, WORK
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, is_null, shortened
 
-#: The code of a finding about repository events outside the top-level `on`.
+#: The code of a diagnostic about repository events outside the top-level `on`.
 MISPLACED_EVENT: Final = "misplaced-event"
 _NESTED: Final = "nested-key"
 _EVENTS: Final = frozenset({"push", "pull_request"})
-#: Mappings whose keys the author chooses. The other ones reject a misplaced key because of its value.
+#: Mappings whose keys the author chooses. All other mappings reject a misplaced key because of its value.
 _FREE_NAMES: Final = ("env", "environment", "secrets", "with", "settings", "matrix", "artifacts", "files", "agent")
 _TEXTS: Final = frozenset({"description", "todo", "title", "message", "stdin"})
-#: Keys that get a warning in any such mapping. Others, such as `image`, are usual names of parameters and settings.
+#: Keys that get a warning in any free-form mapping. Others, such as `image`, are common parameter or setting names.
 _SIGNIFICANT: Final = GUARDS | {"run", "dep", "concurrency", "schedule", "after", "on"}
 _CONDITION: Final = re.compile(r"(success|failure|always|false)$|(not |\{\{ ?|\()*\.[^\W\d][\w.]*( |$)")
 _KEY_LINE: Final = re.compile(r" *(- +)?(\w+):( |$)")
@@ -82,7 +82,10 @@ def check_values(report: DocumentReport, node: MapNode, level: Level) -> None:
 
 
 def _check_names(report: DocumentReport, parent: str, names: MapNode, level: Level) -> None:
-    """Report a known key in a mapping of free names. One that is indented too far starts a line after another entry."""
+    """Report known keys inside a free-form mapping such as `env`.
+
+    A key that is indented too far starts its own line and follows another entry.
+    """
     source = report.source
     for name, value in list(names.entries.items())[1:]:
         key = names.keys[name]
@@ -141,14 +144,14 @@ def _check_items(report: DocumentReport, key: str, value: Node) -> None:
             has_dash = any(row.startswith("- ") for row in item.rows[1:])
             if has_dash and item is not value:
                 report.slip(item, "joined-items", message, hint, effect="")
-            elif has_dash or (item is not value and key != "run"):  # `check_shell_text` knows how commands continue
+            elif has_dash or (item is not value and key != "run"):  # `check_shell_text` handles multi-line commands
                 report.warn(item, "joined-items", message, hint)
 
 
 def _is_command(name: str, holder: MapNode) -> bool:
     """Check whether the key `name` makes `holder` a step or a task."""
     value = holder.entries[name]
-    if name == "settings":  # of a plugin, which needs no command
+    if name == "settings":  # a plugin step needs no command
         return "image" in holder.entries
     if name in {"steps", "tasks", "pipelineTasks"}:
         return not isinstance(value, ScalarNode)
@@ -170,7 +173,7 @@ def _list_words(value: Node) -> list[str]:
 
 
 def _is_aliased(report: DocumentReport, outer: ScalarNode, node: Node) -> bool:
-    """Check whether `node` is written inside the key `outer`, and an alias uses it somewhere else."""
+    """Check whether `node` is written inside the key `outer` and is also used elsewhere through an alias."""
     if report.source is None or (node.line, node.column) < (outer.line, outer.column):
         return False
     return report.source.count_uses(node) > report.source.count_uses(outer)

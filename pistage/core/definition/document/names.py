@@ -1,4 +1,4 @@
-"""Rules for the names of definitions, groups, tasks, schedules and the like, in any writing system."""
+"""Validation of the names of pipelines, tasks, schedules and similar objects, in any writing system."""
 
 from __future__ import annotations
 
@@ -10,28 +10,28 @@ from pistage.core import limits
 from pistage.core.values.nodes import ScalarNode
 from pistage.value import replace
 
-#: Persian and the scripts of India need these two within words, and emoji need them to combine.
+#: The zero-width non-joiner and joiner. Persian and Indic scripts need them within words, and emoji to combine.
 _JOINERS: Final = "\u200c\u200d"
-#: The flags of England, Scotland and Wales: a black flag, invisible letters, an end mark.
+#: The flag emoji of England, Scotland and Wales: a black flag, invisible tag letters and an end mark.
 _FLAG = re.compile("\U0001f3f4[\U000e0020-\U000e007e]+\U000e007f")
 _LINES: Final = frozenset({"Cc", "Cs", "Zl", "Zp"})
 HINT: Final = "a name is one line of printable characters"
 
 
 def with_plain_spaces(name: str) -> str:
-    """The name with every kind of space replaced by a plain one, so that it can be typed."""
+    """Replace every kind of Unicode space in a name with a plain space, so that the name can be typed."""
     if name.isascii():
         return name
     return "".join(" " if unicodedata.category(char) == "Zs" else char for char in name)
 
 
 def normalised_reference(node: ScalarNode) -> ScalarNode:
-    """A reference to a name, with its spaces replaced as in the name itself."""
+    """Normalize the spaces in a reference to a name, in the same way as in the name itself."""
     return node if node.text.isascii() else replace(node, text=with_plain_spaces(node.text))
 
 
 def problem_of_name(text: str) -> str | None:
-    """Why `text` cannot be a name, None if it can."""
+    """Return the reason why `text` is not a valid name, or None if it is valid."""
     if len(text) > limits.NAME_CHARS_MAX:
         return f"has {len(text)} characters; at most {limits.NAME_CHARS_MAX} are allowed"
     if not text.isprintable() and (problem := _problem_of_characters(text)) is not None:
@@ -42,7 +42,10 @@ def problem_of_name(text: str) -> str | None:
 
 
 def _problem_of_characters(text: str) -> str | None:
-    """Refuse invisible characters, with which different names could look alike. Characters unknown to Python pass."""
+    """Return a problem if `text` has invisible characters, which could make different names look alike.
+
+    Characters that Python does not know are accepted.
+    """
     seen = _FLAG.sub("\U0001f3f4", text)
     for place, char in enumerate(seen):
         category = unicodedata.category(char)

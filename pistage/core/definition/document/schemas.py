@@ -1,4 +1,4 @@
-"""Builds the schemas of single values, which accept what the functions of `fields` accept."""
+"""JSON Schema builders for individual values. They accept the same values as the readers in `fields`."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from pistage.core.values.durations import DURATION
 _TEMPLATE: Final = r"\{[{%]"
 _NUMBER: Final = r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?"
 _DURATIONS: Final = "a duration: 90s, 10m, 1h30m or a number of seconds"
-#: Editors show it instead of an expression; to others it means nothing, nor does `errorMessage`.
+#: Editors show this message instead of the pattern. Other validators ignore it, as they do `errorMessage`.
 _PATTERN_MESSAGE: Final = "patternErrorMessage"
 NULL: Final[Schema] = {"type": "null"}
 SCALARS: Final = ("string", "number", "boolean")
 
 
 def text(pattern: str = r"\S") -> Schema:
-    """A text that matches `pattern` or contains a template."""
+    """Return the schema of a string that matches `pattern` or contains a template."""
     return {"type": "string", "pattern": pattern if pattern == r"\S" else f"{pattern}|{_TEMPLATE}"}
 
 
 def path() -> Schema:
-    """An absolute path."""
+    """Return the schema of an absolute path."""
     return text("^/") | {_PATTERN_MESSAGE: "expected an absolute path"}
 
 
 def name() -> Schema:
-    """One line without blanks around it."""
+    """Return the schema of a name: one line without surrounding whitespace."""
     return {
         "type": "string",
         "maxLength": limits.NAME_CHARS_MAX,
@@ -40,7 +40,7 @@ def name() -> Schema:
 
 
 def word() -> Schema:
-    """A text, a number or a boolean."""
+    """Return the schema of a string, number or boolean."""
     return {"type": list(SCALARS)}
 
 
@@ -49,7 +49,7 @@ def boolean() -> Schema:
 
 
 def count(most: int, least: int = 0) -> Schema:
-    """A whole number."""
+    """Return the schema of an integer from `least` to `most`."""
     return {"type": ["integer", "string"], "minimum": least, "maximum": most, **_whole(r"\d{1,9}", "a whole number")}
 
 
@@ -63,13 +63,13 @@ def duration() -> Schema:
 
 
 def lasting() -> Schema:
-    """A duration without a limit, or `forever`."""
+    """Return the schema of a duration with no maximum, or `forever`."""
     kinds: Schema = {"type": ["string", "number"], "exclusiveMinimum": 0}
     return kinds | _whole(f"{DURATION}|forever", f"{_DURATIONS}, or forever")
 
 
 def delay(most_ms: int) -> Schema:
-    """A duration that may be 0."""
+    """Return the schema of a duration that may be 0."""
     return {"type": ["string", "number"], "minimum": 0, "maximum": most_ms // 1000, **_whole(DURATION, _DURATIONS)}
 
 
@@ -82,18 +82,18 @@ def cores() -> Schema:
 
 
 def choice(words: Iterable[str], *, may_render: bool = False) -> Schema:
-    """One of a few words."""
+    """Return the schema of an enum of `words`. With `may_render`, a template is also accepted."""
     chosen: Schema = {"enum": [str(one) for one in words]}
     return any_of(chosen, {"type": "string", "pattern": _TEMPLATE}) if may_render else chosen
 
 
 def words() -> Schema:
-    """A command line: a text, or a list of words."""
+    """Return the schema of a command line: a string or a list of arguments."""
     return any_of(text(), list_of(absent_or(word())))
 
 
 def texts() -> Schema:
-    """A text, or a list of them."""
+    """Return the schema of a string or a list of strings."""
     return any_of(text(), list_of(text(), least=1))
 
 
@@ -103,7 +103,7 @@ def list_of(item: Schema, *, least: int = 0, most: int | None = None) -> Schema:
 
 
 def map_of(value: Schema, *, names: str | None = None, least: int = 0) -> Schema:
-    """A mapping whose keys match `names`."""
+    """Return the schema of a mapping whose keys match the pattern `names`."""
     made: Schema = {"type": "object", "additionalProperties": value}
     if names is not None:
         made["propertyNames"] = {"pattern": f"^(?:{names})$"}
@@ -111,7 +111,10 @@ def map_of(value: Schema, *, names: str | None = None, least: int = 0) -> Schema
 
 
 def any_of(*schemas: Schema) -> Schema:
-    """One of several. Those of different types are one schema, in which an editor can say what is wrong."""
+    """Return a schema that accepts any of `schemas`.
+
+    Schemas of different types are merged instead of using `anyOf`, so that editors can report precise errors.
+    """
     merged: Schema = {"type": []}
     for schema in schemas:
         types = [schema["type"]] if isinstance(schema.get("type"), str) else schema.get("type", [])
@@ -123,12 +126,12 @@ def any_of(*schemas: Schema) -> Schema:
 
 
 def refer(name: str) -> Schema:
-    """A reference to `name` in `$defs`."""
+    """Return a reference to `name` in `$defs`."""
     return {"$ref": f"#/$defs/{name}"}
 
 
 def absent_or(schema: Schema) -> Schema:
-    """The schema extended by null, which counts as absent. References are not changed: their targets allow null."""
+    """Extend a schema to accept null, which counts as absent. References are unchanged: their targets allow null."""
     match schema:
         case {"type": str() as kind}:
             return schema | {"type": [kind, "null"]}
@@ -138,12 +141,12 @@ def absent_or(schema: Schema) -> Schema:
             return schema | {"enum": [*choices, None]}
         case {"anyOf": schemas}:
             return schema | {"anyOf": [*schemas, NULL]}
-        case _:  # anything
+        case _:  # a reference, or a schema that accepts anything
             return schema
 
 
 def mapping(level: Level, *required: str) -> Schema:
-    """A mapping with the keys of `level`. Those that are not `required` may be null."""
+    """Return the schema of a mapping with the keys of `level`. Keys that are not `required` may be null."""
     properties: dict[str, Schema] = {}
     for key in level.declared:
         schema = {"description": key.help, **key.schema} if key.help else key.schema
@@ -157,13 +160,13 @@ def one_or_many(one: Schema, most: int) -> Schema:
 
 
 def one_present(*keys: str) -> Schema:
-    """Require at least one of the keys; if there is none, the error names the first."""
+    """Return a schema that requires at least one of `keys`. If all are missing, the error names the first."""
     present = [{"required": [key], "properties": {key: {"not": NULL}}} for key in keys]
     return {"if": {"not": {"anyOf": present}}, "then": present[0]}
 
 
 def none_of(keys: Iterable[str], reason: str) -> Schema:
-    """Forbid the keys."""
+    """Return a schema that forbids `keys`, with `reason` as the error message."""
     return {"properties": dict.fromkeys(keys, NULL | {"errorMessage": reason})}
 
 

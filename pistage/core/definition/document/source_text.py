@@ -1,4 +1,4 @@
-"""The text of a document with its tree, for checks that depend on how something is written."""
+"""Access to the raw source of a pipeline file, for checks that depend on layout, quoting or YAML aliases."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from pistage.core.values.text import with_newlines
 
 
 class SourceText:
-    """A document as it was written. Everything is computed on demand, because most documents need none of it."""
+    """The source of a pipeline file with its parsed tree. Properties are lazy, because most files need none of them."""
 
     def __init__(self, text: str, root: MapNode) -> None:
         self._text, self._root = text, root
 
     @cached_property
     def references(self) -> frozenset[str]:
-        """The names that the document uses as `.name` or `$name`, in lower case."""
+        """Return the names that the file references as `.name` or `$name`, in lower case."""
         pattern = r"(?:(?<![\w/])\.(?:matrix\.)?|\$\{?(?:PISTAGE_(?:[A-Z]+_)?)?)(\w+)"
         return frozenset(name.lower() for name in re.findall(pattern, self._text))
 
     @cached_property
     def task_names(self) -> frozenset[str]:
-        """The names of the tasks of a pipeline file."""
+        """Return the names of the file's tasks."""
         tasks = self._root.get("tasks") or self._root.get("uses")
         return frozenset(tasks.entries if isinstance(tasks, MapNode) else ())
 

@@ -1,4 +1,4 @@
-"""The key under which a pipeline file has its tasks: `tasks`, or its older name `uses`."""
+"""Detection of the key that holds the tasks of a pipeline file: `tasks`, or its older name `uses`."""
 
 from __future__ import annotations
 
@@ -7,15 +7,16 @@ from typing import Final
 from pistage.core.values.nodes import MapNode
 
 TASKS_KEYS: Final = ("tasks", "uses")
-#: The other keys that say what a document runs.
+#: The other keys that define what a file runs.
 _OTHER_WORK: Final = ("run", "script", "command", "entrypoint", "dep", "settings", "pipelineTasks", "pipeline")
 
 
 def tasks_key_of(root: MapNode) -> str | None:
-    """The key that has the tasks, as it is written; None for a document that is one step, or pipeline JSON.
+    """Return the key that holds the tasks, or None for a single-step file or pipeline JSON.
 
-    `tasks` counts only if nothing else says what to run. Releases before 0.4.0 refuse such a document, whereas they
-    ignore `tasks` beside other work in a stored one. So no stored text runs differently under leaders of two releases.
+    `tasks` counts only if no other key defines what to run. Releases before 0.4.0 reject a file with only `tasks`, but
+    ignore `tasks` in a stored file that has other work. This rule ensures that a stored file never runs differently
+    under leaders of different releases.
     """
     if root.get("uses") is not None or ("uses" in root.entries and not root.entries.keys() & {"run", "script"}):
         return "uses"

@@ -1,4 +1,4 @@
-"""Parses amounts of memory and CPU, command lines, and constraints on labels."""
+"""Parsers for memory sizes, CPU amounts, command lines and agent label constraints."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _NUMBER = re.compile(r"\d{1,15}(?:\.\d{1,9})?")
 _MILLI = re.compile(r"\d{1,7}m")
 _MEMORY = re.compile(r"(\d{1,15}(?:\.\d{1,9})?)\s*([kKmMgGtT]?)([iI]?[bB]?)")
 _MEMORY_UNITS = {"": 1, "k": limits.KIB, "m": limits.MIB, "g": limits.GIB, "t": 1024 * limits.GIB}
-MEMORY_BYTES_MIN: Final = 6 * limits.MIB  # what Docker takes at least
+MEMORY_BYTES_MIN: Final = 6 * limits.MIB  # Docker's minimum
 _CPUS_MAX = 1024
 _LABEL = r"[A-Za-z0-9](?:[A-Za-z0-9_./-]{0,98}[A-Za-z0-9])?"
 _LABEL_VALUE = r"[A-Za-z0-9_.:/+-]{1,100}"
@@ -22,7 +22,7 @@ _EQUAL = re.compile(rf"({_LABEL})\s*(==?|!=)\s*({_LABEL_VALUE})")
 _ABSENT = re.compile(rf"!\s*({_LABEL})")
 _ENVIRONMENT_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,199}")
 
-#: The syntax of each as a regular expression, for the JSON Schema of documents.
+#: The same syntax as regular expressions, for the JSON Schema of pipeline files.
 SIZE: Final = _MEMORY.pattern
 CORES: Final = rf"{_MILLI.pattern}|{_NUMBER.pattern}"
 LABEL: Final = _LABEL
@@ -30,7 +30,10 @@ VARIABLE: Final = _ENVIRONMENT_NAME.pattern
 
 
 def bytes_of(text: str) -> int | None:
-    """`512Mi`, `2g`, `1.5GB` or a number of bytes; every unit is a power of 1024, as Docker has it."""
+    """Parse a size such as `512Mi`, `2g`, `1.5GB` or a number of bytes. Return None if it is invalid.
+
+    As in Docker, every unit is a power of 1024.
+    """
     found = _MEMORY.fullmatch(text)
     if found is None or (not found[2] and found[3].lower() not in ("", "b")):
         return None
@@ -39,7 +42,7 @@ def bytes_of(text: str) -> int | None:
 
 
 def milli_of(text: str) -> int | None:
-    """`0.5`, `2` or `500m`, in thousandths of a core."""
+    """Parse a CPU amount such as `0.5`, `2` or `500m` into thousandths of a core. Return None if it is invalid."""
     if _MILLI.fullmatch(text):
         milli = int(text[:-1])
     elif _NUMBER.fullmatch(text):
@@ -50,7 +53,7 @@ def milli_of(text: str) -> int | None:
 
 
 def words_of(text: str) -> tuple[str, ...] | None:
-    """The words of a command line, split like in a shell; None if its quotes do not end."""
+    """Split a command line into arguments as a shell would. Return None if a quote is not closed."""
     try:
         return tuple(shlex.split(text))
     except ValueError:
@@ -58,7 +61,10 @@ def words_of(text: str) -> tuple[str, ...] | None:
 
 
 def constraint_of(text: str) -> Constraint | None:
-    """`gpu=true`, `zone in [a, b]`, `zone not in [a]`, `disk!=hdd`, `!spot` or `ssd`; None if it is none of these."""
+    """Parse an agent label constraint, or return None if it is invalid.
+
+    The forms are `gpu=true`, `zone in [a, b]`, `zone not in [a]`, `disk!=hdd`, `!spot` and `ssd`.
+    """
     text = text.strip()
     if found := _SET.fullmatch(text):
         values = tuple(part.strip() for part in found[3].split(","))
@@ -73,12 +79,12 @@ def constraint_of(text: str) -> Constraint | None:
 
 
 def is_label(text: str) -> bool:
-    """Whether `text` can be the key of a label."""
+    """Return whether `text` is a valid label key."""
     return re.fullmatch(_LABEL, text) is not None
 
 
 def is_label_value(text: str) -> bool:
-    """Whether `text` can be the value of a label."""
+    """Return whether `text` is a valid label value."""
     return re.fullmatch(_LABEL_VALUE, text) is not None
 
 
@@ -88,5 +94,5 @@ def constraints_in(text: str) -> list[str]:
 
 
 def is_environment_name(text: str) -> bool:
-    """Whether `text` can be the name of an environment variable."""
+    """Return whether `text` is a valid environment variable name."""
     return _ENVIRONMENT_NAME.fullmatch(text) is not None

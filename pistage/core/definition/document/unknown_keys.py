@@ -1,7 +1,7 @@
-"""Explains unknown and misplaced keys: a misspelt key, a key of another tool, or a key that belongs elsewhere.
+"""Diagnostics for unknown keys in a pipeline file: typos, keys of other CI tools, and keys at the wrong level.
 
-Misspelt keys and keys of other tools are errors when a document is submitted: it would run at a time, in a place or in
-a way that its author did not intend.
+Typos and keys of other tools are errors on submission, because the pipeline would otherwise run at a time, in a place
+or in a way that its author did not intend.
 """
 
 from __future__ import annotations
@@ -24,25 +24,25 @@ from pistage.value import Frozen, replace
 
 
 class UnknownKey(Frozen, kw_only=False):
-    """What is wrong with a key, and what to write. A `slip` is an error on submission, else a warning."""
+    """The diagnostic for an unknown key. The severity `slip` is an error on submission and a warning otherwise."""
 
     code: str
     message: str
     hint: str
     severity: Literal["error", "slip", "warning"] = "slip"
-    called: str = ""  # what the key is called here, where another tool has it
-    holds_value: bool = False  # a known key and its value were read as one key
+    called: str = ""  # Pistage's name for the key, if it comes from another tool
+    holds_value: bool = False  # a known key and its value were parsed as a single key
 
 
 class _Advice(Frozen, kw_only=False):
-    called: str  # what it is called here; "" where there is no such thing
+    called: str  # Pistage's name for the key; "" if there is no equivalent
     hint: str
 
 
 def explain_unknown_key(
     key: str, level: Level, value: str = "", homes: Mapping[str, KeyHome] | None = None
 ) -> UnknownKey:
-    """What is wrong with `key`, which `level` does not take; `value` is its text, if it is one."""
+    """Return the diagnostic for a `key` that is not valid at `level`. `value` is the key's value if it is a scalar."""
     homes = homes or {}
     if key in LATER:
         return UnknownKey("not-yet", f"'{key}' is not supported yet", _ADVICE[_plain(key)].hint, "error")
@@ -99,7 +99,7 @@ def _key_of_another_level(key: str, level: Level, homes: Mapping[str, KeyHome]) 
     if (home := homes.get(key)) and home.level and not home.is_minor and key not in _ALSO_NOTES:
         hint = "it belongs at another level: correct its indentation, or move it"
         return UnknownKey("misplaced-key", f"'{key}' has no effect in {level.what}", hint)
-    # Words that resemble the other guards and commands are common notes: `path`, `dept`, `step`.
+    # Other guards and commands are not suggested, since similar words are common as notes: `path`, `dept`, `step`.
     if near := key if key in WORK | GUARDS else closest_match(key, ("approve", "deploys", "needs")):
         return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'? it belongs at another level")
     known = f"{level.what} can have {', '.join(sorted(level.keys))}; custom keys begin with 'x-'"
@@ -115,29 +115,29 @@ def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping
     code, message = "unknown-key", f"'{shortened(key)}' is called '{called}' here"
     if where is None or (level.is_pipeline and called not in level.keys):
         message = f"'{shortened(key)}' is not recognized in {level.what}"
-    elif called == key and where == level.what:  # `tasks` in a definition that is one step
+    elif called == key and where == level.what:  # `tasks` in a single-step file
         message, hint = f"'{key}' cannot be combined with a top-level command", "move the command into a task"
     elif called == key:
         code, message = "misplaced-key", f"'{key}' has no effect in {level.what}: it belongs to {where}"
     elif where != level.what:
         message = f"{message}, and belongs to {where}"
-    # In a definition these are as often notes for people as labels of agents, or files.
+    # At the top level, these keys are notes as often as they are agent labels or files.
     is_note = level.what == "a pipeline file" and _plain(key) in {"tags", "labels", "files", "reports"}
     return UnknownKey(code, message, hint, "warning" if is_note else "slip", called=called)
 
 
-#: Keys of features that do not exist yet. They are always errors: a run that silently lacks them would be wrong.
+#: Keys of features that do not exist yet. They are always errors, since silently ignoring them would be wrong.
 LATER: Final = frozenset({"triggers"})
 #: Keys that define what runs, in both dialects.
 WORK: Final = frozenset(
     {"run", "script", "command", "entrypoint", "entryPoint", "dep", "steps", "tasks", "pipelineTasks"}
 )
-#: Keys that decide whether and when it runs.
+#: Keys that decide whether and when a task or step runs.
 GUARDS: Final = frozenset({"when", "needs", "approve", "deploys", "paths"})
 #: Known keys that are probably notes when they appear at another level.
 _ALSO_NOTES: Final = frozenset({"name", "description", "todo", "language", "file", "from"})
 
-#: A key with its value, as in `{when:false}` and `{needs build}`. Other words before a blank may begin a note.
+#: A key joined to its value, as in `{when:false}` and `{needs build}`. Other words before a space may start a note.
 _JOINED: Final = r"(?P<colon>\w+):|(?P<blank>when|needs) +\S"
 _IN_JSON: Final[Mapping[str, str]] = {
     "needs": "dependencies",
@@ -152,7 +152,7 @@ _IN_JSON: Final[Mapping[str, str]] = {
 
 
 def _plain(key: str) -> str:
-    """`runs-on`, `runs_on` and `runsOn` are the same key."""
+    """Normalize a key so that `runs-on`, `runs_on` and `runsOn` are equal."""
     return key.replace("-", "").replace("_", "").lower()
 
 
@@ -160,13 +160,13 @@ def _rows(*rows: tuple[str, str, str]) -> Mapping[str, _Advice]:
     return {_plain(name): _Advice(called, hint) for called, names, hint in rows for name in names.split()}
 
 
-#: The hint for keys by which other tools start runs.
+#: The hint for the trigger keys of other tools.
 STARTS: Final = (
     "a push starts runs by on: {push: main} at the top of a file in .pistage/, a time by 'schedule', the end of others"
     " by 'after', other events by pistage webhook add"
 )
-#: The key here, its names in other tools, and a hint. The tools are GitHub and GitLab, Woodpecker and Drone, Argo and
-#: Tekton, Compose, Airflow, Dagu, CircleCI and Azure. Keys that are mere notes there (`id`, `version`) are left out.
+#: Each row has a Pistage key, its names in other tools, and a hint. The tools are GitHub, GitLab, Woodpecker, Drone,
+#: Argo, Tekton, Compose, Airflow, Dagu, CircleCI and Azure. Purely informational keys (`id`, `version`) are omitted.
 _TABLE: Final = (
     (
         "when",
@@ -280,7 +280,7 @@ _TABLE: Final = (
     ("approve", "approval approvals manual block", WAIT_FOR_APPROVAL),
 )
 _ADVICE: Final = _rows(*_TABLE)
-#: Keys of other tools without which a run does the same here, and why.
+#: Keys of other tools that can be ignored without changing the run, each with a hint.
 _NOTES: Final[Mapping[str, str]] = {
     _plain(name): why
     for names, why in (
@@ -296,14 +296,14 @@ _NOTES: Final[Mapping[str, str]] = {
     )
     for name in names.split()
 }
-#: Names that are also recognised when misspelt. A short name more likely is the author's own, and so is `comments`.
+#: Names that are also recognized when misspelled. Short names and `comments` are more likely the author's own keys.
 _LONG: Final = tuple(
     name for _, names, _ in _TABLE for name in names.split() if len(_plain(name)) > 6 and name != "commands"
 )
 
 _CONDITIONS: Final = "when if condition only except branch branches"
 _ONLY_IF: Final = f"a condition is 'when' of the pipeline, a task or a step: {ON_MAIN}"
-#: Advice for one level only, by its `what`.
+#: Advice that applies to one level only, keyed by `Level.what`.
 _OWN: Final[Mapping[str, Mapping[str, _Advice]]] = {
     "on": _rows(("", "push pull_request merge_request release tag schedule workflow_dispatch workflow_call", STARTS)),
     "a schedule": _rows(

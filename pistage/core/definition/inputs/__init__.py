@@ -1,16 +1,18 @@
-"""Inputs: the parameters that a definition declares by name and type, and the check of given values against them.
+"""Inputs: the typed parameters that a pipeline declares, and the validation of supplied values.
 
-`inputs_field` reads the declaration, `check_inputs` checks values against it, `schema_of` turns it into JSON Schema.
+`inputs_field` reads the declaration, `check_inputs` validates values against it, and `schema_of` exports it as JSON
+Schema. See docs/guides/parameters.md.
 
 Rules that are easy to miss:
-- With `inputs`, no other parameters can be given. The definition's `with` then holds internal values, which may use
-  inputs and each other. A name is either an input or such a value.
-- An input that is not given has its default. Without a default it has no value, which is an error at once if it is
-  `required`, else once something uses it.
-- Templates in a default are not rendered, except for one that is `{{ .schedule.NAME }}` alone.
-- A text is converted to the type of the input: `3` to a number, `true` to a boolean, `a, b` or `["a", "b"]` to a list.
-  So a value means the same on a command line, in a file, in a `with` and in JSON. A number or a boolean given for a
-  string becomes the text as it was written.
+
+- If a file has `inputs`, it accepts no other parameters. Its `with` then holds internal values, which may use inputs
+  and each other. A name is either an input or an internal value.
+- An omitted input takes its default. Without a default it has no value, which is an immediate error if it is
+  `required`, and otherwise an error when it is used.
+- Templates in a default are not rendered, unless the whole default is `{{ .schedule.NAME }}`.
+- A string is converted to the input's type: `3` to a number, `true` to a boolean, `a, b` or `["a", "b"]` to a list. A
+  value therefore means the same on the command line, in a file, in `with` and in JSON. A number or boolean supplied for
+  a string input keeps its original spelling.
 - Null means absent, as everywhere.
 """
 

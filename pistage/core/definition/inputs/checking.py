@@ -1,4 +1,4 @@
-"""Checks given values against declared inputs, converts them to the right types, and collects every fault."""
+"""Validation of supplied values against a pipeline's declared inputs, with type conversion and a list of all errors."""
 
 from __future__ import annotations
 
@@ -22,13 +22,16 @@ FAULT_CODES = frozenset({WRONG, MISSING, UNKNOWN, TOO_LARGE})
 
 At = tuple[str | int, ...]
 _DIGITS_MAX = 63
-_NEAR_MAX = 10  # unknown names that get a suggestion
+_NEAR_MAX = 10  # maximum number of unknown names that get a suggestion
 _FORBIDDEN = re.compile("[\0\ud800-\udfff]")
 _JSON_NUMBER = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?")
 
 
 class InputFault(Frozen, kw_only=False):
-    """What is wrong with a value. `at` is its path, as in `("ports", 2)`, empty if the inputs as a whole are wrong."""
+    """An error in a supplied input value.
+
+    `at` is the value's path, such as `("ports", 2)`. It is empty for an error about the inputs as a whole.
+    """
 
     at: At
     code: str
@@ -37,7 +40,7 @@ class InputFault(Frozen, kw_only=False):
 
 
 class Checked(Frozen, kw_only=False):
-    """The valid values of inputs, given or default. If there are faults, nothing may be run."""
+    """The result of validating inputs: the valid supplied or default values, and the errors, which prevent a run."""
 
     values: Mapping[str, Value]
     faults: tuple[InputFault, ...]
@@ -46,15 +49,16 @@ class Checked(Frozen, kw_only=False):
 def check_inputs(
     declared: Inputs, given: Mapping[str, object], *, pending: Collection[str] = (), whose: str = ""
 ) -> Checked:
-    """Check `given` against `declared`. The values come from JSON or a document, and none of them makes this raise.
+    """Validate and convert the values in `given` according to the `declared` inputs.
 
-    Inputs in `pending` will have a value that is not known yet. `whose` follows an input's name in messages. At most
-    limits.FINDINGS_MAX faults are returned.
+    The values come from JSON or a pipeline file, and no value causes an exception. Inputs in `pending` will get a value
+    that is not known yet. `whose` is appended to an input's name in messages. At most limits.FINDINGS_MAX errors are
+    returned.
     """
     values: dict[str, Value] = {}
     faults: list[InputFault] = []
     size = sum(chars_in(value) for name, value in given.items() if name in declared.entries)
-    if size > limits.INPUTS_BYTES_MAX:  # matching it all against patterns would take too long
+    if size > limits.INPUTS_BYTES_MAX:  # matching this much data against patterns would take too long
         message = f"the inputs{whose} have {size} characters together; at most {limits.INPUTS_BYTES_MAX} are taken"
         faults.append(InputFault((), TOO_LARGE, message, "keep data in files"))
         given, pending = {}, {*pending, *given}
@@ -66,7 +70,8 @@ def check_inputs(
             is_secret = one.is_secret or isinstance(value, SecretText)
             faults += [_hidden(fault, one.domain, label) for fault in wrong] if is_secret else wrong
             if not wrong:
-                values[name] = value if isinstance(value, SecretText) else made  # converted, it would be no secret
+                # Conversion would lose the secret marker.
+                values[name] = value if isinstance(value, SecretText) else made
         elif name in pending:
             continue
         elif one.default is not None:
@@ -84,7 +89,7 @@ def check_inputs(
 
 
 def _hidden(fault: InputFault, domain: Domain, label: str) -> InputFault:
-    """The fault of a secret value, without what was given."""
+    """Rewrite the error for a secret value so that it does not reveal the value."""
     wanted = expected(domain)
     if domain.length_min is not None or domain.length_max is not None:
         unit = "item" if domain.type is InputType.LIST else "character"
@@ -96,7 +101,7 @@ def _hidden(fault: InputFault, domain: Domain, label: str) -> InputFault:
 
 
 def chars_in(value: object) -> int:
-    """The length of a text, or of all texts in a list."""
+    """Return the length of a string, or the total length of the strings in a list."""
     if isinstance(value, str):
         return len(value)
     return sum(len(item) for item in value if isinstance(item, str)) if isinstance(value, list | tuple) else 0
@@ -116,7 +121,7 @@ def _unknown(name: str, declared: Inputs, whose: str, *, looks_near: bool) -> In
 
 
 def value_in(domain: Domain, value: object, label: str, at: At = ()) -> tuple[Value, list[InputFault]]:
-    """`value` converted to `domain`, and its faults. The value is valid only if there are none."""
+    """Convert `value` to the type of `domain`, and return it with its errors. It is valid only if there are none."""
     problem = _problem_of(value)
     if problem is not None:
         return None, [InputFault(at, WRONG, f"{label} {problem[0]}", problem[1])]
@@ -134,7 +139,7 @@ def value_in(domain: Domain, value: object, label: str, at: At = ()) -> tuple[Va
 
 
 def _problem_of(value: object) -> tuple[str, str] | None:
-    """The problem and a hint for a text that is too long, or that no command can take; None if it is fine."""
+    """Return a problem and a hint if a string is too long or cannot be passed to a command, otherwise None."""
     if not isinstance(value, str):
         return None
     if len(value) > limits.INPUT_VALUE_BYTES_MAX:
@@ -233,11 +238,11 @@ def _list_in(domain: Domain, value: object, label: str, at: At) -> tuple[Value, 
     return values, faults
 
 
-# --- what was given, read ------------------------------------------------------------------------------------
+# --- parsing supplied values ---
 
 
 def _written(value: object) -> str | None:
-    """A single value as it was written."""
+    """Return a scalar as the string that the user wrote, or None if the value is not a scalar."""
     match value:
         case str():
             return value
@@ -253,7 +258,7 @@ def _written(value: object) -> str | None:
 
 
 def _number_of(value: object) -> Number | None:
-    """A number in the spelling that it was given in, if that is valid JSON."""
+    """Convert a value to a number, or return None. The original spelling is preserved if it is valid JSON."""
     match value:
         case Number():
             text = value.text
@@ -279,7 +284,7 @@ def _as_float(text: str) -> float:
 
 
 def _whole(number: Number) -> Number | None:
-    """The number as an integer of at most 63 digits, None if it is none. `3.0` is an integer."""
+    """Return the number as an integer of at most 63 digits, or None. `3.0` counts as an integer."""
     value = number.value
     if isinstance(value, float) and not value.is_integer():
         return None
@@ -296,7 +301,10 @@ def _items_of(value: object) -> Sequence[object] | None:
 
 
 def _items_in(text: str) -> Sequence[object] | None:
-    """The items of a text: JSON if it begins with `[`, else the non-empty parts between commas and newlines."""
+    """Parse a string as a list: as JSON if it starts with `[`, otherwise split at commas and newlines.
+
+    Splitting drops empty items. Return None for invalid JSON.
+    """
     if not text.lstrip().startswith("["):
         return [part for part in (piece.strip() for piece in re.split("[,\n]", text)) if part]
     try:
@@ -307,7 +315,7 @@ def _items_in(text: str) -> Sequence[object] | None:
 
 
 def _size(value: Value) -> int:
-    """The approximate size of a valid value in JSON."""
+    """Return the approximate JSON size of a valid value."""
     match value:
         case str():
             return len(value.encode()) + 2
@@ -319,11 +327,11 @@ def _size(value: Value) -> int:
             return 5
 
 
-# --- words -----------------------------------------------------------------------------------------------------
+# --- message formatting ---
 
 
-def expected(domain: Domain) -> str:  # noqa: PLR0911  # one return a form of domain
-    """The values of a domain in words, for a message."""
+def expected(domain: Domain) -> str:  # noqa: PLR0911  # one return for each kind of domain
+    """Describe the valid values of a domain for an error message."""
     match domain.type:
         case _ if domain.options:
             spelled = [f"'{shortened(_written(option) or '', 40)}'" for option in domain.options[:20]]
@@ -345,8 +353,8 @@ def expected(domain: Domain) -> str:  # noqa: PLR0911  # one return a form of do
             return "a string"
 
 
-def describe_value(value: object) -> str:  # noqa: PLR0911  # one return a kind of value
-    """A given value in words, for a message."""
+def describe_value(value: object) -> str:  # noqa: PLR0911  # one return for each kind of value
+    """Describe a supplied value for an error message."""
     match value:
         case None:
             return "nothing"

@@ -1,4 +1,4 @@
-"""The declaration of a definition's inputs, as values."""
+"""Data types for the inputs that a pipeline declares."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pistage.core.definition.templates.values import Number, Value
 from pistage.core.values.nodes import SourcePosition
 from pistage.value import Frozen, field
 
-#: Any other suffix could name a host, a path or an image, so a version says no more than a number does.
+#: Suffixes are restricted because an arbitrary one could name a host, path or image. A version is as safe as a number.
 VERSION_PATTERN: Final = r"^v?[0-9]+(\.[0-9]+){0,3}(-(alpha|beta|rc|pre|dev)(\.?[0-9]+)?|(a|b|rc)[0-9]+)?$"
 
 
@@ -29,38 +29,41 @@ class InputType(StrEnum):
 
 
 class Domain(Frozen):
-    """The set of valid values for an input or an item of a list.
+    """The set of valid values for an input or a list item: a type and its constraints.
 
-    `length_min` and `length_max` count the characters of a text, or the items of a list.
+    `length_min` and `length_max` count the characters of a string or the items of a list.
     """
 
     type: InputType = InputType.STRING
-    options: tuple[Value, ...] = ()  # texts, or numbers where the type is one
+    options: tuple[Value, ...] = ()  # strings, or numbers for a numeric type
     pattern: InputPattern | None = None
     least: Number | None = None
     most: Number | None = None
     length_min: int | None = None
     length_max: int | None = None
-    items: Domain | None = None  # of a list alone
+    items: Domain | None = None  # only for lists
 
     @property
     def is_free_text(self) -> bool:
-        """Whether values are texts that the author has not listed. A pattern does not tell which of them are code."""
+        """Return whether values are free-form strings rather than listed options.
+
+        A pattern does not change this, because it does not prove that a value cannot be code.
+        """
         one = self.items or self
         return one.type in {InputType.STRING, InputType.LIST} and not one.options
 
     @property
     def is_matched(self) -> bool:
-        """Whether values are matched against a pattern."""
+        """Return whether values, or their items, are matched against a pattern."""
         return self.pattern is not None or (self.items is not None and self.items.is_matched)
 
 
 class Input(Frozen, not_compared="declared"):
-    """One input. `default` is a value of its domain, or None; `place` is the position of its name.
+    """A declared input of a pipeline.
 
-    `declared` is JSON that declares its domain, for values that are checked when the run goes on.
-
-    Plans and stored documents have no value of an input that `is_secret`.
+    `default` is a value of its domain, or None. `place` is the position of its name. `declared` is the JSON declaration
+    of the domain, used to validate values during the run. If `is_secret` is set, the value is never stored in plans or
+    pipeline files.
     """
 
     name: str
@@ -68,8 +71,8 @@ class Input(Frozen, not_compared="declared"):
     is_required: bool = False
     is_secret: bool = False
     default: Value = None
-    of_schedule: str = ""  # its default is this name of `.schedule`
-    days_added: int = 0  # to that default
+    of_schedule: str = ""  # the field of `.schedule` that provides the default
+    days_added: int = 0  # days added to the default from `.schedule`
     title: str = ""
     description: str = ""
     declared: str = "{}"
@@ -77,10 +80,10 @@ class Input(Frozen, not_compared="declared"):
 
 
 class Inputs(Frozen):
-    """The inputs of a definition by name, in order.
+    """The declared inputs of a pipeline, by name and in order.
 
-    `own_names` are the names in its `with`, which cannot be given. `is_sound` is false if the declaration has errors;
-    then nothing is checked against it.
+    `own_names` are the names in the pipeline's `with`, which callers cannot set. `is_sound` is false if the declaration
+    has errors, in which case no values are validated against it.
     """
 
     entries: Mapping[str, Input] = field(default_factory=dict)

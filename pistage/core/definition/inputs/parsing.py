@@ -1,4 +1,4 @@
-"""Reads `inputs` of a document, and checks that each input's default and options are valid values of it."""
+"""Parser for the `inputs` key of a pipeline file, which also validates each input's default and options."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from pistage.core.values.scalars import ScalarKind
 from pistage.errors import closest_match
 from pistage.value import replace
 
-#: Names of types in other tools. The first two are accepted, the others get a suggestion.
+#: Type names from other tools. Those in SAME_TYPES are accepted, and the others get a suggestion.
 SAME_TYPES = {"choice": InputType.ENUM, "array": InputType.LIST}
 _ELSEWHERE = {
     "text": "string",
@@ -51,7 +51,7 @@ _ELSEWHERE = {
     "sequence": "list",
 }
 _OF_NUMBERS = frozenset({"min", "max", "options"})
-#: The keys that each type has beside those of all.
+#: The keys specific to each type, in addition to the common keys.
 KEYS_OF_TYPES: Mapping[InputType, frozenset[str]] = {
     InputType.STRING: frozenset({"pattern", "options", "min_length", "max_length"}),
     InputType.NUMBER: _OF_NUMBERS,
@@ -68,7 +68,7 @@ _TYPES = [one.value for one in InputType]
 _SINGLE: Final = [kind for kind in InputType if kind is not InputType.LIST]
 _SINGLE_TYPE: Final = schemas.choice([*_SINGLE, *(other for other, same in SAME_TYPES.items() if same in _SINGLE)])
 _CHARS: Final = schemas.count(limits.INPUT_VALUE_BYTES_MAX)
-#: The other spellings are JSON Schema's.
+#: The aliases are the names from JSON Schema.
 ITEMS: Final = level_of(
     "the items of an input",
     KeySpec("type", "", _SINGLE_TYPE),
@@ -97,7 +97,7 @@ INPUT_SPELLINGS: Final = spellings_of(ITEMS.declared)
 
 
 def _bounds_schema(kind: InputType) -> Schema:
-    """Refuse the keys that have no meaning for a type."""
+    """Return a schema that rejects the constraint keys that do not apply to the type `kind`."""
     spelt = [kind, *(other for other, same in SAME_TYPES.items() if same is kind)]
     others = frozenset().union(*KEYS_OF_TYPES.values()) - KEYS_OF_TYPES[kind]
     known = {one: row for row in INPUT_SPELLINGS for one in row}
@@ -124,7 +124,7 @@ INPUT: Final = level_of(
 
 
 def input_schema() -> Schema:
-    """The declaration of an input; which limits are valid depends on its type."""
+    """Return the JSON Schema of an input declaration. The valid constraints depend on the input's type."""
     return schemas.mapping(INPUT) | {"allOf": [_bounds_schema(kind) for kind in InputType]}
 
 
@@ -136,10 +136,10 @@ def inputs_field(
     what: str = "inputs",
     has_time: bool = False,
 ) -> Inputs | None:
-    """The inputs that a document declares; None if there are none. `with_` is the document's `with`.
+    """Read the inputs that a pipeline file declares, or return None if there are none.
 
-    `what` is the key: the `outputs` of a group are declared in the same way, and have names of their own kind.
-    If the document `has_time`, a default may be a part of the logical date.
+    `with_` is the file's `with`. `what` is the key being read: a task's `outputs` are declared in the same way, but
+    follow their own naming rules. With `has_time`, a default may be a field of the logical date.
     """
     mapping = map_field(report, node, what, f"a mapping of {what} by name")
     if mapping is None:
@@ -213,11 +213,11 @@ def _input(report: DocumentReport, name: str, mapping: MapNode, what: str, has_t
     )
 
 
-# --- what values there can be ----------------------------------------------------------------------------------
+# --- types and constraints ---
 
 
 def _domain(report: DocumentReport, node: MapNode, label: str, *, of_items: bool = False) -> Domain | None:
-    """The domain of an input or an item; None after an error about its type."""
+    """Read the type and constraints of an input or list item. Return None if the type is invalid."""
     type_ = _type_of(report, node, label)
     if type_ is None:
         return None
@@ -265,7 +265,7 @@ def _type_of(report: DocumentReport, node: MapNode, label: str) -> InputType | N
 
 
 def _note_without_effect(report: DocumentReport, node: MapNode, key: str, type_: InputType, label: str) -> None:
-    """Report a bound that has no effect on this type: it would let through what its author wants to exclude."""
+    """Report a constraint that has no effect on this type, since it would admit values meant to be excluded."""
     own = KEYS_OF_TYPES[type_]
     article = "an" if type_.value[0] in "aeiou" else "a"
     twins = {"min": ("min_length", "min_items"), "max": ("max_length", "max_items")}
@@ -284,7 +284,7 @@ def _note_without_effect(report: DocumentReport, node: MapNode, key: str, type_:
 
 
 def _items(report: DocumentReport, node: Node | None, label: str) -> Domain:
-    """`items: integer`, or a mapping as of an input."""
+    """Read the `items` of a list input: a type name such as `integer`, or a mapping like that of an input."""
     if node is None:
         return Domain()
     if isinstance(node, ScalarNode):
@@ -335,7 +335,7 @@ def _pattern(report: DocumentReport, node: Node | None, label: str) -> InputPatt
 
 
 def _options(report: DocumentReport, node: MapNode, domain: Domain, label: str) -> tuple[Value, ...]:
-    """The options, each of which must be valid for the rest of the domain."""
+    """Read the `options` of an input. Each must satisfy the input's other constraints."""
     item = node.get("options")
     if item is None:
         return ()
@@ -362,7 +362,7 @@ def _options(report: DocumentReport, node: MapNode, domain: Domain, label: str) 
     return tuple(found.values())
 
 
-# --- what it is unless it is given -------------------------------------------------------------------------------
+# --- defaults ---
 
 
 def _default(report: DocumentReport, node: Node | None, domain: Domain, label: str) -> Value:

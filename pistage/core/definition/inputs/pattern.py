@@ -1,8 +1,8 @@
-"""Patterns that texts must match. They come from untrusted documents, so they are RE2 expressions of bounded size.
+r"""Regular expressions for validating inputs. They come from untrusted files, so RE2 and size limits prevent ReDoS.
 
-No other module imports re2. RE2 matches in linear time. It has no backreferences and no lookaround, and differs little
-otherwise from the expressions of JSON Schema (ECMA-262): those lack `(?i)`, `\\A`, `\\z` and `(?P<name>…)`, and their
-`\\s` and `.` know more kinds of blanks and line ends.
+No other module imports re2. RE2 matches in linear time and has no backreferences or lookaround. Otherwise it differs
+little from the regular expressions of JSON Schema (ECMA-262), which lack `(?i)`, `\\A`, `\\z` and `(?P<name>…)`, and
+where `\\s` and `.` recognize more kinds of whitespace and line endings.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pistage.core.values.nodes import shortened
 
 
 class PatternError(Exception):
-    """The text is not a valid expression, or it is too large. `hint` says what to do."""
+    """A regular expression is invalid or too large. `hint` explains how to fix it."""
 
     def __init__(self, message: str, hint: str) -> None:
         super().__init__(message)
@@ -23,7 +23,10 @@ class PatternError(Exception):
 
 
 class InputPattern:
-    """An expression, which matches anywhere in a text unless it has `^` or `$`. PatternError if it is invalid."""
+    """A compiled RE2 expression, which matches anywhere in a string unless it is anchored with `^` or `$`.
+
+    The constructor raises PatternError if the expression is invalid.
+    """
 
     __slots__ = ("_expression", "text")
 
@@ -41,10 +44,10 @@ class InputPattern:
         except re2.error as error:
             raise _refused(error.args[0] if error.args else b"") from None
         finally:
-            re2.purge()  # or re2 would cache the last 128 expressions with their memory
+            re2.purge()  # otherwise re2 caches the last 128 expressions and their memory
 
     def matches(self, text: str) -> bool:
-        """Whether `text` contains a match."""
+        """Return whether `text` contains a match."""
         return self._expression.search(text) is not None
 
     def __eq__(self, other: object) -> bool:

@@ -1,7 +1,7 @@
-"""Writes inputs as JSON Schema (2020-12), from which a form can be made.
+"""Export of a pipeline's inputs as JSON Schema (2020-12), from which a form can be generated.
 
-`check_inputs` accepts what the schema accepts, except for sizes and for patterns that RE2 reads differently from
-ECMA-262. It accepts more, since it converts texts to numbers, booleans and lists.
+`check_inputs` accepts everything that the schema accepts, except for size limits and for patterns that RE2 interprets
+differently from ECMA-262. It also accepts more, since it converts strings to numbers, booleans and lists.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _TYPES = {InputType.ENUM: "string", InputType.DATE: "string", InputType.VERSION:
 
 
 def schema_of(name: str, description: str, inputs: Inputs | None) -> dict[str, object]:
-    """The schema of a definition's inputs; it allows any object if none are declared."""
+    """Return the JSON Schema of a pipeline's inputs. It allows any object if no inputs are declared."""
     schema: dict[str, object] = {"$schema": _DIALECT, "title": name}
     if description:
         schema["description"] = description

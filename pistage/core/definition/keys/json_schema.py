@@ -1,8 +1,8 @@
-"""The JSON Schema (2020-12) of definitions, for editors: that of each key, and the rules between keys.
+"""The JSON Schema (2020-12) of pipeline files for editors, built from each key's schema and the rules between keys.
 
-The schema accepts every document in which `lint` finds nothing. It accepts more, since it does not follow references:
-only `lint` checks templates, crontabs and the names of tasks and actions. Editors that only know draft 7 can use it: of
-later drafts it uses nothing but `$defs`.
+The schema accepts every file for which `lint` reports nothing. It also accepts more, since it does not follow
+references: only `lint` checks templates, cron expressions and the names of tasks and actions. Editors that support only
+draft 7 can use it, because `$defs` is the only later feature that it needs.
 """
 
 from __future__ import annotations
@@ -47,13 +47,13 @@ _COMMANDS: Final = ("run", "script", "command", "entrypoint")
 
 @cache
 def definition_schema() -> Schema:
-    """The JSON Schema (2020-12) of definitions in both dialects."""
+    """Return the JSON Schema (2020-12) of pipeline files in both dialects."""
     is_pipeline = {"anyOf": [{"required": ["pipelineTasks"]}, {"required": ["pipeline"]}]}
     starts = {"anyOf": [{"required": ["crontab"]}, {"required": ["after"]}]}
     named = {"if": starts, "then": {"required": ["name"]}}
     has_tasks = [{"required": [key]} for key in TASKS_KEYS]
     with_tasks: Schema = {"if": {"anyOf": has_tasks}, "then": refer("definition"), "else": refer("alone")}
-    with_tasks["allOf"] = [one_present("name", "on")]  # the file of a repository has a name of its own
+    with_tasks["allOf"] = [one_present("name", "on")]  # a file in a repository gets a default name
     definition: Schema = mapping(DEFINITION) | {"oneOf": has_tasks}
     for key in TASKS_KEYS:
         described = definition["properties"][key]["description"]
@@ -90,13 +90,13 @@ def definition_schema() -> Schema:
 
 
 def only_with_matrix(*keys: str) -> Schema:
-    """Refuse the keys where they would change nothing."""
+    """Return a schema that rejects `keys` in a task without `matrix`, where they have no effect."""
     without: Schema = {"not": {"required": ["matrix"], "properties": {"matrix": {"not": NULL}}}}
     return {"if": without, "then": {"properties": {key: {"enum": [None, False]} for key in keys}}}
 
 
 def _steps_or_group() -> Schema:
-    """The steps of a group, or a mapping with keys of its own: with `steps`, or with those of its only step."""
+    """Return the schema of a task: a list of steps, a mapping with `steps`, or a mapping that is a single step."""
     group = mapping(level_of(GROUP.what, *SHORT_GROUP.declared, *GROUP.declared), "steps")
     del group["required"]
     group |= only_with_matrix("max_parallel", "fail_fast")
@@ -107,7 +107,7 @@ def _steps_or_group() -> Schema:
 
 
 def _with_work(step: Schema) -> Schema:
-    """Require exactly one kind of command, and a `script` for the keys that belong to it."""
+    """Extend a step's schema to require exactly one kind of command, and `script` for the keys that depend on it."""
     alone: Schema = {"not": {"required": ["dep"]}}
     return step | {
         "allOf": [

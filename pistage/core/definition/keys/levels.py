@@ -1,4 +1,4 @@
-"""What follows from the table of keys: the levels of both dialects, and where a misplaced key belongs."""
+"""The keys valid at each level (file, task, step) of both dialects, derived from the key table."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pistage.value import replace
 
 
 def _keys_at(place: Where, but: Iterable[str] = ()) -> list[KeySpec]:
-    """The keys of a place, with the names and spellings of its dialect."""
+    """Return the keys valid at `place`, with the names and aliases of its dialect."""
     keys = [key for key in KEYS if place in key.places and key.name not in but]
     if place not in JSON:
         return [replace(key, spellings=()) if key.spellings else key for key in keys]
@@ -33,7 +33,10 @@ def _is_of_plan(key: KeySpec) -> bool:
 
 
 def _home_of(name: str) -> str:
-    """Where the key belongs; "" if it has no reader, or if a definition, a task and a step all take it."""
+    """Describe the levels where a key is valid, for the diagnostic about a misplaced key.
+
+    If the key has no reader, or is valid at all three levels, return its declared `home`, which is usually "".
+    """
     keys = [key for key in KEYS if key.name == name]
     places = [both for both in (ROOTS, TASKS, STEPS) if any(key.read and key.places & both for key in keys)]
     if places == [ROOTS]:
@@ -48,7 +51,7 @@ def _home_of(name: str) -> str:
 DEFINITION: Final = level_of("a pipeline file", *_keys_at(Where.DEFINITION), has_work=True)
 GROUP: Final = level_of("a task", *_keys_at(Where.TASK), has_work=True)
 STEP: Final = level_of("a step", *_keys_at(Where.STEP), has_work=True)
-#: A definition that consists of one step.
+#: A pipeline file that consists of a single step.
 LEAF: Final = level_of(
     "a pipeline file",
     *_keys_at(Where.STEP, but=("from", "may_fail")),
@@ -59,14 +62,14 @@ LEAF: Final = level_of(
     ),
     has_work=True,
 )
-#: A group that consists of one step.
+#: A task that consists of a single step.
 SHORT_GROUP: Final = level_of(
     "a task",
     *_keys_at(Where.STEP, but=("name", "async", "from")),
     *_keys_at(Where.TASK, but=("steps",)),
     has_work=True,
 )
-#: Keys that say what a step runs; `settings` does if no other is there.
+#: Keys that define what a step runs. `settings` counts only if none of the others is present.
 COMMANDS: Final = ("dep", "run", "script", "command", "entrypoint", "settings")
 
 PIPELINE: Final = level_of("a pipeline", *_keys_at(Where.JSON_PIPELINE), has_work=True, is_pipeline=True)
@@ -75,18 +78,18 @@ JSON_STEP: Final = level_of("a step", *_keys_at(Where.JSON_STEP), has_work=True,
 PIPELINE_SPELLINGS: Final = spellings_of((*PIPELINE.declared, *JSON_TASK.declared, *JSON_STEP.declared))
 
 _LEVELS: Final = dict(zip(Where, (DEFINITION, GROUP, STEP, PIPELINE, JSON_TASK, JSON_STEP), strict=True))
-#: The settings of each place: keys with a reader whose values tasks and steps inherit.
+#: The settings of each level: the keys that have a reader and whose values tasks and steps inherit.
 SETTINGS_AT: Final[Mapping[Where, tuple[KeySpec, ...]]] = {
     place: _settings_of(level) for place, level in _LEVELS.items()
 }
-#: The names of those of the dialect with `run` and `uses`, in whose values templates are rendered.
+#: The names of the settings in the `run`/`uses` dialect. Templates are rendered in their values.
 SETTINGS: Final = frozenset(key.name for level in (DEFINITION, GROUP, STEP) for key in _settings_of(level))
 #: The keys that set a field of the plan itself, by dialect.
 OF_PLAN: Final[Mapping[str, tuple[KeySpec, ...]]] = {
     "pistages": tuple(filter(_is_of_plan, DEFINITION.declared)),
     "pipeline": tuple(filter(_is_of_plan, PIPELINE.declared)),
 }
-#: For `LintReport`: the readers that find unknown keys cannot import the table, which imports them.
+#: Passed to `LintReport`, because the readers that find unknown keys cannot import the table, which imports them.
 HOMES: Final[Mapping[str, KeyHome]] = {
     key.name: KeyHome(
         level=next((level.what for level in (DEFINITION, GROUP, STEP) if key.name in level.keys), None),

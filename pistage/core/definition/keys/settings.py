@@ -1,4 +1,7 @@
-"""Reads the settings that definitions, tasks and steps share. The nearest wins; variables and mounts are merged."""
+"""Settings that steps inherit from their task and pipeline file, such as `env`, `timeout` and `resources`.
+
+The innermost value wins, and variables and mounts are merged.
+"""
 
 from __future__ import annotations
 
@@ -35,14 +38,15 @@ _REACHING_IN = {key.sets: key.name for key in KEYS if key.sets is not None and k
 
 
 class SharedSettings(Frozen):
-    """The shared settings at one place; None or empty where a key is absent.
+    """The inheritable settings declared at one level of a pipeline file. Absent keys are None or empty.
 
-    `fields` has the values of keys that are declared with `sets`. The other keys are merged or split up on their way.
+    `fields` holds the values of keys declared with `sets`. The other keys have attributes of their own, because they
+    are merged or split before they reach the plan.
     """
 
     fields: Mapping[PlanField, Any] = field(default_factory=dict)
     env: Mapping[str, str] = field(default_factory=dict)
-    secrets: Mapping[str, StepSecret] = field(default_factory=dict)  # by their variables
+    secrets: Mapping[str, StepSecret] = field(default_factory=dict)  # keyed by environment variable
     timeout_s: float | None = None
     workspace: Workspace | None = None
     checkout: Checkout | None = None
@@ -59,12 +63,12 @@ class SharedSettings(Frozen):
 
     @property
     def tries(self) -> int | None:
-        """The number in `retry`, for a step."""
+        """Return the retry limit for a step."""
         return None if self.retry is None else self.retry.limit
 
     @property
     def retried(self) -> tuple[FailureClass, ...]:
-        """The failures after which a step is retried."""
+        """Return the classes of failure after which a step is retried."""
         return RETRIED_DEFAULT if self.retry is None else self.retry.in_place
 
     @property
@@ -73,12 +77,15 @@ class SharedSettings(Frozen):
 
     @property
     def reaches_in(self) -> bool:
-        """Whether they say more of a step than how much, how long and where: they may change what its commands do."""
+        """Return whether the settings could change what a step's commands do.
+
+        Settings that control only resources, timing and placement cannot.
+        """
         return bool(self.key_that_reaches_in)
 
     @property
     def key_that_reaches_in(self) -> str:
-        """The first key for which `reaches_in` holds; "" if there is none."""
+        """Return the first key that could change what a step's commands do, or "" if there is none."""
         said = {
             "'env'": self.env,
             "'secrets'": self.secrets,
@@ -93,22 +100,22 @@ class SharedSettings(Frozen):
         return next((key for key, value in said.items() if value), "")
 
     def fields_of(self, kind: type[Task | Step]) -> dict[str, Any]:
-        """The values of keys that set a field of a task, or of a step, by the names of these fields."""
+        """Return the values that set fields of `kind` (Task or Step), keyed by field name."""
         return {name: value for (owner, name), value in self.fields.items() if owner is kind}
 
     def asked_by(self, action: str) -> SharedSettings:
-        """The same settings, whose secrets are asked for by the text of this action."""
+        """Return a copy in which every secret is marked as requested by `action`."""
         secrets = {name: replace(one, action=action) for name, one in self.secrets.items()}
         return replace(self, secrets=secrets) if secrets else self
 
     def with_variables(self, env: Mapping[str, str], secrets: Mapping[str, StepSecret]) -> SharedSettings:
-        """These settings with more variables, which replace others of the same name."""
+        """Return a copy with additional variables and secrets, which replace those of the same name."""
         return replace(
             self, env={**without(self.env, secrets), **env}, secrets={**without(self.secrets, env), **secrets}
         )
 
     def over(self, far: SharedSettings) -> SharedSettings:
-        """These settings, with gaps filled from `far`."""
+        """Merge these settings with the outer settings `far`. These settings take precedence."""
         if far == _NONE:
             return self
         services = (*far.services, *_with_default_pull(self.services, far.pull))
@@ -136,7 +143,7 @@ _NONE = SharedSettings()
 
 
 def without(variables: Mapping[str, T], nearer: Mapping[str, object]) -> dict[str, T]:
-    """The variables that nothing nearer sets; a secret inside of one goes with it."""
+    """Return the variables that `nearer` does not override. Secrets embedded in a dropped variable are dropped too."""
     return {name: value for name, value in variables.items() if name.partition(INSIDE)[0] not in nearer}
 
 
@@ -149,7 +156,7 @@ def _with_default_pull(services: tuple[Service, ...], pull: PullPolicy | None) -
 
 
 def read_settings(node: MapNode, report: DocumentReport, keys: Iterable[KeySpec]) -> SharedSettings:
-    """The values of `keys` in a rendered mapping; other keys are skipped."""
+    """Read the settings named in `keys` from a rendered mapping, ignoring other keys."""
     if not node.entries:
         return _NONE
     fields: dict[PlanField, Any] = {}

@@ -1,7 +1,8 @@
-"""Every key of a definition, a task and a step, in both dialects. See docs/internals/architecture.md to add one.
+"""The table of all keys of a pipeline file, task and step, in both dialects.
 
-The keys that a level takes, the hints for misspelt and misplaced keys, the JSON Schema and the tables of the manual are
-made from `KEYS`. Keys with a reader are read in this order. The keys inside a key are declared beside its reader.
+The valid keys of each level, the hints for misspelled and misplaced keys, the JSON Schema and the manual's tables are
+derived from `KEYS`. Keys with a reader are read in this order. Nested keys are declared next to their parent's reader.
+To add a key, see docs/internals/architecture.md.
 """
 
 from __future__ import annotations
@@ -63,11 +64,11 @@ from pistage.core.plans.plan import Compat, OnPartition, Plan, Step, Task, Works
 from pistage.core.runtimes import PullPolicy
 from pistage.value import replace
 
-#: The same place in both dialects.
+#: Each level, in both dialects.
 ROOTS: Final = Where.DEFINITION | Where.JSON_PIPELINE
 TASKS: Final = Where.TASK | Where.JSON_TASK
 STEPS: Final = Where.STEP | Where.JSON_STEP
-#: All places of one dialect, and of both.
+#: All levels of each dialect, and of both.
 PISTAGES: Final = Where.DEFINITION | Where.TASK | Where.STEP
 JSON: Final = Where.JSON_PIPELINE | Where.JSON_TASK | Where.JSON_STEP
 EVERYWHERE: Final = PISTAGES | JSON
@@ -96,7 +97,7 @@ _OF_STRUCTURE: Final = (
     KeySpec(
         "tasks",
         "The tasks, by name. They run in parallel unless `needs` orders them.",
-        map_of({}, least=1),  # `json_schema` fills in that of a group, which is made of this table
+        map_of({}, least=1),  # `json_schema` fills in the task schema, which is derived from this table
         Where.DEFINITION,
     ),
     KeySpec("uses", "The older name of `tasks`. A file cannot have both.", map_of({}, least=1), Where.DEFINITION),
@@ -320,7 +321,7 @@ _RETRY: Final = KeySpec(
     ROOTS | TASKS,
     read=lambda report, node, _: retry_field(report, node),
 )
-#: Their templates are rendered, and the nearest value wins.
+#: Inherited settings. Their templates are rendered, and the innermost value wins.
 _SETTINGS: Final = (
     KeySpec(
         "resources",
@@ -495,7 +496,7 @@ _SETTINGS: Final = (
     ),
 )
 
-#: They have an effect only in the run of a commit, and none in what is used by a `dep`.
+#: These keys apply only to the run of a commit, and have no effect in a file called with `dep`.
 _OF_REPOSITORIES: Final = (
     KeySpec(
         "on",
@@ -522,7 +523,7 @@ _OF_REPOSITORIES: Final = (
     ),
 )
 
-#: In an action that is used by a `dep` they have no effect.
+#: These keys have no effect in an action called with `dep`.
 _OF_RUNS: Final = (
     KeySpec(
         "title",

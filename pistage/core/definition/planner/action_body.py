@@ -1,4 +1,4 @@
-"""Makes one node of the groups of an action, for the task that uses the action by a `dep`."""
+"""Conversion of an action's tasks into a single plan node, which is inlined into the task that calls the action."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pistage.value import replace
 
 
 def body_of(definition: Definition, groups: Mapping[str, Block]) -> Node:
-    """A single step as it is, one group in order, several groups in parallel."""
+    """Return the node for an action's body: its only step, the steps of its only task, or its tasks in parallel."""
     if len(groups) > 1:
         return _parallel(definition, groups)
     (block,) = groups.values()
@@ -23,7 +23,7 @@ def body_of(definition: Definition, groups: Mapping[str, Block]) -> Node:
 
 
 def _parallel(definition: Definition, groups: Mapping[str, Block]) -> Block:
-    """Groups in parallel. With `needs` they form layers, each of which waits for the whole layer before it."""
+    """Arrange an action's tasks in parallel. With `needs`, they form layers that each wait for the whole previous one."""
     needs = needs_of(definition.groups, definition.report)
     layers = layers_of(needs)
     for group in definition.groups:

@@ -1,4 +1,4 @@
-"""Checks the agents that tasks choose late, where tasks share volumes or networks and so must share the agent, too."""
+"""Validation of runtime expressions in `agent` for co-located tasks, which share volumes or networks and an agent."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pistage.core.values.nodes import SourcePosition, shortened
 def check_late_agents(
     tasks: Sequence[Task], gangs: Mapping[str, str], report: DocumentReport, at: SourcePosition
 ) -> None:
-    """Refuse late agents that differ in a gang: the first of its tasks binds the others to its own agent."""
+    """Reject co-located tasks whose `agent` expressions differ, since the first task decides the agent for all."""
     chosen: dict[str, list[LateValue]] = {}
     for task in tasks:
         if (gang := gangs.get(task.name)) is None or task.skip_reason is not None:

@@ -1,4 +1,4 @@
-"""Checks the approvals and deployments of a whole plan."""
+"""Plan-wide validation of approvals and deployments."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from pistage.core.values.nodes import SourcePosition, shortened
 
 
 def check_approvals(plan: Plan, report: DocumentReport, at: SourcePosition, *, are_known: bool) -> None:
-    """Report too many approvals, and any unless they `are_known` to every master: others would ignore the key."""
+    """Report an error if a plan has too many approvals, or has any while `are_known` is false.
+
+    `are_known` means that every master supports approvals. An older master would ignore the key.
+    """
     count = sum(task.approval is not None for task in plan.tasks)
     if count > limits.APPROVALS_OF_RUN_MAX:
         message = f"{count} tasks wait for an approval; at most {limits.APPROVALS_OF_RUN_MAX} of a run do"
@@ -21,7 +24,7 @@ def check_approvals(plan: Plan, report: DocumentReport, at: SourcePosition, *, a
 
 
 def check_deployments(plan: Plan, report: DocumentReport, at: SourcePosition) -> None:
-    """Report deployments that one lock could not keep apart from others, or that one rollback would not repeat."""
+    """Report deployments that the environment's lock could not serialize, or that a single rollback would not repeat."""
     first: dict[str, Task] = {}
     for task in plan.tasks:
         if task.deploys is None or task.skip_reason is not None:
@@ -39,7 +42,7 @@ def check_deployments(plan: Plan, report: DocumentReport, at: SourcePosition) ->
 def check_start(
     tasks: Sequence[Task], upstream: Collection[str], start: str, report: DocumentReport, at: SourcePosition
 ) -> None:
-    """Report a start that would skip an approval: `upstream` are the tasks before `start`."""
+    """Report an error if starting the run at the task `start` would skip an approval among its `upstream` tasks."""
     for task in tasks:
         if task.name in upstream and task.approval is not None and task.skip_reason is None:
             name = shortened(task.name, 40)

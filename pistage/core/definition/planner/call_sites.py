@@ -1,4 +1,4 @@
-"""One use of a definition: what it gets from the place where it is used."""
+"""The context that a pipeline file or action receives from its call site: parameters, settings and images."""
 
 from __future__ import annotations
 
@@ -21,22 +21,25 @@ _NO_REACTIONS = Reactions()
 
 
 class Use(Frozen):
-    """One use of a definition, at the root or by a `dep`. Two uses of one action do not affect each other."""
+    """One invocation of a pipeline file, as the root or through `dep`, with the context inherited from its caller.
+
+    Two invocations of the same action do not affect each other.
+    """
 
     definition: Definition
     scope: Scope
-    far: SharedSettings = _NO_SETTINGS  # those of the caller's group and definition, which apply last
-    own: SharedSettings = _NO_SETTINGS  # the definition's own, filled in by `Expander.settled`
+    far: SharedSettings = _NO_SETTINGS  # settings of the caller's task and file, which have the lowest precedence
+    own: SharedSettings = _NO_SETTINGS  # the file's own settings, filled in by `Expander.settled`
     chain: tuple[str, ...] = ()
     images: InheritedImages = _NO_IMAGES
-    beside: SharedSettings = _NO_SETTINGS  # the keys beside the `dep`
+    beside: SharedSettings = _NO_SETTINGS  # settings on the calling `dep` step
     reactions: Reactions = _NO_REACTIONS
     entry: LeftContainer | None = None  # the container of the step before the `dep`
     skip_reason: str | None = None
-    conditions: tuple[LateString, ...] = ()  # late ones, of the steps that led here and of the action itself
+    conditions: tuple[LateString, ...] = ()  # runtime conditions of the calling steps and of the action itself
     when: When | None = None
-    is_file: bool = False  # of the commit, and no action
-    caller: tuple[DocumentReport, SourcePosition] | None = None  # the step at the root that led here
+    is_file: bool = False  # a file of the same commit, not an action
+    caller: tuple[DocumentReport, SourcePosition] | None = None  # the step in the root file that led to this call
 
     @property
     def is_root(self) -> bool:
@@ -44,17 +47,17 @@ class Use(Frozen):
 
     @property
     def title(self) -> str | None:
-        """The action or the file for people; None at the root."""
+        """Return the display name of the called action or file, or None for the root."""
         return None if self.is_root else self.chain[-1] if self.is_file else self.definition.name
 
     @property
     def is_alone(self) -> bool:
-        """Whether this is an action that its caller gives nothing but parameters, resources and times."""
+        """Return whether this is a called action that gets only parameters, resources and time limits from its caller."""
         return not self.is_root and not self.given_by_caller
 
     @property
     def given_by_caller(self) -> str:
-        """What the caller gives the action that could read its secrets; "" if nothing."""
+        """Name the first thing from the caller that could be used to read the action's secrets, or return ""."""
         if self.images != _NO_IMAGES:
             return "an image"
         if self.reactions != _NO_REACTIONS:
@@ -62,12 +65,15 @@ class Use(Frozen):
         return self.beside.key_that_reaches_in or self.far.key_that_reaches_in
 
     def asking(self, settings: SharedSettings) -> SharedSettings:
-        """The settings, whose secrets know this action. `isolation` takes that back where it is shared."""
+        """Return the settings with their secrets marked as requested by this action.
+
+        `isolation` removes the mark if the action is not isolated from its caller.
+        """
         return settings if self.is_root or self.is_file else settings.asked_by(self.chain[-1])
 
 
 def has_own_images(definition: Definition, actions_with_images: Collection[str]) -> bool:
-    """Whether every group begins in an image of the definition, or in that of an action which it begins with."""
+    """Return whether every task's first step gets its image from the file itself or from the action that it calls."""
     return definition.image is not None or all(_has_image(group, actions_with_images) for group in definition.groups)
 
 

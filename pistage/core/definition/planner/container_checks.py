@@ -1,4 +1,4 @@
-"""Checks what the containers of a task ask for together: shared memory, and the ports of services."""
+"""Validation of a task's containers as a whole: shared memory, the number of services, and their ports."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _LOOPBACK: Final = re.compile(r"(?<![\w.-])(?:localhost|127\.0\.0\.1)(?![\w.-])(
 
 
 def check_containers(task: Task, report: DocumentReport, at: SourcePosition) -> None:
-    """Report what no agent could give to the task, and warn if its steps look for a service where it is not."""
+    """Report container settings that no agent could satisfy, and warn about services addressed at the wrong host."""
     if any(one.shm_bytes > (one.resources.memory_bytes or one.shm_bytes) for one in task.containers):
         hint = "shared memory counts against 'memory': raise that, or lower 'shm_size'"
         report.error(at, "shm-too-large", "'shm_size' is larger than the 'memory' of its container", hint)
@@ -31,7 +31,10 @@ def check_containers(task: Task, report: DocumentReport, at: SourcePosition) -> 
 
 
 def _check_localhost(task: Task, ports: set[int], report: DocumentReport, at: SourcePosition) -> None:
-    """Tests that find no database often skip themselves, so the task would pass."""
+    """Warn if a step refers to localhost while a service publishes no port there.
+
+    Tests often skip themselves when they find no database, so the task would otherwise pass unnoticed.
+    """
     hidden = next((service.name for service in task.services if not service.ports), None)
     for step in task.steps() if hidden else ():
         for found in _LOOPBACK.finditer("\n".join((step.script or "", *step.env.values(), *(step.command or ())))):

@@ -32,7 +32,7 @@ _NEEDS_QUOTES: Final = (
 
 
 def read_text(file: str | Path, *, what: str = "", code: Code = Code.NOT_FOUND) -> str:
-    """Read a text file, or standard input if `file` is `-`.
+    """Read the text in `file`, or standard input if `file` is `-`.
 
     Raise `PistageError` with `code` if the file cannot be read, and with `invalid` if it is not text. `what` precedes
     the file name in messages, for example "the configuration".

@@ -53,7 +53,7 @@ def from_json(kind: Any, text: str | bytes) -> Any:
     """Decode JSON that `to_json` produced. Raise an `internal` error if it is invalid."""
     try:
         return msgspec.json.decode(text, type=_readable(kind), strict=False)
-    except (msgspec.DecodeError, ValueError, TypeError, RecursionError) as error:  # also if it is not UTF-8, or no text
+    except (msgspec.DecodeError, ValueError, TypeError, RecursionError) as error:  # also bad UTF-8, or not a string
         raise _refusal(kind, error, Code.INTERNAL) from None
 
 

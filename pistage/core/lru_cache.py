@@ -1,4 +1,4 @@
-"""Values that were made recently, kept so that they need not be made again."""
+"""A small size-limited cache for recently computed values."""
 
 from __future__ import annotations
 
@@ -6,12 +6,15 @@ from collections.abc import Hashable
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
-_LARGEST_SHARE = 16  # of all the room, for one value
-_BYTES_MIN = 1_024  # what the smallest value counts as
+_LARGEST_SHARE = 16  # one value may take at most 1/16 of the capacity
+_BYTES_MIN = 1_024  # every value counts as at least this size
 
 
 class Recent(Generic[T]):
-    """Keeps small values, and forgets all of them when it is full. Threads may share it, if a key has one value."""
+    """A cache of small values that is cleared completely when it is full.
+
+    Threads may share it, provided that a key always maps to the same value.
+    """
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -22,7 +25,7 @@ class Recent(Generic[T]):
         return self._values.get(key)
 
     def keep(self, key: Hashable, value: T, size_bytes: int) -> None:
-        """Keep the value, unless it is large. `size_bytes` is that of its text, with the key."""
+        """Store `value` unless it is too large. `size_bytes` is the size of its source text, including the key."""
         size_bytes = max(size_bytes, _BYTES_MIN)
         if size_bytes * _LARGEST_SHARE > self._bytes_max:
             return

@@ -1,4 +1,6 @@
-"""States and their transitions, and values that describe runs, agents and attempts."""
+"""The core data model: the states of runs and tasks with their transitions, and descriptions of triggers, agents and
+results.
+"""
 
 from __future__ import annotations
 
@@ -13,20 +15,20 @@ from pistage.core.plans.plan import FailureClass
 from pistage.value import Frozen, field
 
 COUNT_MAX: Final = 1 << 53
-INSTANT_MAX: Final = 253_402_300_799_999  # the end of the year 9999, where Python's and RFC 3339's dates end
-#: Milliseconds UTC, from another process.
+INSTANT_MAX: Final = 253_402_300_799_999  # the end of the year 9999, the last date in Python and in RFC 3339
+#: A timestamp in milliseconds UTC that comes from another process, and is therefore range-checked.
 Instant = Annotated[int, Meta(ge=0, le=INSTANT_MAX)]
-#: A number from another process. It is exact in JSON and SQLite, and so are sums of such numbers.
+#: A number that comes from another process. The limit keeps it, and sums of such numbers, exact in JSON and SQLite.
 Count = Annotated[int, Meta(ge=0, le=COUNT_MAX)]
-#: So begins the refusal of an agent that is only short of disk space.
+#: The prefix of the reason that an agent gives for refusing tasks when its only problem is low disk space.
 LOW_DISK: Final = "its disk is nearly full"
 
 
 class State(StrEnum):
     """The state of a run, a task, an attempt or a step."""
 
-    PENDING = "pending"  # waits for the tasks that it needs
-    QUEUED = "queued"  # a task that waits for an agent; a run of which no task has started
+    PENDING = "pending"  # waiting for the tasks that it depends on
+    QUEUED = "queued"  # a task that is waiting for an agent, or a run in which no task has started
     RUNNING = "running"
     SUCCEEDED = "succeeded"
     FAILED = "failed"
@@ -41,9 +43,8 @@ class State(StrEnum):
 
 _TERMINAL = frozenset({State.SUCCEEDED, State.FAILED, State.CANCELLED, State.LOST, State.SKIPPED})
 
-#: Every transition there is, for runs and tasks alike; what is absent is an error. `running -> queued` is a retry;
-#: `pending -> succeeded` is the end of a matrix, with its last leg;
-#: `succeeded` and its like never change again.
+#: The allowed state transitions of runs and tasks; any other transition is a bug. `running -> queued` is a retry.
+#: `pending -> succeeded` happens to a matrix when its last job finishes. Terminal states never change.
 TRANSITIONS: Mapping[State, frozenset[State]] = {
     State.PENDING: frozenset({State.QUEUED, State.SUCCEEDED, State.SKIPPED, State.CANCELLED, State.FAILED}),
     State.QUEUED: frozenset({State.RUNNING, State.SUCCEEDED, State.SKIPPED, State.CANCELLED, State.FAILED}),
@@ -57,81 +58,84 @@ TRANSITIONS: Mapping[State, frozenset[State]] = {
 
 
 def check_transition(subject: str, old: State, new: State) -> None:
-    """Raise AssertionError, a bug of ours, unless the table allows `old` -> `new`."""
+    """Raise `AssertionError`, which indicates a bug in Pistage, unless `TRANSITIONS` allows `old` -> `new`."""
     if new not in TRANSITIONS[old]:
         raise AssertionError(f"{subject}: no transition {old} -> {new}")
 
 
 class Feature(StrEnum):
-    """What tasks may ask of an agent that those of the first release cannot do."""
+    """An optional agent capability that was added after the first release.
 
-    WORKSPACE = "workspace"  # containers with one /workspace
-    OUTPUTS = "outputs"  # values for later tasks
-    MATRIX = "matrix"  # legs, and what a definition says of failures and cleanup
+    Agents advertise features, and tasks require them.
+    """
+
+    WORKSPACE = "workspace"  # containers share one /workspace
+    OUTPUTS = "outputs"  # values that are passed to later tasks
+    MATRIX = "matrix"  # matrix jobs, and the pipeline keys for failure handling and cleanup
     FILES = "files"  # artifacts, caches and reports
-    PLUGINS = "plugins"  # the variables that images read which were made as plugins of other tools
+    PLUGINS = "plugins"  # the variables that plugin images of other CI tools read
     SECRETS = "secrets"
-    KEPT_PASSWORDS = "kept_passwords"  # of registries, by the names of secrets
-    VARIABLES = "variables"  # that steps hand to later ones
-    INNER_SECRETS = "inner_secrets"  # inside a list or a mapping
-    FACTS = "facts"  # the variables of a run's commit, and its address
-    DATES = "dates"  # the variables of a logical date
-    DAYS = "days"  # a logical date that differs from the date of its time
-    HOLD = "hold"  # a failed step waits in its container
-    CHECKOUT = "checkout"  # only with the program git
-    SHELLS = "shells"  # only with `allow_shells`
-    LFS = "lfs"  # only with git-lfs
+    KEPT_PASSWORDS = "kept_passwords"  # registry passwords that are referenced by secret name
+    VARIABLES = "variables"  # variables that a step passes to later steps
+    INNER_SECRETS = "inner_secrets"  # secrets inside a list or a mapping
+    FACTS = "facts"  # variables with the Git context and the URL of a run
+    DATES = "dates"  # variables with the logical date
+    DAYS = "days"  # a logical date that differs from the date of the scheduled time
+    HOLD = "hold"  # a failed step can be paused in its container
+    CHECKOUT = "checkout"  # requires git to be installed
+    SHELLS = "shells"  # requires the setting `allow_shells`
+    LFS = "lfs"  # requires git-lfs to be installed
     STEP_SHELL = "step_shell"  # the keys `shell` and `compat`
-    HOST_SHELLS = "host_shells"  # only with `allow_host_shells`
-    MANUAL = "manual"  # the facts of a manual run
-    SERVICES = "services"  # their ports, users, volumes, secrets, resources and logs; `shm_size`
-    REUSE = "reuse"  # it gives a task only what its key covers, and tells the ids of images
-    PULLS = "pulls"  # it reports their progress
-    TAGS = "tags"  # the key `pull`; it resolves tags, and reports their digests
-    TRACES = "traces"  # it gives steps TRACEPARENT
-    DATED_REUSE = "dated_reuse"  # it gives a task with `reuse` the logical date
-    RECALLS = "recalls"  # it gives back attempts for which it has no place
+    HOST_SHELLS = "host_shells"  # requires the setting `allow_host_shells`
+    MANUAL = "manual"  # the Git context of a manual run
+    SERVICES = "services"  # ports, users, volumes, secrets, resources and logs of services; `shm_size`
+    REUSE = "reuse"  # gives a task only the inputs that its reuse key covers, and reports image IDs
+    PULLS = "pulls"  # reports the progress of image pulls
+    TAGS = "tags"  # the key `pull`; resolves image tags and reports their digests
+    TRACES = "traces"  # sets TRACEPARENT in steps
+    DATED_REUSE = "dated_reuse"  # passes the logical date to a task with `reuse`
+    RECALLS = "recalls"  # hands back attempts for which it has no capacity
 
 
 class Trait(StrEnum):
-    """What a task may ask for that some runtimes with images cannot give."""
+    """A capability that a task may need and that some container runtimes cannot provide."""
 
-    BINDS = "binds"  # directories of the agent's machine
-    NETWORKS = "networks"  # between tasks
-    SHARED_GPUS = "shared_gpus"  # containers that have the same GPU one after the other
-    LIMITS = "limits"  # of processors or memory
-    OTHER_USERS = "other_users"  # any user but root
-    USERS = "users"  # root, a user by name, or several in one container
-    SAME_PORTS = "same_ports"  # services that could not share one network
+    BINDS = "binds"  # bind mounts of directories on the agent's machine
+    NETWORKS = "networks"  # networks between tasks
+    SHARED_GPUS = "shared_gpus"  # several containers use the same GPU in turn
+    LIMITS = "limits"  # CPU or memory limits
+    OTHER_USERS = "other_users"  # any user other than root
+    USERS = "users"  # root, a user given by name, or several users in one container
+    SAME_PORTS = "same_ports"  # services whose ports would conflict in a shared network namespace
 
 
 class HoldOutcome(StrEnum):
-    """How the hold of a failed step ended. After any but the first, the step fails."""
+    """How the debugging pause ("hold") of a failed step ended. With every outcome except `RESUMED`, the step fails."""
 
     RESUMED = "resumed"
-    FAILED = "failed"  # a person said so
+    FAILED = "failed"  # a user chose to fail the step
     EXPIRED = "expired"
-    DRAINED = "drained"  # its agent is drained, or stops
+    DRAINED = "drained"  # the agent is draining or shutting down
     STOPPED = "stopped"  # the attempt was cancelled or lost
 
 
 class Starter(StrEnum):
-    """What started a run."""
+    """The kind of trigger that started a run."""
 
     API = "api"
     RETRY = "retry"
     SCHEDULE = "schedule"
     WEBHOOK = "webhook"
-    RUN = "run"  # the end of another
+    RUN = "run"  # another run finished
     REPOSITORY = "repository"  # a push, a tag or a pull request
 
 
 class Trigger(Frozen):
-    """What started a run.
+    """The trigger that started a run.
 
-    `name` is that of the schedule, webhook or repository, or `name#42` of the run that ended. `nominal` is the time of
-    the schedule that the run is for. `run_id` is the run that was retried or that ended. `depth` counts runs that
-    started each other by their ends.
+    `name` is the name of the schedule, webhook or repository, or the title (`name#42`) of the upstream run. `nominal`
+    is the scheduled time that the run is for. `run_id` identifies the retried run or the upstream run. `depth` is the
+    run's position in a chain of `after` triggers.
     """
 
     kind: Starter = Starter.API
@@ -142,7 +146,7 @@ class Trigger(Frozen):
 
 
 class Capacity(Frozen):
-    """What an agent offers to tasks: thousandths of a core, bytes, devices, and the number of tasks at one time."""
+    """The resources that an agent offers: CPU in thousandths of a core, memory in bytes, GPUs, and concurrent tasks."""
 
     cpus_milli: Count
     memory_bytes: Count
@@ -151,10 +155,10 @@ class Capacity(Frozen):
 
 
 class AgentInfo(Frozen):
-    """The description that an agent sends when it registers.
+    """The description of itself that an agent sends when it registers.
 
-    `incarnation` is new at each start of the process, so that masters notice a restart.
-    `runtimes` are names of `core.runtimes`, the preferred one first.
+    `incarnation` changes each time the process starts, so that masters notice a restart. `runtimes` holds names from
+    `core.runtimes`, with the preferred runtime first.
     """
 
     id: str
@@ -164,18 +168,20 @@ class AgentInfo(Frozen):
     runtimes: tuple[str, ...]
     capacity: Capacity
     labels: Mapping[str, str] = field(default_factory=dict)
-    languages: tuple[str, ...] = ()  # languages of scripts that it can run without an image
-    installs: tuple[str, ...] = ()  # those whose requirements it can install
-    is_ephemeral: bool = False  # once lost, it does not come back
-    features: tuple[str, ...] = ()  # names of `Feature`, and of features that only later versions know
-    ignores_images: bool = False  # `dev` without an engine: steps run in a sandbox, and the run says so
-    refuses_untrusted: bool = False  # it is kept free of untrusted runs
-    refuses: tuple[str, ...] = ()  # names of each `Trait` that its runtime cannot give
-    lease_s: Annotated[int, Meta(ge=0, le=LEASE_MAX_S)] = 0  # it needs a lease this long, if the masters' is shorter
+    languages: tuple[str, ...] = ()  # script languages that the agent can run without an image
+    installs: tuple[str, ...] = ()  # script languages for which the agent can install packages
+    is_ephemeral: bool = False  # the agent does not come back after it is lost
+    features: tuple[str, ...] = ()  # values of `Feature`, possibly including some that only later versions know
+    # `pistage dev` without a container engine: steps run in a sandbox, and the run gets a note.
+    ignores_images: bool = False
+    refuses_untrusted: bool = False  # the agent does not accept untrusted runs
+    refuses: tuple[str, ...] = ()  # values of `Trait` that the agent's runtime cannot provide
+    # Minimum lease that the agent needs; applies if the masters' lease is shorter.
+    lease_s: Annotated[int, Meta(ge=0, le=LEASE_MAX_S)] = 0
 
 
 class StreamEnd(Frozen):
-    """The size of a finished stream of output in bytes, its SHA-256 in hex, and how many bytes are missing."""
+    """The summary of a finished log stream: its size in bytes, its hex SHA-256, and the number of missing bytes."""
 
     length: Count
     sha256: str
@@ -183,7 +189,10 @@ class StreamEnd(Frozen):
 
 
 class Result(Frozen):
-    """How an attempt or a step ended; `failure` is None exactly when the state is succeeded, cancelled or skipped."""
+    """The result of an attempt or a step.
+
+    `failure` is None if and only if the state is succeeded, cancelled or skipped.
+    """
 
     state: State
     failure: FailureClass | None = None

@@ -1,7 +1,8 @@
-"""Secrets inside a list or a mapping that a step gets as one variable.
+"""Support for secrets that are nested in a list or mapping, which a step receives as one variable.
 
-The plan has the JSON of that value, without them. Each is a secret of the step whose `variable` ends with its place:
-PLUGIN_LOGINS/0/1. So it is asked for, allowed and masked as any other, and no text can stand for one.
+The plan stores the JSON of the value without the secrets. Each nested secret is an ordinary secret of the step, whose
+`variable` ends with its path in the value, such as PLUGIN_LOGINS/0/1. It is therefore requested, authorized and masked
+like any other secret, and there is no placeholder string that user data could imitate.
 """
 
 from __future__ import annotations
@@ -12,7 +13,10 @@ from pistage.core.values.structures import INSIDE, with_leaves
 
 
 def with_inner_secrets(variables: Mapping[str, str], *, is_plugin: bool) -> Mapping[str, str]:
-    """The variables of a step, among them its secrets, with those that belong inside of others put there."""
+    """Insert nested secrets into the list and mapping variables that they belong to, and return the step's variables.
+
+    `variables` holds both the step's ordinary variables and its secrets.
+    """
     inner: dict[str, dict[str, str]] = {}
     for name, value in variables.items():
         outer, sign, place = name.partition(INSIDE)
@@ -25,7 +29,7 @@ def with_inner_secrets(variables: Mapping[str, str], *, is_plugin: bool) -> Mapp
     from pistage.core.values.parameters import loads  # noqa: PLC0415 - the same
 
     made = {name: value for name, value in variables.items() if INSIDE not in name}
-    for name in inner.keys() & made.keys():  # a parameter that is too long is not there
+    for name in inner.keys() & made.keys():  # a parameter that is too long has no variable
         written = setting_of if is_plugin and name.startswith(PREFIX) else text_of
         made[name] = written(with_leaves(loads(made[name]), inner[name]), Fuel())
     return made

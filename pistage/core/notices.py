@@ -1,4 +1,6 @@
-"""Notices about runs: their receivers, retries, and the validation of URLs, headers and secrets."""
+"""Notifications about runs ("notices" in identifiers): notification channels, the retry policy, and validation of URLs,
+headers and signing secrets.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ from pistage.value import Frozen, Hidden, field, replace
 
 
 class End(StrEnum):
-    """How a run ends; the same words as its states."""
+    """The result of a finished run. The values match those of `State`."""
 
     SUCCEEDED = "succeeded"
     FAILED = "failed"
@@ -23,26 +25,28 @@ class End(StrEnum):
     LOST = "lost"
 
 
-#: The ends that cause a notice by default. To its owner a lost run is a failure, too.
+#: The results that send a notification by default. For its owner, a lost run is a failure too.
 ENDS_DEFAULT: Final = (End.FAILED, End.LOST)
-#: The word in `on` for a task that waits for an approval. It is no end, so `always` does not include it.
+#: The value of `on` for a task that is waiting for an approval. It is not a run result, so `always` does not include
+#: it.
 ON_APPROVAL: Final = "approval"
-#: How the body of a notice is made if there is no template.
+#: The format of a notification's body when there is no template.
 NoticeFormat = Literal["json", "slack", "teams", "discord", "mattermost"]
 
 
 class NoticeEvent(StrEnum):
-    """More words in `on`, which `always` does not include either."""
+    """Events other than run results that `on` can list. `always` does not include them."""
 
-    FIXED = "fixed"  # a run has succeeded, and the one before it had failed
-    MISSED = "missed"  # a time of a schedule has made no run
+    FIXED = "fixed"  # a run succeeded after the previous run had failed
+    MISSED = "missed"  # an occurrence of a schedule did not start a run
 
 
 class Notify(Frozen):
-    """An item of `notify` in a definition: send a notice to the receiver called `to`, or to `url`, after these ends.
+    """An entry of `notify` in a pipeline file: a notification to send to the channel named `to`, or to `url`.
 
-    Without `on` those of the receiver apply, else failed and lost. Without `body` that of the receiver, else a JSON
-    body. `on_approval` is a part of `on`: a task waits for an approval.
+    `on` lists the run results to report. It defaults to the channel's setting, or else to failed and lost. `body`
+    defaults to the channel's template, or else to a JSON body. `on_approval` is true if the file's `on` also lists
+    `approval`.
     """
 
     to: str = ""
@@ -54,11 +58,12 @@ class Notify(Frozen):
 
 
 class Receiver(Frozen):
-    """A receiver of notices about runs of a project: of all pipelines (None), or of those in `pipelines`.
+    """A notification channel ("receiver" in identifiers) of a project.
 
-    Definitions that name it in `notify` also send notices to it. `url`, `headers` and `secret` may contain credentials:
-    they are never logged or shown. Once these are sealed, `kept_as` is the project and the name of the secret that has
-    them, and what is left here is for people.
+    It is notified about the pipelines in `pipelines`, or about all pipelines if that is None, and about any pipeline
+    that names it in `notify`. `url`, `headers` and `secret` may contain credentials, so they are never logged or shown.
+    Once they are encrypted, `kept_as` holds the project and name of the secret that stores them, and the values that
+    remain here are for display only.
     """
 
     url: Hidden[str]
@@ -68,58 +73,67 @@ class Receiver(Frozen):
     headers: Hidden[Mapping[str, str]] = field(default_factory=dict)
     secret: Hidden[str] = ""
     kept_as: tuple[str, str] | None = None
-    on_approval: Annotated[bool, Since(4)] = False  # it is also told when a task waits for an approval
-    allows_untrusted: Annotated[bool, Since(5)] = False  # strangers may name it, and so write what is sent
+    on_approval: Annotated[bool, Since(4)] = False  # also notify when a task is waiting for an approval
+    # Untrusted runs may name the channel, so external contributors can control the message.
+    allows_untrusted: Annotated[bool, Since(5)] = False
     on_events: Annotated[tuple[NoticeEvent, ...], Since(5)] = ()
-    format: Annotated[NoticeFormat, Since(5)] = "json"  # of a body without a template
+    format: Annotated[NoticeFormat, Since(5)] = "json"  # body format when there is no template
 
     def is_told_of(self, pipeline: str, end: str) -> bool:
-        """Whether it gets a notice about this end, or another word of `on`, without being named by the definition."""
+        """Return whether the channel subscribes to the result or event `end` of `pipeline`, regardless of the pipeline
+        file.
+        """
         return end in occasions_of(self) and (self.pipelines is None or pipeline in self.pipelines)
 
 
 def occasions_of(target: Notify | Receiver) -> tuple[str, ...]:
-    """Its `on` as people write it: the ends, ON_APPROVAL, and the other events."""
+    """Return the values of `on` as users write them: run results, `ON_APPROVAL` and other events."""
     return (*target.on, *[ON_APPROVAL] * target.on_approval, *target.on_events)
 
 
 def without_events(notifies: tuple[Notify, ...]) -> tuple[Notify, ...]:
-    """What masters before version 5 can read of them. One that asks for nothing else is left out."""
+    """Remove `on_events`, which masters before command version 5 cannot read. Drop entries that list nothing else."""
     return tuple(replace(one, on_events=()) for one in notifies if one.on or one.on_approval or not one.on_events)
 
 
 class MissedTimes(Frozen):
-    """Times of a schedule, from `first` to `last`, that made no run. `notify` is that of its pipeline."""
+    """The occurrences of a schedule, from `first` to `last`, that did not start a run.
+
+    `notify` holds the notification settings of the schedule's pipeline.
+    """
 
     schedule: str
     timezone: str
     pipeline: str
     first: int
     last: int
-    count: int | None  # None: more than were counted
+    count: int | None  # None if there were too many to count
     reason: str
     notify: tuple[Notify, ...] = ()
 
 
 class NoticeState(StrEnum):
-    """The state of a notice, also as the result of a try."""
+    """The delivery state of a notification. It also serves as the result of one delivery attempt."""
 
-    WAITING = "waiting"  # for its next try
+    WAITING = "waiting"  # waiting for the next delivery attempt
     DELIVERED = "delivered"
     GIVEN_UP = "given_up"
 
 
 def state_after_answer(status: int) -> NoticeState:
-    """The state after an HTTP status: 2xx is delivered, temporary errors are retried, all others give up."""
+    """Return a notification's state after an HTTP response: delivered on 2xx, retried on temporary errors, else given
+    up.
+    """
     if 200 <= status < 300:
         return NoticeState.DELIVERED
     return NoticeState.WAITING if status >= 500 or status in (408, 425, 429) else NoticeState.GIVEN_UP
 
 
 def retry_delay_ms(tries: int, share: float, asked_ms: int | None = None) -> int:
-    """The delay after so many tries: 1 s, four times as long each time, up to 10 min, plus or minus a fifth.
+    """Return the backoff delay after `tries` delivery attempts.
 
-    `share` is a random number from 0 to 1. `asked_ms` is the delay that the receiver asked for, at most an hour.
+    The delay starts at 1 s and quadruples up to 10 minutes, with 20 % jitter in either direction. `share` is a random
+    number from 0 to 1. `asked_ms` is the delay that the recipient requested, which is honored up to one hour.
     """
     longest: int = limits.NOTICE_WAIT_MIN_MS << 2 * min(tries - 1, 30)
     wait = round(min(limits.NOTICE_WAIT_MAX_MS, longest) * (0.8 + 0.4 * share))
@@ -127,19 +141,22 @@ def retry_delay_ms(tries: int, share: float, asked_ms: int | None = None) -> int
 
 
 _NOT_IN_URL: Final = re.compile(r"[^\x21-\x7e]|[\"<>\\^`{|}]")
-#: Stricter than any URL parser, so that all of them find the same host.
+#: Stricter than any URL parser, so that all parsers agree on the host.
 _PLACE: Final = re.compile(r"(?:\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9_.-]+)(?::[0-9]{1,5})?")
 _FIELD_NAME: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]{1,100}")
 _FIELD_VALUE: Final = re.compile(r"[\x20-\x7e\t]*")
-#: Headers of the connection, with which a request could be split into two. `x-pistage-…` is refused, too: it would let
-#: users imitate the headers of a notice.
+#: Connection-level headers, which would allow request smuggling. `x-pistage-…` headers are rejected too, because they
+#: would let users imitate the headers that Pistage sets on a notification.
 _FIELDS_TAKEN: Final = frozenset(
     {"host", "content-length", "transfer-encoding", "connection", "keep-alive", "te", "trailer", "upgrade", "expect"}
 )
 
 
 def problem_of_url(url: str) -> str | None:
-    """Why a URL is invalid for notices; None if it is valid. Whether its address is allowed is not checked here."""
+    """Return the reason why `url` is not a valid notification URL, or None.
+
+    The SSRF check of its address is done elsewhere.
+    """
     if len(url) > limits.NOTICE_URL_CHARS_MAX:
         return f"has {len(url)} characters; at most {limits.NOTICE_URL_CHARS_MAX} are allowed"
     if _NOT_IN_URL.search(url):
@@ -170,14 +187,14 @@ def _problem_of_place(parts: SplitResult, host: str) -> str | None:
 
 
 def redacted_url(url: str) -> str:
-    """The part of a URL that people may see. Its path and query may contain credentials."""
+    """Return `url` without its path and query, which may contain credentials, so that it can be shown to users."""
     parts = urlsplit(url)
     rest = "…" if parts.path.strip("/") or parts.query else ""
     return f"{parts.scheme}://{parts.netloc}/{rest}"
 
 
 def problem_of_headers(headers: Mapping[str, str]) -> str | None:
-    """Why headers are invalid; None if they are valid."""
+    """Return the reason why the custom headers of a notification channel are invalid, or None if they are valid."""
     if len(headers) > limits.NOTICE_HEADERS_MAX:
         return f"there are {len(headers)} headers; at most {limits.NOTICE_HEADERS_MAX} are allowed"
     if sum(len(name) + len(value) for name, value in headers.items()) > limits.NOTICE_HEADERS_BYTES_MAX:
@@ -197,7 +214,10 @@ def _problem_of_header(name: str, value: str) -> str | None:
 
 
 def problem_of_secret(secret: str) -> str | None:
-    """Why a secret is invalid; None if it is valid. "" means that notices are not signed."""
+    """Return the reason why a signing secret is invalid, or None if it is valid.
+
+    "" means that notifications are unsigned.
+    """
     if not secret:
         return None
     if not limits.MASK_CHARS_MIN <= len(secret) <= limits.NOTICE_SECRET_CHARS_MAX:

@@ -1,4 +1,4 @@
-"""Decides which tasks of an ended run keep their results when the run is retried in part."""
+"""Partial retries and rollbacks: decides which tasks of a finished run keep their results and which run again."""
 
 from __future__ import annotations
 
@@ -10,27 +10,30 @@ from pistage.errors import Code, PistageError
 from pistage.value import Frozen, replace
 
 _NAMED_MAX = 20
-#: States of tasks that must run again. A skipped task is not among them: its state follows from other tasks.
+#: Tasks in these states must run again. Skipped is not included, because a skip follows from the state of other tasks.
 _FAILED = frozenset({State.FAILED, State.LOST, State.CANCELLED})
 
 
 class EndedTask(Frozen):
-    """A task of the run to retry: how it ended, what it needs, and its gang, the tasks that share its agent."""
+    """A task of the run that is being retried, with its final state and its dependencies.
+
+    `gang` identifies the group of co-located tasks that share its agent.
+    """
 
     name: str
     state: State
     needs: tuple[str, ...] = ()
     gang: str | None = None
-    leg_of: str | None = None  # the matrix that it is a leg of; that needs it
-    is_skip_planned: bool = False  # skipped by the plan itself: it never runs, and no task waits for it
-    lacks_files_of: tuple[str, ...] = ()  # tasks whose artifacts it begins with, and which have been removed
-    is_replaced: bool = False  # it has deployed, and another deployment has begun there since
+    leg_of: str | None = None  # for a matrix job, the name of the matrix task, which depends on the job
+    is_skip_planned: bool = False  # skipped during planning: the task never runs, and no task waits for it
+    lacks_files_of: tuple[str, ...] = ()  # tasks whose artifacts this task needs, but which have been removed
+    is_replaced: bool = False  # the task deployed, and a newer deployment to that environment has started since
 
 
 def kept_when_retrying_failed(tasks: Sequence[EndedTask]) -> tuple[str, ...]:
-    """The tasks to keep when the failed tasks, and those affected by them, are retried.
+    """Return the tasks that keep their results when the failed tasks, and all tasks that they affect, are retried.
 
-    PistageError `conflict` if no task has failed.
+    Raise a `conflict` error if no task failed.
     """
     failed = [task.name for task in tasks if task.state in _FAILED]
     if not failed:
@@ -43,9 +46,10 @@ def kept_when_retrying_failed(tasks: Sequence[EndedTask]) -> tuple[str, ...]:
 
 
 def kept_when_retrying_from(tasks: Sequence[EndedTask], start: str) -> tuple[str, ...]:
-    """The tasks to keep when `start`, the failed tasks, and all tasks affected by them are retried.
+    """Return the tasks that keep their results when `start`, the failed tasks, and all tasks that they affect are
+    retried.
 
-    PistageError `not_found` if there is no such task, `conflict` if the plan skips it.
+    Raise a `not_found` error if there is no task `start`, and a `conflict` error if the plan skips it.
     """
     found = next((task for task in tasks if task.name == start), None)
     if found is None:
@@ -63,9 +67,10 @@ def kept_when_retrying_from(tasks: Sequence[EndedTask], start: str) -> tuple[str
 
 
 def kept_when_rolling_back(tasks: Sequence[EndedTask], start: str, title: str) -> tuple[str, ...]:
-    """The tasks to keep when the deployment `start` of the run `title` is repeated: all that succeeded before it.
+    """Return the tasks that keep their results when a rollback repeats the deployment task `start` of the run `title`.
 
-    PistageError `conflict` if artifacts would have to be made again.
+    These are the successful tasks that do not have to run again with `start`. Raise a `conflict` error if removed
+    artifacts would have to be rebuilt.
     """
     begun = [start, *(task.name for task in tasks if task.leg_of == start)]
     again = _run_again([replace(task, lacks_files_of=()) for task in tasks], begun)
@@ -83,7 +88,10 @@ def _without(tasks: Sequence[EndedTask], begun: Sequence[str]) -> tuple[str, ...
 
 
 def _replaced_before(tasks: Sequence[EndedTask], again: set[str]) -> set[str]:
-    """The replaced deployments that `again` would rely on, directly or indirectly. These cannot be kept."""
+    """Return the superseded deployments that the tasks in `again` depend on, directly or indirectly.
+
+    Their results cannot be carried over, so they must run again too.
+    """
     needs = {task.name: list(task.needs) for task in tasks}
     for task in tasks:
         if task.leg_of is not None:
@@ -96,9 +104,11 @@ def _replaced_before(tasks: Sequence[EndedTask], again: set[str]) -> set[str]:
 
 
 def _run_again(tasks: Sequence[EndedTask], begun: Sequence[str]) -> set[str]:
-    """`begun`, the tasks that need one of them or share networks or volumes with one, and those whose files one lacks.
+    """Return all tasks that must run again if the tasks in `begun` do.
 
-    Networks and volumes are created again for the new run, so volumes start empty.
+    A task that runs again brings along the tasks that depend on it, the tasks that share networks or volumes with it,
+    and the producers of removed artifacts that it needs. Networks and volumes are recreated for the new run, so volumes
+    start empty.
     """
     after: dict[str, list[str]] = {}
     gangs: dict[str, list[str]] = {}
@@ -117,7 +127,7 @@ def _run_again(tasks: Sequence[EndedTask], begun: Sequence[str]) -> set[str]:
 
     def brought_by(name: str) -> Iterator[str]:
         yield from after.get(name, ())
-        yield from gangs.pop(gang_of.get(name, ""), ())  # each gang once
+        yield from gangs.pop(gang_of.get(name, ""), ())  # pop, so that each group of co-located tasks is visited once
 
     found, waiting = set(begun), deque(begun)
     while waiting:

@@ -1,4 +1,4 @@
-"""A project's share of the cluster: its quota, and the agents that take its tasks."""
+"""Project quotas, and the rule for which agents take a project's tasks."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from pistage.value import Frozen
 
 
 class Quota(Frozen):
-    """The most that a project may use; None is no limit. Cores, memory and GPUs are those that its tasks reserve."""
+    """The limits on a project's use of the cluster; None means unlimited.
+
+    CPU, memory and GPUs are measured by what the project's tasks reserve.
+    """
 
     runs: Count | None = None
     cpus_milli: Count | None = None
@@ -19,7 +22,7 @@ class Quota(Frozen):
 
     @property
     def resources(self) -> tuple[int | None, int | None, int | None]:
-        """Thousandths of a core, bytes of memory, and GPUs."""
+        """Return the limits on CPU (in thousandths of a core), memory (in bytes) and GPUs."""
         return self.cpus_milli, self.memory_bytes, self.gpus
 
     @property
@@ -28,15 +31,21 @@ class Quota(Frozen):
 
     @property
     def limits_runs(self) -> bool:
-        """Whether it can keep a run from beginning."""
+        """Return whether the quota has a limit that can prevent a run from starting."""
         return self.runs is not None or self.stored_bytes is not None
 
     def has_room(self, used: Sequence[int], wanted: Sequence[int]) -> bool:
-        """Whether a task fits beside what is used; both are as `resources`. What it does not ask for never holds it."""
+        """Return whether the quota allows a task that requests `wanted` in addition to `used`.
+
+        Both are in the order of `resources`. A resource that the task does not request never blocks it.
+        """
         amounts = zip(self.resources, used, wanted, strict=True)
         return all(most is None or not want or taken + want <= most for most, taken, want in amounts)
 
 
 def takes_tasks_of(given_to: Collection[str] | None, project: str, *, uses_shared_agents: bool) -> bool:
-    """Whether an agent takes tasks of a project. `given_to` has the agent's projects, and is None if it is shared."""
+    """Return whether an agent takes tasks of `project`.
+
+    `given_to` lists the agent's projects, or is None if it is shared.
+    """
     return uses_shared_agents if given_to is None else project in given_to

@@ -1,4 +1,4 @@
-"""Decides, by age, size and count, whose output is dropped and which runs are removed."""
+"""Retention policies: decides by age, size and count which runs lose their logs and which runs are removed."""
 
 from __future__ import annotations
 
@@ -9,47 +9,50 @@ from pistage.core import limits
 from pistage.core.field_versions import Since
 from pistage.value import Frozen
 
-#: The name for the retention of all pipelines of a project that have none of their own.
+#: The pipeline name that selects a project's default policy, for pipelines without a policy of their own.
 ALL_PIPELINES: Final = "*"
 AGE_DEFAULT_MS: Final = 90 * 24 * 3_600_000  # as long as GitHub Actions keeps its logs
 AGE_MAX_MS: Final = 100 * 366 * 24 * 3_600_000
 RUNS_MAX: Final = 1_000_000
-#: Limit for one command: each drop rewrites a row that contains the document of its run.
+#: Limit per Raft command: each drop rewrites a row that contains the run's pipeline file.
 DROPS_MAX: Final = 100
-#: Limit for one command: a run may have thousands of rows.
+#: Limit per Raft command: a run may have thousands of rows.
 REMOVALS_MAX: Final = 20
-REMOVALS_KNOWN_MS: Final = 90 * 24 * 3_600_000  # how long removals are remembered, for masters that come back late
+# How long removals are recorded, for masters that return after a long outage.
+REMOVALS_KNOWN_MS: Final = 90 * 24 * 3_600_000
 
 _UNITS_OF_TIME: Final = ((86_400_000, "day"), (3_600_000, "hour"), (60_000, "minute"), (1_000, "second"))
 _UNITS_OF_SIZE: Final = ((limits.GIB, "GiB"), (limits.MIB, "MiB"), (limits.KIB, "KiB"))
 
 
 class Retention(Frozen):
-    """How much output of a pipeline's ended runs is kept. None means no limit.
+    """A retention policy for the logs and history of a pipeline's finished runs. None means no limit.
 
-    All limits apply at the same time, and the oldest runs go first. Pinned runs stay and do not count. The newest run
-    is never dropped for its size, since its output would be gone before anybody has seen it.
+    All limits apply together, and the oldest runs are dropped first. Pinned runs are exempt and do not count towards
+    the limits. The newest run is never dropped because of its size, since its logs would be gone before anyone could
+    read them.
     """
 
-    age_ms: int | None = AGE_DEFAULT_MS  # since the run ended
+    age_ms: int | None = AGE_DEFAULT_MS  # measured from when the run finished
     bytes_max: int | None = None
     runs_max: int | None = None
-    history_age_ms: Annotated[int | None, Since(2)] = None  # how long the runs themselves are kept; for ever by default
+    # How long the runs themselves are retained; forever by default.
+    history_age_ms: Annotated[int | None, Since(2)] = None
     history_runs_max: Annotated[int | None, Since(2)] = None
 
     @property
     def history(self) -> Retention | None:
-        """The limits for the runs themselves, in the same form as for output; None if all are kept for ever."""
+        """Return the limits on run history as a `Retention` policy, or None if runs are retained forever."""
         if self.history_age_ms is None and self.history_runs_max is None:
             return None
         return Retention(age_ms=self.history_age_ms, runs_max=self.history_runs_max)
 
 
 class EndedRun(Frozen):
-    """An ended run whose output still exists. Times are milliseconds UTC.
+    """A finished run that still has its logs. Times are in milliseconds UTC.
 
-    `is_read`: another run kept tasks of this one and shows their output; that run is pinned or has not ended. The
-    output is not dropped then, but the limits count it as if it were.
+    `is_read` means that a pinned or unfinished retry carried over tasks of this run and shows their logs. The logs are
+    then not dropped, but the limits treat them as if they were.
     """
 
     run_id: str
@@ -60,38 +63,42 @@ class EndedRun(Frozen):
 
 
 class Kept(Frozen):
-    """The number of a pipeline's ended runs that have output, and its size. Pinned runs are not counted."""
+    """The number of a pipeline's finished runs that still have logs, and the total size of these logs, excluding pinned
+    runs.
+    """
 
     runs: int
     output_bytes: int
 
 
 class Drop(Frozen):
-    """A run whose output is to be dropped, and the reason, for people."""
+    """A run whose logs the retention policy drops, with the reason to show to users."""
 
     run_id: str
     reason: str
 
 
 class RetentionDecision(Frozen):
-    """The drops among the given runs, what is kept after them, and whether the decision is final."""
+    """The result of applying a retention policy to a batch of runs: the logs to drop and the totals that remain."""
 
     drops: tuple[Drop, ...]
     kept: Kept
-    is_all: bool  # newer runs stay, so there is no need to pass them
+    is_all: bool  # all newer runs are retained, so no further batch is needed
 
 
 def decide(retention: Retention, runs: Iterable[EndedRun], kept: Kept, now: int) -> RetentionDecision:
-    """Decide which of `runs`, oldest first, to drop; `kept` counts all runs of the pipeline.
+    """Apply a retention policy to `runs`, which are ordered oldest first.
 
-    Unless the result `is_all`, pass the next newer runs to another call, with the `kept` of the result.
+    `kept` holds the totals for the whole pipeline.
+
+    Unless `is_all` is set in the result, call again with the next batch of newer runs and the result's `kept`.
     """
     drops: list[Drop] = []
     for run in runs:
         if run.is_pinned:
             continue
         reason = _reason(retention, run, kept, now)
-        if reason is None:  # newer runs stay, too: they are younger, and no more runs are kept
+        if reason is None:  # newer runs are retained too: they are younger, and the totals do not grow
             return RetentionDecision(drops=tuple(drops), kept=kept, is_all=True)
         kept = Kept(runs=kept.runs - 1, output_bytes=kept.output_bytes - run.output_bytes)
         if not run.is_read:
@@ -110,7 +117,7 @@ def _reason(retention: Retention, run: EndedRun, kept: Kept, now: int) -> str | 
 
 
 def _duration(ms: int) -> str:
-    """A duration in the largest unit in which it is a whole number."""
+    """Format a duration in the largest unit that gives a whole number."""
     for size, unit in _UNITS_OF_TIME:
         if ms >= size and ms % size == 0:
             return _count(ms // size, unit)

@@ -1,6 +1,7 @@
-"""A project's share of a limit of the cluster: three quarters of what the other projects leave.
+"""Fair sharing of cluster-wide limits: a project may use three quarters of what the other projects leave.
 
-So one that takes all that it can get still leaves room for the next, and nobody has to divide a limit in advance.
+A project that takes all it can get therefore still leaves capacity for the next one, and limits need not be divided in
+advance.
 """
 
 from __future__ import annotations
@@ -13,20 +14,26 @@ from pistage.errors import Code, PistageError
 
 
 def share_of(most: int, *, of_others: int) -> int:
-    """How much of a limit one project may hold while the others hold so much."""
+    """Return how much of the limit `most` one project may use while the other projects use `of_others` in total."""
     left = max(0, most - of_others)
     return left - left // 4
 
 
 class SharedPlaces:
-    """Counts, by project, who holds one of a master's places for `what`, such as "listeners"."""
+    """Shares a master's limited slots for a resource fairly among projects.
+
+    `what` names the resource in error messages, for example "listeners".
+    """
 
     def __init__(self, what: str) -> None:
         self._what, self._held = what, Counter[str]()
 
     @contextmanager
     def taken(self, project: str, most: int) -> Iterator[None]:
-        """Hold a place while the block runs. PistageError `unavailable` if the project has its share of `most`."""
+        """Occupy a slot during the `with` block.
+
+        Raise an `unavailable` error if the project has used its share of `most`.
+        """
         own = self._held[project]
         if own >= share_of(most, of_others=self._held.total() - own):
             raise PistageError(Code.UNAVAILABLE, f"the project has its share of {self._what} here", hint="try again")

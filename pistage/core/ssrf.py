@@ -1,4 +1,4 @@
-"""Decides which addresses a master may send requests to for URLs that users give it, to prevent SSRF."""
+"""SSRF protection: decides which IP addresses a master may contact for URLs that users supply."""
 
 from __future__ import annotations
 
@@ -18,15 +18,16 @@ def _ranges(*texts: str) -> tuple[AddressRange, ...]:
     return tuple(ip_network(text) for text in texts)
 
 
-# From IANA's registries of special addresses. Not `is_global`: what that means has changed between versions of Python.
-#: This machine, its link-local neighbours, and addresses where clouds hand out credentials. An operator can only allow
-#: these with a range that lies within them, never with a wider one such as 0.0.0.0/0.
+# The ranges come from IANA's special-purpose address registries. `is_global` is not used because its meaning differs
+# between Python versions.
+#: This machine, its link-local neighbors, and cloud metadata services. A cluster administrator can only allow these
+#: with a range that lies within them, never with a wider range such as 0.0.0.0/0.
 _NAMED_ONLY: Final = (
     ("a loopback address", _ranges("127.0.0.0/8", "::1/128")),
     ("an address of no host", _ranges("0.0.0.0/8", "::/128")),
     ("a link-local address", _ranges("169.254.0.0/16", "fe80::/10")),
-    # Alibaba, Azure (its WireServer, on the open internet by its number), Oracle; then AWS (instances and EKS pods),
-    # Google, Oracle, Akamai, Scaleway and Alibaba.
+    # IPv4: Alibaba, Azure (WireServer, which has a public address), Oracle. IPv6: AWS (instances and EKS pods), Google,
+    # Oracle, Akamai, Scaleway and Alibaba.
     (
         "an address where a cloud hands out credentials",
         _ranges(
@@ -66,19 +67,23 @@ _PRIVATE: Final = (
     ),
 )
 _GLOBAL_V6: Final = IPv6Network("2000::/3")
-#: Ranges with an IPv4 address in the last 32 bits: mapped (RFC 4291), and translated (RFC 6052), as DNS64 answers.
+#: IPv6 ranges that embed an IPv4 address in the last 32 bits: mapped (RFC 4291) and translated (RFC 6052, used by
+#: DNS64).
 _CARRIES_V4: Final = (IPv6Network("::ffff:0:0/96"), IPv6Network("64:ff9b::/96"))
 _NUMBER: Final = re.compile(r"(?:0x[0-9a-f]*|[0-9]+)", re.IGNORECASE)
 
 
 class AddressRules(Frozen, kw_only=False):
-    """Allows all addresses of the open internet, and those in `allowed`."""
+    """An allowlist for outgoing requests: all public internet addresses, plus the ranges in `allowed`."""
 
     allowed: tuple[AddressRange, ...] = ()
 
     @classmethod
     def of(cls, texts: Iterable[str]) -> AddressRules:
-        """Rules that also allow ranges such as 10.0.0.0/8 or fd00::/8; PistageError `usage` for anything else."""
+        """Build rules that also allow the given CIDR ranges, such as 10.0.0.0/8.
+
+        Raise a `usage` error for an invalid range.
+        """
         ranges = []
         for text in texts:
             try:
@@ -92,7 +97,7 @@ class AddressRules(Frozen, kw_only=False):
         return cls(tuple(ranges))
 
     def problem_of(self, address: Address) -> str | None:
-        """Why nothing may be sent to the address; None if it is allowed."""
+        """Return why `address` is forbidden, such as "a loopback address", or None if requests to it are allowed."""
         plain = _unwrapped(address)
         for what, ranges in _NAMED_ONLY:
             if (inside := _found(plain, ranges)) is not None:
@@ -105,9 +110,9 @@ class AddressRules(Frozen, kw_only=False):
         return "a reserved address" if isinstance(plain, IPv6Address) and plain not in _GLOBAL_V6 else None
 
     def problem_among(self, addresses: Sequence[Address]) -> str | None:
-        """The problem of the first forbidden address; None if all are allowed.
+        """Return why the first forbidden address in `addresses` is forbidden, or None if all are allowed.
 
-        A host name that resolves to a forbidden address and to others is not to be trusted.
+        A host name that resolves to any forbidden address is not trusted, even if it also has allowed addresses.
         """
         return next((problem for one in addresses if (problem := self.problem_of(one)) is not None), None)
 
@@ -118,9 +123,10 @@ class AddressRules(Frozen, kw_only=False):
 
 
 def literal_in(host: str) -> Address | None:
-    """The address in the host of a URL, None if it is a name; ValueError if it is neither, such as 127.1 or 0x7f.0.0.1.
+    """Return the IP address that the host of a URL spells, or None if the host is a name.
 
-    Some resolvers take such numbers for addresses, each in its own way, so they must never reach one.
+    Raise `ValueError` for forms such as 127.1 or 0x7f.0.0.1. Some resolvers interpret these as addresses, each in its
+    own way, so they must never reach a resolver.
     """
     plain = host.removeprefix("[").removesuffix("]")
     try:
@@ -140,5 +146,5 @@ def _unwrapped(address: Address) -> Address:
     if isinstance(address, IPv6Address):
         if any(address in wrapper for wrapper in _CARRIES_V4):
             return IPv4Address(int(address) & 0xFFFF_FFFF)
-        return IPv6Address(int(address))  # without its zone
+        return IPv6Address(int(address))  # drops the zone ID
     return address

@@ -1,4 +1,4 @@
-"""Statistics of a pipeline's last runs: how often things succeed, how long they usually take, which tests are flaky."""
+"""Statistics over a pipeline's recent runs: success rates, typical durations, trends and flaky tests."""
 
 from __future__ import annotations
 
@@ -12,35 +12,46 @@ from pistage.core.reports import passed_on_repeat
 from pistage.value import Frozen
 
 _DECIDED: Final = frozenset({State.SUCCEEDED, State.FAILED, State.LOST})
-_HALF_MIN: Final = 3  # fewer durations are chance, not a trend
+_HALF_MIN: Final = 3  # with fewer durations per half, a difference is noise and not a trend
 
 
 class Timing(Frozen):
-    """How a run, a task or a step stands, and how long it took; None unless it began and ended."""
+    """The state and duration of a run, task or step. The duration is None unless it has both started and finished."""
 
     state: str
     took_ms: int | None
 
     @classmethod
     def between(cls, state: str, started_at: int | None, finished_at: int | None, idle_ms: int = 0) -> Timing:
-        """That of something with these times, which only waited for approvals for `idle_ms` between them."""
+        """Build a `Timing` from start and finish times.
+
+        `idle_ms`, the time spent only waiting for approvals, is subtracted.
+        """
         took_ms = None if started_at is None or finished_at is None else max(0, finished_at - started_at - idle_ms)
         return cls(state=state, took_ms=took_ms)
 
 
 def success_rate(timings: Sequence[Timing]) -> float | None:
-    """The share that succeeded, of those that succeeded, failed or were lost; None if none did."""
+    """Return the fraction of successes among the entries that succeeded, failed or were lost, or None if there are
+    none.
+    """
     decided = [one.state for one in timings if one.state in _DECIDED]
     return decided.count(State.SUCCEEDED) / len(decided) if decided else None
 
 
 def usual_s(timings: Sequence[Timing]) -> float | None:
-    """The median duration of the successes, since failures end early; of the failures if there are only these."""
+    """Return the median duration of the successes in seconds, or of the failures if nothing succeeded.
+
+    Successes are preferred because failures finish early.
+    """
     return median_s(_durations(timings, {State.SUCCEEDED}) or _durations(timings, _DECIDED))
 
 
 def change(newest_first: Sequence[Timing]) -> float | None:
-    """By what share the newer half of the successes takes longer than the older half; None if there are too few."""
+    """Return the relative change in median duration from the older half of the successes to the newer half.
+
+    Return None if there are too few successes.
+    """
     durations = _durations(newest_first, {State.SUCCEEDED})
     half = len(durations) // 2
     before = median(durations[-half:]) if half >= _HALF_MIN else 0
@@ -48,12 +59,15 @@ def change(newest_first: Sequence[Timing]) -> float | None:
 
 
 def median_s(durations_ms: Sequence[int]) -> float | None:
-    """The median in seconds; None of nothing."""
+    """Return the median of the durations in seconds, or None if there are none."""
     return median(durations_ms) / 1000 if durations_ms else None
 
 
 class ReportOfRun(Frozen):
-    """The summary of an attempt's reports. Runs with the same `subject` have tested the same code."""
+    """The summary of an attempt's test reports, with its run and task.
+
+    Runs with the same `subject` tested the same code.
+    """
 
     run_id: str
     subject: str
@@ -62,7 +76,10 @@ class ReportOfRun(Frozen):
 
 
 def flaky_tests(oldest_first: Iterable[ReportOfRun]) -> dict[str, list[str]]:
-    """The tests that failed and then passed on the same code, with the runs in which they passed, the newest last."""
+    """Find the tests that failed and then passed on the same code.
+
+    Map each to the runs in which it passed, oldest first.
+    """
     earlier: dict[tuple[str, str], list[Mapping[str, Any]]] = defaultdict(list)
     found: dict[str, dict[str, None]] = defaultdict(dict)
     for report in oldest_first:

@@ -1,4 +1,4 @@
-"""Settings of triggers, in the form in which the state keeps them."""
+"""The settings of webhooks and downstream (`after`) triggers, as they are stored in the replicated state."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ WINDOW_DEFAULT_MS: Final = 24 * 3_600_000
 
 
 def problem_of_stored(parameters: object) -> str | None:
-    """Why parameters given by a program cannot be stored for a later run; None if they can."""
+    """Return the reason why parameters from an API client cannot be stored for a later run, or None if they can."""
     level = [parameters]
     for _ in range(limits.DOCUMENT_DEPTH_MAX):
         below: list[object] = []
@@ -37,13 +37,15 @@ def problem_of_stored(parameters: object) -> str | None:
 
 
 class Webhook(Frozen):
-    """Which deliveries of a webhook make a run, and with which parameters.
+    """The settings of a webhook: which deliveries start a run, and with which parameters.
 
-    `inputs` has an expression for each input; `parameters` are given to each run in addition. A delivery makes a run
-    only if the value at each path of `when` is one of those listed, and its event is in `events`, unless that is empty.
-    `window_ms` is how long repeated deliveries are recognised, and how far their timestamps may be off.
-    `untrusted` says whether its runs are: always, never, or where a path has one of the values that are listed for it.
-    With `changes` a push makes a run only if it changes a file that fits one of these patterns.
+    - `inputs` maps each input to an expression. `parameters` are passed to every run in addition.
+    - A delivery starts a run only if, for each path in `when`, the payload has one of the listed values, and if its
+      event is in `events` (unless that is empty).
+    - `window_ms` is how long duplicate deliveries are detected, and how far a delivery's timestamp may be off.
+    - `untrusted` marks the runs as untrusted: always, never, or when a path in the payload has one of the listed
+      values.
+    - If `changes` is set, a push starts a run only if it changes a file that matches one of these patterns.
     """
 
     inputs: Mapping[str, str] = field(default_factory=dict)
@@ -57,17 +59,17 @@ class Webhook(Frozen):
 
 
 class Ending(StrEnum):
-    """Which ends of a run start the runs that come after it."""
+    """The result that an upstream run must have to trigger a downstream pipeline."""
 
     SUCCEEDED = "succeeded"
-    FAILED = "failed"  # or was lost
-    ENDED = "ended"  # in any way, also cancelled
+    FAILED = "failed"  # includes lost runs
+    ENDED = "ended"  # any result, including cancelled
 
 
 class After(Frozen):
-    """A definition is run after each run of `pipeline` that ends in this way.
+    """A downstream trigger: an entry of `after`, which starts a run whenever a run of `pipeline` finishes in `state`.
 
-    Of a repository's pipeline the runs of the default branch count, unless there are patterns of `branches` or `tags`.
+    For a pipeline in a repository, only runs of the default branch count, unless `branches` or `tags` has patterns.
     """
 
     pipeline: str
@@ -76,7 +78,7 @@ class After(Frozen):
     tags: Annotated[tuple[str, ...], Since(4)] = ()
 
     def is_met_by(self, state: State) -> bool:
-        """Whether a run that ended in `state` matches."""
+        """Return whether an upstream run that finished in `state` satisfies this trigger."""
         match self.state:
             case Ending.SUCCEEDED:
                 return state is State.SUCCEEDED
@@ -87,7 +89,7 @@ class After(Frozen):
 
 
 class AfterRule(Frozen):
-    """After which runs a definition is run, and the parameters for it."""
+    """The downstream (`after`) triggers of a pipeline, and the parameters of the runs that they start."""
 
     afters: tuple[After, ...]
     parameters: Mapping[str, Any] = field(default_factory=dict)

@@ -1,4 +1,6 @@
-"""What a step has used of its machine, and a hint where that is far from what it reserves."""
+"""The CPU and memory usage of steps, and hints for steps whose usage is far from their reservation or close to the
+limit.
+"""
 
 from __future__ import annotations
 
@@ -10,49 +12,49 @@ from pistage.core.plans.plan import Resources
 from pistage.core.values.sizes import size_text
 from pistage.value import Frozen
 
-_LITTLE, _NEARLY_ALL = 0.25, 0.9  # of a reservation
-#: Less than this is not worth a change of the definition.
+_LITTLE, _NEARLY_ALL = 0.25, 0.9  # fractions of the reservation
+#: A smaller saving is not worth a change to the pipeline file.
 _SPARE_BYTES_MIN: Final = 256 * limits.MIB
 _SPARE_CPUS_MIN: Final = 1.0
-#: The processors of shorter steps say little: most of their time is the start.
+#: The CPU usage of shorter steps is not meaningful, because most of their time is startup.
 _TELLING_MS: Final = 10_000
 
 
 class StepUsage(Frozen):
-    """The processor time of all of a step's processes, and the most resident memory that they had at one time."""
+    """The total CPU time and the peak resident memory of all processes of a step."""
 
     cpu_ms: Count
     memory_bytes: Count
 
     def together_with(self, other: StepUsage | None) -> StepUsage:
-        """The usage of two commands that ran one after the other."""
+        """Return the combined usage of two commands that ran one after the other."""
         if other is None:
             return self
         return StepUsage(cpu_ms=self.cpu_ms + other.cpu_ms, memory_bytes=max(self.memory_bytes, other.memory_bytes))
 
 
 class StepLoad(Frozen):
-    """What a step needed while it ran: its peak memory, and its mean number of processors; 0 if it was short."""
+    """The load of a step: its peak memory and its average number of busy CPUs. `cpus` is 0 for a short step."""
 
     memory_bytes: int = 0
     cpus: float = 0.0
 
     @classmethod
     def of(cls, usage: StepUsage, elapsed_ms: int) -> StepLoad:
-        """That of a step which took so long."""
+        """Compute the load of a step from its usage and its duration."""
         cpus = usage.cpu_ms / elapsed_ms if elapsed_ms >= _TELLING_MS else 0.0
         return cls(memory_bytes=usage.memory_bytes, cpus=cpus)
 
     def or_more(self, other: StepLoad) -> StepLoad:
-        """What is enough for both."""
+        """Return the larger memory and the larger CPU value of the two loads."""
         return StepLoad(memory_bytes=max(self.memory_bytes, other.memory_bytes), cpus=max(self.cpus, other.cpus))
 
 
 def usage_hint(own: StepLoad, reserved: Resources, most: StepLoad | None) -> str:
-    """A sentence if the step came near its limits, or needed far less; else "".
+    """Return a hint if a step came close to its resource limits or used far less than it reserved; otherwise "".
 
-    `most` is what the task's steps with the same reservation needed, if all of them ran. Only the one that needed most
-    is told to reserve less.
+    `most` is the highest load among the task's steps with the same reservation, or None if some of them did not run.
+    Only the step with the highest load gets the hint to reserve less.
     """
     hints = []
     if memory := reserved.memory_bytes:

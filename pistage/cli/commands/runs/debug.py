@@ -1,4 +1,4 @@
-"""The verb `debug`: a shell, or one command, beside a step that is held or runs."""
+"""The `debug` command, which opens a debug shell, or runs one command, in a paused or running step."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ async def _debug(
         is_matrix = any(one.get("leg_of") == named for one in run["tasks"])
         task = _only_task(run, named) if named is None or is_matrix else named
         title = f"{references.title_of(run)}/{task}"
-        if connection.is_embedded and run["state"] == "running":  # this cluster has no agent
+        if connection.is_embedded and run["state"] == "running":  # the embedded cluster was started without an agent
             hint = f"continue the run in another terminal: pistage watch {shlex.quote(references.title_of(run))}"
             raise PistageError(Code.UNAVAILABLE, f"the process that ran {title} has ended", hint=hint)
         await _wait_for_agent(connection.client, run, task)
@@ -73,7 +73,10 @@ async def _debug(
 
 
 async def _wait_for_agent(client: Client, run: Run, task: str) -> None:
-    """Wait until the agent of a task is connected. PistageError if the attempt ends first: no other is meant."""
+    """Wait until the agent that runs a task is connected.
+
+    Raises PistageError on timeout, or if the attempt finishes first: the user wanted that attempt, not a retry.
+    """
     told: Any = (await client.fetch_why(run["id"], task=task))["tasks"][0]
     if not (absent := absent_agent(told)):
         return

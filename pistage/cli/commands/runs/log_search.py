@@ -1,4 +1,4 @@
-"""Searches the output of many runs."""
+"""Log search across many runs, for `pistage logs --grep` without a run."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 async def search(config: Config[ClientConfig], wanted: LogOptions) -> None:
-    """Print matches, the newest run first, and the cursor to continue with."""
+    """Print the matching log lines, newest run first, and then the cursor for further results."""
     printer = FoundPrinter(shown=wanted.shown, has_times=wanted.has_times)
     count, end = 0, Searched(runs=0, next=None)
     async with connect(config) as connection:

@@ -1,4 +1,4 @@
-"""The options of `logs`, and the checks for contradictions between them."""
+"""The options of the `logs` command, and validation of their combinations."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class LogOptions:
-    """The options of `logs` as given."""
+    """The command-line options of `pistage logs`."""
 
     is_followed: bool
     since: str | None
@@ -37,35 +37,35 @@ class LogOptions:
 
     @property
     def pattern(self) -> Pattern | None:
-        """The pattern that lines must match, if any."""
+        """Return the `--grep` pattern that lines must match, or None."""
         if self.grep is None:
             return None
         return Pattern(text=self.grep, is_regex=self.is_regex, ignores_case=self.ignores_case)
 
     @property
     def is_all(self) -> bool:
-        """Whether all output of the selection is wanted."""
+        """Return whether the selected logs are requested in full, with no filter by time, line count or pattern."""
         return not self.counts_lines and self.since is None and self.until is None
 
     @property
     def counts_lines(self) -> bool:
-        """Whether the master must split output into lines, to count or to search them."""
+        """Return whether the master must split the logs into lines in order to count or search them."""
         return self.tail is not None or self.limit is not None or self.grep is not None
 
     @property
     def of_lines(self) -> dict[str, Any]:
-        """The choice of lines, as keyword arguments for the client."""
+        """Return the line filters as keyword arguments for the client's `follow_lines`."""
         return {"pattern": self.pattern, "tail": self.tail, "limit": self.limit, "is_followed": self.is_followed}
 
     @property
     def shown(self) -> Shown:
-        """The function that makes a line safe for the output."""
+        """Return the function that strips control sequences from a line, as far as `--ansi` and `--raw` allow."""
         if self.is_raw:
             return str
         return terminal.coloured if self.has_colours else terminal.clean
 
     def contradiction(self, *, has_run: bool) -> str | None:
-        """A sentence about options that do not fit together; None if they do."""
+        """Return an error message if the options conflict with each other, otherwise None."""
         if not has_run and self.grep is None:
             return "name a RUN, or search all runs with --grep TEXT"
         of_one = {"--follow": self.is_followed, "--tail": self.tail is not None, "--order": self.order is not None}
@@ -86,5 +86,6 @@ class LogOptions:
             "-o json always has times and unchanged text: omit --timestamps, --ansi and --raw",
             (self.fmt == "json" and is_styled),
         )
-        if self.since is not None and self.until is not None:  # both are UTC, to the same digit
+        # Both are UTC in the same format, so the strings are comparable.
+        if self.since is not None and self.until is not None:
             yield f"--until {self.until} is not after --since {self.since}", self.since >= self.until

@@ -1,4 +1,4 @@
-"""The verb `logs`: prints output as exact bytes, clean lines or JSON lines, or searches that of many runs."""
+"""The `logs` command, which prints a run's logs as exact bytes, clean lines or JSON lines, or searches many runs."""
 
 from __future__ import annotations
 
@@ -107,9 +107,9 @@ async def _print(
 
 
 async def _print_bytes(client: Client, progress: RunProgress, selection: Selection, wanted: LogOptions) -> int:
-    """Copy bytes from the socket to stdout, unprocessed, so that 200 MB take no longer than their transfer.
+    """Copy the log bytes to stdout unprocessed, and return their number.
 
-    Returns the number of bytes.
+    Skipping all processing means that even 200 MB take no longer than their network transfer.
     """
     out, count = sys.stdout.buffer, 0
     stream = client.output(progress.id).follow_bytes(
@@ -160,11 +160,11 @@ async def _print_json(client: Client, progress: RunProgress, selection: Selectio
 
 
 def _select(progress: RunProgress, rest: str, wanted: LogOptions) -> tuple[Selection, bool]:
-    """The selection made by TASK/STEP and the options, and whether it is a single step."""
+    """Return the log selection for TASK/STEP (`rest`) and the options, and whether it covers a single step."""
     task, step = _task_and_step(progress, rest) if rest else (None, None)
     is_single = progress.is_single(task, step)
-    # People want output of several agents sorted by time. Followed, searched or exact output keeps its order of
-    # arrival.
+    # For human readers, logs from several agents are merged by timestamp. Logs that are followed, searched or copied
+    # exactly stay in order of arrival.
     is_for_people = wanted.fmt == "text" and (wanted.has_times or (sys.stdout.isatty() and not wanted.is_raw))
     is_merged = not is_single and is_for_people and not wanted.is_followed and wanted.grep is None
     return Selection(

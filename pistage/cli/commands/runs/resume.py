@@ -1,4 +1,4 @@
-"""The verb `resume`: runs the held step of a task again, or lets it fail."""
+"""The `resume` command, which reruns a step that is paused on failure (held), or lets it fail."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def _only_held(run: Run) -> str:
 
 
 def _id_of(run: Run, task: str, step: str) -> str:
-    """The id of a step; of several with that name, one that is held."""
+    """Return the id of the step with this id or name. If several steps have the name, prefer a paused one."""
     shown = next(one for one in run["tasks"] if one["name"] == task)
     held = {hold["step"] for hold in shown.get("holds") or []}
     found = [one["id"] for one in shown["steps"] if one["id"] == step]

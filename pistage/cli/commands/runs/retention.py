@@ -1,4 +1,4 @@
-"""The verbs `retention ls|set|rm`, `rm`, `pin` and `unpin`: how long ended runs and their output are kept."""
+"""The `retention ls|set|rm`, `rm`, `pin` and `unpin` commands, for the retention of finished runs and their logs."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from pistage.errors import Code, PistageError
 if TYPE_CHECKING:
     from pistage.api_types.runs import Retention
 
-_NONE = -1  # `none` as given in an option
+_NONE = -1  # represents the option value `none`
 _UNITS = ((86_400, "d"), (3_600, "h"), (60, "m"))
 
 
@@ -63,7 +63,10 @@ def _age(value: str) -> float:
 
 
 def _history(value: str) -> float:
-    """An age with its unit: who writes 30 means days, and would lose all runs that are older than half a minute."""
+    """Parse the `--history` duration, which must have a unit.
+
+    A user who writes `30` probably means days. Reading that as seconds would delete almost all runs.
+    """
     if value.strip().replace(".", "", 1).isdigit():
         raise ValueError(f"expected a unit, as in {value.strip()}d; a number of runs is --history-runs")
     return _age(value)
@@ -200,7 +203,7 @@ async def unpin_verb(client: Client, run: str, fmt: str = "table") -> None:
 
 
 def _chosen(value: Any, known: Any) -> Any:
-    """The value given, None for `none`; the known one if nothing was given."""
+    """Return an option's value, None if it is `none`, or the current setting `known` if it was omitted."""
     if value is None:
         return known
     return None if value == _NONE else value

@@ -1,4 +1,4 @@
-"""The verb `retry`: runs an ended run again and follows the new one."""
+"""The `retry` command, which reruns a finished run and follows the new run."""
 
 from __future__ import annotations
 
@@ -81,16 +81,16 @@ async def _retry(
 
 
 def _kept(run: Run) -> str:
-    matrices = {task.get("leg_of") for task in run.get("tasks") or []}  # their legs are kept, and are counted
+    matrices = {task.get("leg_of") for task in run.get("tasks") or []}  # count the matrix jobs, not their parent task
     tasks = [task for task in run.get("tasks") or [] if task["name"] not in matrices]
     count = sum(task.get("kept_from") is not None for task in tasks)
     return f": {count} of {len(tasks)} tasks are kept" if count else ""
 
 
 def _done_again(old: Run, run: Run) -> str:
-    """The names of the tasks that succeeded in `old`, and that its retry `run` does not keep."""
+    """Format the names of the tasks that succeeded in `old` but run again in its retry `run`."""
     kept = {task["name"] for task in run.get("tasks") or [] if task.get("kept_from") is not None}
     names = [task["name"] for task in old.get("tasks") or [] if task["state"] == "succeeded"]
-    matrices = {task.get("leg_of") for task in old.get("tasks") or []}  # their legs run, and are named
+    matrices = {task.get("leg_of") for task in old.get("tasks") or []}  # list the matrix jobs, not their parent task
     again = [repr(name) for name in names if name not in kept and name not in matrices]
     return ", ".join(again[:_NAMED_MAX]) + (", …" if len(again) > _NAMED_MAX else "")

@@ -1,4 +1,4 @@
-"""The verb `run`: submits a definition, follows the run, and exits with its code."""
+"""The `run` command, which submits a pipeline, follows the run, and exits with the run's result."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from pistage.cli.working_tree_runs import TreeFiles
     from pistage.client import Client, Run
 
-_DECLINED = 3  # the exit code for what was cancelled
+_DECLINED = 3  # the same exit code as for a cancelled run
 
 
 @click.command(
@@ -135,7 +135,7 @@ def _at_once(
     start_node: str | None,
     mounts: Sequence[Mapping[str, object]],
 ) -> str:
-    """The command line that runs the same definition now."""
+    """Return the `pistage run --now` command line that runs the same pipeline immediately."""
     words = ["pistage", "run", "--now", target, *(word for pair in pairs for word in ("--with", pair))]
     words += [word for file in with_files for word in ("--with-file", str(file))]
     for one in mounts:
@@ -155,7 +155,7 @@ async def _run(
 ) -> int:
     open_paths = [one["source"] for one in body.get("mounts", ())]
     once = _at_once(target, (), (), None, ())
-    once += "" if once == again else " (with the same options)"  # not repeated here: one may be a secret
+    once += "" if once == again else " (with the same options)"  # do not echo the options: one may contain a secret
     async with connect(
         config, needs_agent=True, may_found=True, runtime=follow.runtime, open_paths=open_paths
     ) as connection:
@@ -189,7 +189,7 @@ async def _run(
 
 
 async def _start_instead(client: Client, body: dict[str, Any], refusal: PistageError) -> Run:
-    """Start the pipeline of a repository if no action has its name; else raise the refusal."""
+    """After an action was not found, start the repository pipeline of that name instead, or else raise `refusal`."""
     if refusal.code is Code.NOT_FOUND and "/" in body.get("action", ""):
         from pistage.cli.commands.repositories.manual_runs import start_if_of_repository
 
@@ -200,7 +200,10 @@ async def _start_instead(client: Client, body: dict[str, Any], refusal: PistageE
 
 
 async def _submit(client: Client, body: dict[str, Any], again: str) -> Run | Triggers | None:
-    """Submit. A terminal asks before it replaces triggers with parameters, or those of somebody else; None for no."""
+    """Submit the pipeline, and return the run or the registered triggers. Return None if the user declines.
+
+    On a terminal, ask before replacing existing triggers if the request has parameters or another user owns them.
+    """
     if not terminal.is_interactive():
         return await client.submit(body)
     try:
@@ -219,7 +222,7 @@ async def _submit(client: Client, body: dict[str, Any], again: str) -> Run | Tri
 
 
 async def _run_tree(top: Path, files: TreeFiles, more: dict[str, Any], follow: FollowOptions) -> int:
-    """Run the files one after the other, also after a failure; returns the first exit code that is not 0."""
+    """Run the pipeline files in sequence, continuing after failures. Return the first nonzero exit code, or 0."""
     from pistage.cli.foreground import follow_or_detach
     from pistage.cli.local.working_tree import body_of, with_name
 
@@ -229,9 +232,9 @@ async def _run_tree(top: Path, files: TreeFiles, more: dict[str, Any], follow: F
         files.config, needs_agent=True, may_found=True, runtime=follow.runtime, open_paths=open_paths
     ) as connection:
         _check_options(connection, follow)
-        open_tree(agent_dir := Home(files.config.settings.data_dir).agent_dir, top)  # which settles its name
+        open_tree(agent_dir := Home(files.config.settings.data_dir).agent_dir, top)  # this also fixes the tree's name
         bodies = {file: body_of(with_name(commit, agent_dir)) | more for file, commit in files.commits.items()}
-        for file, body in bodies.items() if len(bodies) > 1 else ():  # a mistake in the last is told before any runs
+        for file, body in bodies.items() if len(bodies) > 1 else ():  # validate all files before starting any
             with pipeline_files.named(file):
                 await connection.client.plan(body)
         for file, body in bodies.items():
@@ -253,12 +256,12 @@ def _check_options(connection: Connection, follow: FollowOptions) -> None:
 
 
 def _load_screen() -> None:
-    """Import what shows the run, while the cluster begins it."""
+    """Import the modules that display the run, so that the import overlaps with the request that starts it."""
     import pistage.cli.foreground  # noqa: F401
 
 
 def _refuse_triggers(target: str, body: dict[str, Any], again: str) -> None:
-    """PistageError `usage` for a definition with triggers; the hint is `again`, which runs it now."""
+    """Raise PistageError `usage` if the pipeline has a schedule or `after`. The hint suggests the command `again`."""
     from pistage.core.definition import lint
 
     found = lint(body.get("definition", ""), actions=None)

@@ -1,4 +1,4 @@
-"""The verb `script`: runs a file of code on the cluster as if it ran here."""
+"""The `script` command, which runs a script on the cluster and passes through its input, output and exit code."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from pistage.config.client import ClientConfig
     from pistage.config.layers import Config
 
-TIMED_OUT = 124  # the exit code of timeout(1) for a command that it stopped
-_SLOW_S = 2.0  # after this, say what the verb waits for
+TIMED_OUT = 124  # the exit code that timeout(1) uses for a command that timed out
+_SLOW_S = 2.0  # delay before reporting that the command is waiting for stdin
 
 
 @click.command(
@@ -136,7 +136,7 @@ async def _run(
 
 
 def _report_end(run: Run, *, is_verbose: bool) -> int:
-    """The script's exit code; prints the reason if the run ended for another cause."""
+    """Return the exit code for a finished script run. Print the reason unless the script's own exit code explains it."""
     title = f"{run['name']}#{run['number']}"
     last = ((run.get("tasks") or [{}])[-1].get("attempts") or [{}])[-1]
     code, reason = last.get("exit_code"), last.get("reason") or run.get("reason") or run["state"]
@@ -152,7 +152,7 @@ def _report_end(run: Run, *, is_verbose: bool) -> int:
 
 
 def _code(file: str) -> tuple[str, str]:
-    """The script's text and its file name, without the path, which the master never learns."""
+    """Read a script, and return its source and file name. The directory is omitted so that the master never sees it."""
     path = Path(file)
     data = read_bytes(file, bytes_max=limits.SCRIPT_BYTES_MAX + 1)
     if len(data) > limits.SCRIPT_BYTES_MAX:
@@ -173,11 +173,11 @@ def _code(file: str) -> tuple[str, str]:
 
 
 def _standard_input(has_stdin: bool | None) -> bytes:
-    """The script's standard input. By default only a file or a pipe is read, since those end."""
+    """Read the data for the script's stdin. By default only a file or a pipe is read, because those reach EOF."""
     if has_stdin is None:
         try:
             mode = os.fstat(0).st_mode
-        except OSError:  # closed
+        except OSError:  # stdin is closed
             return b""
         has_stdin = stat.S_ISREG(mode) or stat.S_ISFIFO(mode)
     if not has_stdin:

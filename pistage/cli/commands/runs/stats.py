@@ -1,4 +1,4 @@
-"""The verb `stats`: how the last runs of pipelines went."""
+"""The `stats` command, which shows success rates, durations and flaky tests for the recent runs of pipelines."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def _print_details(pipeline: PipelineDetails) -> None:
 
 
 def _used(columns: dict[str, stdio.Cell], items: Sequence[Any]) -> dict[str, stdio.Cell]:
-    """The columns without those of reuse that would be empty."""
+    """Return `columns` without the result reuse columns that would be empty for all `items`."""
     optional = {"WITH HITS", *_REUSE}
     return {name: cell for name, cell in columns.items() if name not in optional or set(map(cell, items)) - {"-"}}
 

@@ -1,4 +1,4 @@
-"""The verbs `watch` and `wait`: follow a run until it is over."""
+"""The `watch` and `wait` commands, which follow a run until it finishes and exit with its result."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The verb `why`: what a run's tasks wait for on each agent, and what became of them."""
+"""The `why` command, which explains why tasks are waiting, or why they were retried, skipped or cancelled."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def _state(task: Any) -> str:
     if waiting:
         left = stdio.elapsed_s({"started_at": waiting["until"]}) if waiting.get("until") else None
         gives_up = f", times out in {stdio.duration(-left)}" if left is not None else ""
-        since_s = stdio.elapsed_s({"started_at": waiting["since"]}) or 0.0  # in the future during backoff
+        since_s = stdio.elapsed_s({"started_at": waiting["since"]}) or 0.0  # negative during retry backoff
         return (f"queued for {stdio.duration(since_s)}" if since_s >= 0 else "queued") + gives_up
     if task["state"] == "queued":
         return "queued: the reason is not known yet; ask again"
@@ -107,7 +107,10 @@ def _holds(task: Any, title: str) -> Iterator[str]:
 
 
 def _ways(task: Any) -> Iterator[str]:
-    """What a waiting task lacks: first on all agents, then on each; agents with the same reasons share a line."""
+    """Yield the reasons why a task is waiting: general reasons first, then those of each agent.
+
+    Agents with the same reasons share a line.
+    """
     if absent := absent_agent(task):
         yield f"{absent}: {UNLESS_BACK}"
     if steps := (task.get("running") or {}).get("background_steps"):
@@ -134,9 +137,9 @@ def _ways(task: Any) -> Iterator[str]:
 
 
 def _history(task: Any) -> Iterator[str]:
-    """Why no earlier result was reused, ended attempts, and who cancelled the task."""
+    """Yield lines about a task's past: why no result was reused, its finished attempts, and who cancelled it."""
     if reuse := task.get("reuse"):
-        if reuse["is_hit"]:  # its attempts are those of another run
+        if reuse["is_hit"]:  # the attempts of a reused result belong to another run
             return
         yield f"not reused: {reuse['reason']}"
     for attempt in task["attempts"]:

@@ -1,1 +1,6 @@
-"""Verbs of what starts runs by itself, and of who is told when they end."""
+"""Commands for triggers, which start runs automatically, and for notifications about runs.
+
+There is one module each for `schedules`, `backfills`, `webhooks`, `afters` (downstream pipelines) and `notices`
+(notification channels). See docs/internals/decisions/0010-schedules.md, docs/internals/decisions/0012-triggers.md and
+docs/internals/decisions/0013-notices.md.
+"""

@@ -1,4 +1,4 @@
-"""The verbs `after ls|rm`."""
+"""The `after ls|rm` commands, which manage downstream pipelines that run after other pipelines."""
 
 from __future__ import annotations
 
@@ -50,7 +50,10 @@ async def remove_after(client: Client, *, name: str, fmt: str = "table") -> None
 
 
 def print_registered(after: Mapping[str, Any] | None, target: str, *, again: str = "", fmt: str = "table") -> None:
-    """Print which runs a definition was set to run after, if any, and how to run it now: `again`, or else `target`."""
+    """Print a newly registered `after` trigger, if any, and how to run the pipeline now.
+
+    The suggested command is `again`, or else one that is built from `target`.
+    """
     if after is not None:
         stdio.say(f"{after['name']}: runs after {_afters(after)}")
         if fmt == "table":

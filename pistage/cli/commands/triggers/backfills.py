@@ -1,4 +1,4 @@
-"""The verb `cron backfill`."""
+"""The `schedule backfill` command, which runs a schedule for a range of past dates."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def backfill_verb(
 
 
 def progress_of(one: Backfill) -> str:
-    """A backfill in one line."""
+    """Summarize the progress of a backfill in one line."""
     counts = f"{one['succeeded']} of {one['total']} succeeded, {one['failed']} failed, {len(one['running'])} running"
     last = f", last started for {one['last']}" if one["last"] and one["state"] != "finished" else ""
     reason = f": {one['reason']}" if one["reason"] else ""

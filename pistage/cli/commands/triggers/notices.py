@@ -1,4 +1,4 @@
-"""The verbs `notice ls|add|rm|test`."""
+"""The `notification ls|add|rm|test` commands, which manage notification channels ("receivers" in identifiers)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The verbs `cron ls|show|add|rm|pause|resume|run|next|history`."""
+"""The `schedule ls|show|add|rm|pause|resume|run|next|history` commands, which manage cron schedules."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from pistage.errors import Code, PistageError
 if TYPE_CHECKING:
     from pistage.client import Schedule
 
-_FIELDS = range(5, 8)  # numbers of fields in a cron expression
+_FIELDS = range(5, 8)  # valid field counts of a cron expression
 _GAPS_SHOWN, _ALL_GAPS = 10, 1_000_000
 _NO_TIME = ": no future date matches"
 
@@ -142,7 +142,10 @@ def add_schedule(
 
 
 def print_registered(schedules: Sequence[Schedule], target: str = "-", *, again: str = "", fmt: str = "table") -> None:
-    """Print the registered schedules with their next times, and how to run them now: `again`, or else `target`."""
+    """Print newly registered schedules with their next run times, and how to run the pipeline now.
+
+    The suggested command is `again`, or else one that is built from `target`.
+    """
     for one in schedules:
         upcoming = one["next"]
         first = f"next {second_of(upcoming[0])}" if upcoming else "will not run" + _why_not(one)
@@ -270,7 +273,7 @@ async def show_history(client: Client, *, name: str, count: int, fmt: str) -> No
 
 
 def _suggest_backfills(schedule: Schedule) -> None:
-    """Print the commands that fill the latest gaps, since no regular run does."""
+    """Print the backfill commands that fill the schedule's latest gaps, because no regular run covers them."""
     for only in ("missing", "failed"):
         gaps = [
             gap for gap in schedule.get("gaps", [])[-_GAPS_SHOWN:] if (gap["state"] == "missing") == (only == "missing")
@@ -295,7 +298,7 @@ def _runs_cell(schedule: dict[str, Any]) -> str:
 
 
 def _parameters_cell(schedule: dict[str, Any]) -> str:
-    """The value of a secret is never among them: a schedule stores only its name."""
+    """Format a schedule's parameters. They never include a secret's value, because a schedule stores only its name."""
     texts = {
         name: value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
         for name, value in schedule.get("with", {}).items()

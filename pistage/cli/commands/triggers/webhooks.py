@@ -1,4 +1,4 @@
-"""The verbs `webhook ls|add|show|rm`."""
+"""The `webhook ls|add|show|rm` commands, which manage webhooks that start runs from signed HTTP requests."""
 
 from __future__ import annotations
 
@@ -143,7 +143,7 @@ def add_webhook(
         body["secret"] = read_secret(secret_file)
 
     async def put(client: Client) -> tuple[Webhook, str | None]:
-        # Generated here, so that it is not lost if the response is.
+        # The client generates the secret, so that a lost response does not lose it.
         made = None
         if secret_file is None and not await _keeps_secret(client, name):
             made = body["secret"] = secrets.token_urlsafe(32)
@@ -184,20 +184,21 @@ async def _keeps_secret(client: Client, name: str) -> bool:
 
 
 def _wanted(option: str, pairs: tuple[str, ...]) -> dict[str, list[Any]]:
-    """Parse PATH=VALUE conditions, also with blanks around the sign."""
+    """Parse PATH=VALUE conditions into the accepted values for each path. Spaces around `=` are allowed."""
     wanted: dict[str, list[Any]] = {}
     for pair in pairs:
         path, value = _pair(option, pair)
-        if value.startswith("="):  # no payload would ever match
+        if value.startswith("="):  # with `==`, no payload would ever match
             raise PistageError(Code.USAGE, f"{option}: expected PATH=VALUE, got {pair!r}", hint="write a single '='")
         wanted.setdefault(path, []).extend(_values_matching(strip_invisible(value)))
     return wanted
 
 
 def _values_matching(text: str) -> list[Any]:
-    """The values in a payload that a VALUE stands for: what it is to `--with`, and its text unless it is JSON's word.
+    """Return the payload values that match the VALUE of a condition.
 
-    A text in double quotes is only that text.
+    VALUE matches both the typed value that `--with` would parse, and the literal string. `true`, `false` and `null`
+    match only the JSON value, and a double-quoted VALUE matches only that string.
     """
     from pistage.core.values.parameters import value_of_flag
     from pistage.core.values.scalars import Boolean, Number

@@ -1,4 +1,4 @@
-"""The parts of a master that the routes use."""
+"""The container of a master's components, from which the API route classes get their dependencies."""
 
 from __future__ import annotations
 
@@ -59,11 +59,15 @@ if TYPE_CHECKING:
 
 
 class ApiContext(Masters, kw_only=False):
-    """All parts of a running master. `service.Master` makes it, and `routes_of` gives each route class its own."""
+    """All components of a running master that the API needs.
+
+    `service.Master` creates the context, and `routes_of` passes each route class the components that it declares as
+    fields.
+    """
 
     settings: MasterConfig
     has_token: bool
-    authority: str  # of the masters' certificates, as `tls_ca` of agents has it; "" without TLS
+    authority: str  # CA certificate of the masters, in the format of the agents' `tls_ca`; "" without TLS
     clock: MasterClock
     snapshots: Snapshots
     sessions: Sessions
@@ -102,10 +106,10 @@ class ApiContext(Masters, kw_only=False):
     tickets: FileTickets
     planner: Planner
     feed: ClusterFeed
-    run_signals: Signals  # by run id, for changes of its state
-    identity_provider: IdentityProvider | None = None  # of single sign-on
+    run_signals: Signals  # signals run state changes, by run id
+    identity_provider: IdentityProvider | None = None  # the single sign-on provider
     passwords: Passwords = field(default_factory=Passwords)
-    delivery_signals: Signals = field(default_factory=Signals)  # by repository id, on the leader
+    delivery_signals: Signals = field(default_factory=Signals)  # by repository id; used on the leader
     trace_status: ExportStatus = field(default_factory=ExportStatus)
 
     @property
@@ -127,15 +131,15 @@ class ApiContext(Masters, kw_only=False):
         )
 
     def why_waiting(self, run_id: str, position: int) -> tuple[str, bool]:
-        """Why a queued task waits, in a line, and whether any known agent could ever take it."""
+        """Return a one-line reason why a queued task is waiting, and whether any known agent could ever run it."""
         explanation = self.dispatcher.explain((run_id, position))
         return ("", True) if explanation is None else (explanation.brief, explanation.is_placeable)
 
     def refuse_unless_space(self) -> None:
-        """PistageError `storage` if the master's disk is nearly full; see `state.directories`."""
+        """Raise PistageError `storage` if the master's disk is nearly full. See `state.directories`."""
         refuse_unless_space(self.settings)
 
-    # For programs written against earlier releases; route classes take `callers`.
+    # These exist for programs written against earlier releases. Route classes use `callers` instead.
     @property
     def cluster_owner(self) -> str:
         return self.callers.cluster_owner

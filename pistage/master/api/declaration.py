@@ -1,4 +1,8 @@
-"""The declaration of a route, which stands above its handler. Checks, OpenAPI and the manual come from it alone."""
+"""The `@Route` and `@summary` decorators that declare an API route.
+
+The declaration is the single source for the route's permission and parameter checks, the OpenAPI document and the
+manual.
+"""
 
 from __future__ import annotations
 
@@ -28,17 +32,20 @@ AnyHandler = Callable[..., Awaitable[web.StreamResponse]]
 
 
 class By(Enum):
-    """Who answers a request. Any master can be asked."""
+    """Specifies which master handles the requests of a route. Clients can send a request to any master."""
 
-    THIS_MASTER = auto()  # at once
-    READ = auto()  # this master, once its state has every change that was answered before: a linearizable read
-    LEADER = auto()  # others pass the request on: for changes, and for what only the leader knows
+    THIS_MASTER = auto()  # the receiving master, immediately
+    READ = auto()  # the receiving master, once it has applied all acknowledged changes (a linearizable read)
+    LEADER = auto()  # the leader, to which others forward; for changes and for data that only the leader has
     LEADER_READ = auto()  # the leader, as a linearizable read
-    REDIRECT = auto()  # the leader, to which others redirect
+    REDIRECT = auto()  # the leader, to which other masters redirect the client
 
 
 class PageOf(Frozen, kw_only=False):
-    """The type of a page of a list. `cursor` is the type of `next`; with `has_index` it has an `applied_index`."""
+    """Declares a paginated list as the response type of a route.
+
+    `cursor` is the type of the `next` field. If `has_index` is true, the response includes `applied_index`.
+    """
 
     item: Any
     cursor: Any = str
@@ -46,28 +53,29 @@ class PageOf(Frozen, kw_only=False):
 
 
 class Route(Frozen, kw_only=False):
-    """A route. It decorates a method of a route class, above `@summary`, and takes the place of that method.
+    """The declaration of an API route: its method, path, permission, parameters, and request and response types.
 
-    The type of a body or an answer is that of its JSON, a mapping with one for each media type, or None for no body.
-    Names of parameters are separated by spaces.
+    Use it as a decorator above `@summary` on a method of a route class; the `Route` replaces the method. A request or
+    response body is declared as its JSON type, as a mapping from media type to type, or as None for no body. Parameter
+    names are separated by spaces.
     """
 
     method: str
     path: str
     permission: Permission
     by: By
-    query: str = ""  # without those that follow from `permission` and `by`
-    ignored: str = ""  # parameters without effect, which the OpenAPI documents of releases list
-    not_in_query: str = ""  # keys of the JSON that a change refuses as parameters
+    query: str = ""  # excludes the parameters that `permission` and `by` imply
+    ignored: str = ""  # parameters that have no effect but appear in released OpenAPI documents
+    not_in_query: str = ""  # body keys that a modifying request rejects as query parameters
     body: Any = None
     needs_body: bool = True
-    body_bytes_max: int = limits.REQUEST_BODY_BYTES_MAX  # of what is passed on to the leader
-    answers: Mapping[int, Any] = field(default_factory=dict)  # by status
-    changes_nothing: bool = False  # although it is no GET
-    is_in_trial: bool = False  # a trial restore makes this change
+    body_bytes_max: int = limits.REQUEST_BODY_BYTES_MAX  # limit for a body that is forwarded to the leader
+    answers: Mapping[int, Any] = field(default_factory=dict)  # response type by status code
+    changes_nothing: bool = False  # the route is read-only although its method is not GET
+    is_in_trial: bool = False  # a test restore allows this change
     aliases: tuple[str, ...] = ()  # other spellings of the path
-    before: Callable[[Any], Awaitable[None]] | None = None  # a method that the master that is asked runs first
-    summary: str = ""  # set by decorating, as is the handler
+    before: Callable[[Any], Awaitable[None]] | None = None  # runs first on the receiving master
+    summary: str = ""  # the decorators set this and `handler`
     handler: AnyHandler = NotImplemented
 
     def __post_init__(self) -> None:
@@ -80,7 +88,7 @@ class Route(Frozen, kw_only=False):
 
     @property
     def template(self) -> str:
-        """The path with no more than names in its placeholders."""
+        """Return the path with the regular expressions removed from its placeholders."""
         return re.sub(r"{(\w+):[^}]+}", r"{\1}", self.path)
 
     @property
@@ -89,7 +97,7 @@ class Route(Frozen, kw_only=False):
 
     @property
     def parameters(self) -> list[str]:
-        """All query parameters."""
+        """Return the names of all query parameters, including implied and ignored ones."""
         names = self.query.split()
         if self.permission in IN_PROJECT:
             names.append("project")
@@ -99,10 +107,10 @@ class Route(Frozen, kw_only=False):
 
 
 def summary(text: str) -> Callable[[AnyHandler], tuple[str, AnyHandler]]:
-    """Decorator below `@Route`: what the route does, for the manual and the OpenAPI document."""
+    """Attach a description to a route, for the manual and the OpenAPI document. Use this decorator below `@Route`."""
     return lambda handler: (" ".join(text.split()), handler)
 
 
 def routes_in(route_class: type) -> list[Route]:
-    """The routes that a class declares, in their order."""
+    """Return the routes that a class declares, in declaration order."""
     return [one for one in vars(route_class).values() if isinstance(one, Route)]

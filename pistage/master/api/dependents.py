@@ -1,4 +1,4 @@
-"""Dependents: the schedules, webhooks, rules and actions that stop working without an action or a receiver."""
+"""Finds the schedules, webhooks, `after` rules and actions that depend on an action or a notification channel."""
 
 from __future__ import annotations
 
@@ -19,13 +19,14 @@ from pistage.master.state.queries import action_queries
 from pistage.master.web import http
 
 _SHOWN_MAX: Final = 100
-_NAMED_MAX: Final = 5  # in a sentence
+_NAMED_MAX: Final = 5  # dependents named in an error message
 
 
 async def load_for_action(replica: Replica, project: str, name: str, *, is_removal: bool = True) -> list[Dependent]:
-    """What runs this action, as {"kind", "name"}.
+    """Return the kind and name of each resource that uses the action `name`.
 
-    With `is_removal`, what stops working without it: nothing for a predefined one, which is then there again.
+    If `is_removal` is true, return only resources that removing the action would break. There are none if a predefined
+    action has the same name, because that action becomes available again.
     """
     if is_removal and predefined_action(name) is not None:
         return []
@@ -34,14 +35,14 @@ async def load_for_action(replica: Replica, project: str, name: str, *, is_remov
 
 
 async def load_for_receiver(replica: Replica, project: str, name: str) -> list[Dependent]:
-    """The definitions that name this receiver in `notify`, as {"kind", "name"}."""
+    """Return the kind and name of each resource whose pipeline file lists this notification channel in `notify`."""
     return await _find(replica, project, None, lambda text: name in {one.to for one in name_and_notify(text)[1]}, name)
 
 
 async def _find(
     replica: Replica, project: str, action: str | None, depends: Callable[[str], bool], word: str = ""
 ) -> list[Dependent]:
-    # Search for the longest word of the name: quotes and JSON may change the spelling of other characters.
+    # Search only for the longest alphanumeric part of the name, because quoting and JSON may escape other characters.
     words: list[str] = re.findall("[A-Za-z0-9]+", word or action or "")
     async with replica.reader.snapshot() as snapshot:
         rows = await action_queries.mentions(snapshot, project, action, max(words, key=len, default=""))
@@ -59,7 +60,7 @@ async def _find(
 
 
 def refuse_if_used(request: web.Request, what: str, dependents: list[Dependent]) -> None:
-    """PistageError `conflict` if there are dependents and the request has ?unused=1."""
+    """Raise PistageError `conflict` if there are dependents and the request has ?unused=1."""
     if dependents and http.is_set(request, "unused"):
         named = ", ".join(f"{one['kind']} {one['name']}" for one in dependents[:_NAMED_MAX])
         more = f" and {len(dependents) - _NAMED_MAX} more" if len(dependents) > _NAMED_MAX else ""
@@ -72,5 +73,5 @@ def refuse_if_used(request: web.Request, what: str, dependents: list[Dependent])
 
 
 def answer_removal(dependents: list[Dependent]) -> web.Response:
-    """The answer to a removal: 204, or {"used_by"} if there are dependents."""
+    """Build the response to a removal: 204, or 200 with `used_by` if there are dependents."""
     return http.answer(Removed(used_by=dependents)) if dependents else web.Response(status=204)

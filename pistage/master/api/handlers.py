@@ -1,4 +1,4 @@
-"""What the route classes for clients share."""
+"""The base class and a response helper shared by the route classes that serve API clients."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from pistage.value import Mutable
 
 
 class ClientHandlers(Mutable, kw_only=False):
-    """The base of route classes that read the state for a caller. `routes.wire` fills these fields, too."""
+    """The base class of route classes that read the cluster state for a caller. `routes.wire` fills in its fields."""
 
     replica: Replica
     callers: Callers
 
 
 async def answer_run(replica: Replica, run_id: str, why_waiting: WhyWaiting, *, status: int = 200) -> web.Response:
-    """Answer a change with the run as it is now."""
+    """Build a response with the current state of a run, for a request that changed the run."""
     async with replica.reader.snapshot() as snapshot:
         return http.answer(await show_run(snapshot, run_id, why_waiting), status=status)

@@ -1,4 +1,4 @@
-"""The Idempotency-Key by which a repeated request is known."""
+"""Reads the Idempotency-Key header, which lets the API recognize a retried request."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _KEY: Final = re.compile(r"[\x21-\x7e]+")
 
 
 def idempotency_key(request: web.Request) -> str | None:
-    """The key of a request, if it has one. PistageError `usage` for a bad one."""
+    """Return the request's idempotency key, or None. Raises PistageError `usage` if the key is malformed."""
     key = request.headers.get("Idempotency-Key")
     if key is not None and (len(key) > limits.IDEMPOTENCY_KEY_CHARS_MAX or not _KEY.fullmatch(key)):
         raise PistageError(
@@ -26,6 +26,9 @@ def idempotency_key(request: web.Request) -> str | None:
 
 
 def digest_of_request(request: web.Request, *about: str | bool) -> str:
-    """A digest of the key and of what else must be the same in a repeated request; "" without a key."""
+    """Return a digest of the idempotency key and the values in `about`, which must all be equal in a retry.
+
+    Returns "" if the request has no key.
+    """
     key = idempotency_key(request)
     return "" if key is None else hashlib.sha256(json.dumps([key, *about]).encode()).hexdigest()

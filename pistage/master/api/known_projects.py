@@ -1,4 +1,4 @@
-"""Checks the projects that the body of an operator's request names."""
+"""Validates the project names in the request body of a cluster administrator."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pistage.master.access.directory import Directory
 
 
 def refuse_unknown_projects(directory: Directory, names: Iterable[str]) -> None:
-    """PistageError `not_found` unless all of these projects exist."""
+    """Raise PistageError `not_found` unless all of the named projects exist."""
     for name in names:
         if name not in directory.projects:
             raise PistageError(Code.NOT_FOUND, f"no project {name[:50]!r}", hint="`pistage project ls` lists them")

@@ -1,4 +1,4 @@
-"""The proxy to the leader: any master accepts requests, and passes on those that only the leader can answer."""
+"""Forwards requests to the Raft leader, so that clients can send any request to any master."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ log = logging.getLogger(__name__)
 
 
 FORWARDED: Final = "Pistage-Forwarded-By"
-_LEADER_WAIT_S = 4.0  # an election takes about one second; a request that arrives meanwhile waits for its end
+_LEADER_WAIT_S = 4.0  # requests wait out an election, which takes about one second
 _ANSWER_S = 60.0
-_DETAIL_WAIT_S = 1.0  # for details that an answer can do without
+_DETAIL_WAIT_S = 1.0  # timeout for optional details of a response
 _RETRY_S = 0.05
-_DEPOSED_GRACE_S = 0.5  # a deposed leader still answers in this time, or never
+_DEPOSED_GRACE_S = 0.5  # a deposed leader responds within this time or never
 _NO_ANSWER: Final = (aiohttp.ClientConnectionError, TimeoutError)
-#: Headers that belong to one connection (RFC 9110, section 7.6.1), or that the next one sets itself.
+#: Hop-by-hop headers (RFC 9110, section 7.6.1), and headers that the next connection sets itself.
 _HOP_BY_HOP: Final = frozenset(
     {
         "connection",
@@ -54,11 +54,11 @@ _OF_HANDSHAKE: Final = frozenset(f"sec-websocket-{name}" for name in ("extension
 
 
 def proxy_to_leader(context: Masters, handler: Handler, *, bytes_max: int = limits.REQUEST_BODY_BYTES_MAX) -> Handler:
-    """Wrap `handler` so that it runs on the leader. Any other master forwards the request, once, and relays the answer.
+    """Wrap `handler` so that it runs on the leader.
 
-    A redirect, which Ongaro prefers, would not do: curl and browsers drop their credentials on the way to another host.
-    The answer names the leader, so that a client can use it directly from then on. A read with ?stale=1 is answered
-    here if there is no leader.
+    Any other master forwards the request, at most one hop, and relays the response. Ongaro prefers a redirect, but curl
+    and browsers drop their credentials when redirected to another host. The response names the leader, so that the
+    client can contact it directly afterwards. A read with ?stale=1 is handled locally if there is no leader.
     """
 
     async def answer(request: web.Request) -> web.StreamResponse:
@@ -76,7 +76,7 @@ def proxy_to_leader(context: Masters, handler: Handler, *, bytes_max: int = limi
 
 
 async def _answer_without_waiting(context: Masters, request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Answer a read with ?stale=1: the leader if there is one and it answers, else this master, from what it has."""
+    """Handle a read with ?stale=1: forward it to the leader if one responds, otherwise use this master's state."""
     url = context.leader_elsewhere()
     if url and FORWARDED not in request.headers:
         try:
@@ -90,7 +90,10 @@ async def _answer_without_waiting(context: Masters, request: web.Request, handle
 
 
 def redirect_to_leader(context: Masters, handler: Handler) -> Handler:
-    """Like `proxy_to_leader`, but with a redirect: for agents, which then keep their session with the leader."""
+    """Wrap `handler` so that other masters redirect the request to the leader.
+
+    This is for agents, which must hold their session directly with the leader.
+    """
 
     async def answer(request: web.Request) -> web.StreamResponse:
         url = await leader_url(context)
@@ -102,14 +105,15 @@ def redirect_to_leader(context: Masters, handler: Handler) -> Handler:
 
 
 async def leader_url(context: Masters) -> str | None:
-    """The URL of the leader, None if it is this master.
+    """Return the leader's URL, or None if this master is the leader.
 
-    Waits during an election, and until a new leader knows which commands all masters have: before that it would treat
-    agents and requests as the oldest release does.
-    PistageError `unavailable` without a leader, `storage` if that is for want of disk space.
+    Waits during an election. Also waits until a new leader knows which Raft commands all masters support, because until
+    then it would treat agents and requests as the oldest release does.
+
+    Raises PistageError `unavailable` if there is no leader, or `storage` if a full disk is the cause.
     """
     replica = context.replica
-    if replica.is_leading:  # most requests need no timer
+    if replica.is_leading:  # fast path: most requests need no timer
         await context.members.until_known()
         return None
     try:
@@ -132,12 +136,15 @@ async def leader_url(context: Masters) -> str | None:
 
 
 def no_leader(reason: str) -> PistageError:
-    """The error for a request that needs a leader while there is none."""
+    """Build the error for a request that needs a leader when none is available."""
     return PistageError(Code.UNAVAILABLE, reason, hint="try again; a majority of them must be up and reach each other")
 
 
 async def _forward_to_leader(context: Masters, request: web.Request, url: str, body: bytes) -> web.StreamResponse:
-    """Forward a request and relay the answer. If no connection can be made, try the next leader: maybe this master."""
+    """Forward a request to the leader and relay the response.
+
+    If the connection cannot be established, retry with the next leader, which may be this master.
+    """
     until = time.monotonic() + _LEADER_WAIT_S
     while True:
         try:
@@ -154,7 +161,10 @@ async def _forward_to_leader(context: Masters, request: web.Request, url: str, b
 
 
 async def raise_once_deposed(context: Masters, url: str) -> None:
-    """Raise PistageError if the leader at `url` is deposed: if its process hangs, its answer may never come."""
+    """Wait until the leader at `url` is deposed, then raise PistageError.
+
+    This aborts a forwarded request whose response may never come because the leader's process hangs.
+    """
     replica = context.replica
     while True:
         while context.url_of(replica.leader) == url:
@@ -165,9 +175,9 @@ async def raise_once_deposed(context: Masters, url: str) -> None:
 
 
 async def fetch_from_leader(context: Masters, request: web.Request) -> Any:
-    """The leader's JSON answer to the same request, for details that only the leader knows.
+    """Repeat the request on the leader and return its JSON response, to get details that only the leader knows.
 
-    None if this master leads, if there is no leader, or if it does not answer soon.
+    Returns None if this master is the leader, if there is no leader, or if the leader does not respond quickly.
     """
     url = context.leader_elsewhere()
     if not url or FORWARDED in request.headers or http.is_set(request, "stale"):
@@ -176,7 +186,7 @@ async def fetch_from_leader(context: Masters, request: web.Request) -> Any:
 
 
 async def fetch_from_master(context: Masters, request: web.Request, url: str) -> Any:
-    """The JSON answer of the master at `url` to the same request; None if it does not answer soon."""
+    """Repeat the request on the master at `url` and return its JSON response, or None if it does not respond quickly."""
     try:
         unconditional = _HOP_BY_HOP | {"if-none-match"}
         async with (
@@ -191,9 +201,10 @@ async def fetch_from_master(context: Masters, request: web.Request, url: str) ->
 async def post_to_leader(
     context: Masters, url: str, path: str, body: bytes, headers: Mapping[str, str] | None = None
 ) -> tuple[int, Any]:
-    """Post to the leader at `url`; returns status and JSON. PistageError `unavailable` if it does not answer.
+    """Send a POST request to the leader at `url`, and return the status code and JSON body.
 
-    With the `headers` of a client's request, the leader treats it as that client's.
+    If `headers` come from a client's request, the leader attributes the request to that client. Raises PistageError
+    `unavailable` if the leader does not respond.
     """
     given = {}
     if headers is not None:
@@ -215,7 +226,7 @@ async def post_to_leader(
 
 
 async def forward(context: Masters, request: web.Request, url: str, body: bytes) -> web.StreamResponse:
-    """Forward a request to the master at `url` and relay its answer."""
+    """Forward a request to the master at `url` and relay its response."""
     try:
         return await _relay(request, await _send(context, request, url, body), url)
     except _NO_ANSWER as error:
@@ -230,7 +241,10 @@ def _unreachable(url: str, error: Exception) -> PistageError:
 async def forward_socket(
     context: Masters, request: web.Request, url: str, *, message_bytes_max: int
 ) -> aiohttp.ClientWebSocketResponse:
-    """Open the same WebSocket at the leader, for the same caller. PistageError `unavailable` if that fails."""
+    """Open the requested WebSocket on the leader, on behalf of the same caller.
+
+    Raises PistageError `unavailable` if the connection fails.
+    """
     headers = _headers_for_leader(context, request, _HOP_BY_HOP | _OF_HANDSHAKE)
     try:
         async with asyncio.timeout(_ANSWER_S), running(raise_once_deposed(context, url)):
@@ -244,9 +258,10 @@ async def forward_socket(
 def _headers_for_leader(context: Masters, request: web.Request, left_out: frozenset[str]) -> dict[str, str]:
     headers = {key: value for key, value in request.headers.items() if key.lower() not in left_out}
     headers |= {FORWARDED: context.replica.node_id} | naming_client(request)
-    if FORWARDED_HOST not in request.headers:  # the leader compares it with the page that a browser shows
+    if FORWARDED_HOST not in request.headers:  # the leader compares this with the browser's origin
         headers[FORWARDED_HOST] = request.host
-    if "Authorization" not in request.headers:  # a webhook's; else the session would add the masters' own credential
+    # Webhook deliveries have no such header. Without it, the HTTP session would add the masters' own credential.
+    if "Authorization" not in request.headers:
         headers["Authorization"] = ""
     return headers
 
@@ -273,7 +288,7 @@ async def _relay(request: web.Request, answer: aiohttp.ClientResponse, url: str)
             async for piece in answer.content.iter_any():
                 await response.write(piece)
         except (aiohttp.ClientError, TimeoutError) as error:
-            # The client has part of the answer. Closing the connection shows it that the rest is missing.
+            # The client already has part of the response. Closing the connection signals that it is incomplete.
             request.protocol.force_close()
             raise ConnectionError(f"the leader at {url} broke off: {error or type(error).__name__}") from None
         await response.write_eof()

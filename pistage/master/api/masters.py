@@ -1,4 +1,4 @@
-"""The masters of the cluster as one of them sees them: who leads, and where each answers."""
+"""Looks up the current leader and the URLs of the masters in the cluster."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from pistage.value import Frozen
 
 
 class Masters(Frozen, kw_only=False):
-    """What it takes to pass a request on to another master."""
+    """This master's view of the cluster, with the components needed to forward a request to another master."""
 
     replica: Replica
     peers: Peers
     members: Members
 
     def url_of(self, node_id: str | None) -> str | None:
-        """The URL of a master, this one included; None if unknown."""
+        """Return the URL of a master, which may be this one, or None if it is unknown."""
         if node_id is None:
             return None
         return self.peers.hello().url if node_id == self.replica.node_id else self.peers.url_of(node_id)
 
     def leader_elsewhere(self) -> str:
-        """The URL of the leader; "" if it is this master, or unknown."""
+        """Return the leader's URL, or "" if this master is the leader or the leader is unknown."""
         leader = self.replica.leader
         return "" if leader in (None, self.replica.node_id) else self.url_of(leader) or ""

@@ -1,4 +1,4 @@
-"""Pages of lists."""
+"""Cursor-based pagination for the API's list routes."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from pistage.master.web import http
 
 
 def limit_in(request: web.Request) -> int:
-    """How many items a page may have, by ?limit=."""
+    """Return the page size from the ?limit= parameter."""
     return http.number_in(request, "limit", limits.PAGE_DEFAULT, least=1, most=limits.PAGE_MAX)
 
 
 async def page(snapshot: Snapshot, items: Sequence[object], cursor: str | None = None) -> web.Response:
-    """Answer with items that were read from `snapshot`, and the `cursor` of the next page if there is one."""
+    """Build a page response from items read from `snapshot`. `cursor` points to the next page, if there is one."""
     return http.answer(Page(items=list(items), next=cursor, applied_index=await snapshot.applied_index()))
 
 
@@ -32,9 +32,10 @@ async def answer_page(
     load: Callable[[Snapshot, str, str, int], Awaitable[list[Row]]],
     view: Callable[[Snapshot, Row], Awaitable[Mapping[str, object]]],
 ) -> web.Response:
-    """Answer with ?limit= rows after the name ?cursor=.
+    """Build a page response with up to ?limit= rows whose names sort after ?cursor=.
 
-    `load` takes the project, that name and a count. `view` turns a row into JSON with a "name".
+    `load` takes a snapshot, the project, the cursor and a row count. `view` converts a row to a JSON object that has a
+    "name".
     """
     project = callers.project_of(request)
     limit = limit_in(request)

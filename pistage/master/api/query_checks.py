@@ -1,6 +1,7 @@
-"""Refuses a change with a misspelt parameter: ignored, `?tsak=a` would cancel a whole run, and `?dry_run=1` make one.
+"""Rejects modifying requests that have a misspelled or unsupported query parameter.
 
-Other unknown parameters are ignored, as those of a later version must be.
+If such parameters were ignored, `?tsak=a` would cancel a whole run, and `?dry_run=1` would start a real one. Other
+unknown parameters are ignored, for compatibility with later versions.
 """
 
 from __future__ import annotations
@@ -19,18 +20,18 @@ from pistage.master.api.declaration import Route
 from pistage.master.web.http import Handler
 from pistage.master.web.permissions import INTERNAL, Permission
 
-#: Parameters that ask other APIs for a dry run.
+#: Parameters that request a dry run in other APIs.
 _DRY_RUNS: Final = frozenset({"dry", "dryrun", "noop", "preview", "simulate", "validateonly"})
 _DENIALS: Final = frozenset({"0", "false", "no", "off"})
-#: Parameters that narrow requests on other routes.
+#: Parameters that narrow the scope of a request on other routes.
 _NARROWING: Final = frozenset({"task", "step", "attempt", "version", "output"})
-_SHORT_CHARS: Final = 3  # of names that resemble too many others
+_SHORT_CHARS: Final = 3  # names this short resemble too many others
 
 
 def with_query_check(route: Route, handler: Handler) -> Handler:
-    """Wrap the handler of a change so that it raises PistageError `usage` for a misspelt parameter."""
+    """Wrap the handler of a modifying route so that it raises PistageError `usage` for a misspelled parameter."""
     if not route.is_change or route.permission in INTERNAL or route.permission is Permission.WEBHOOK:
-        return handler  # other programs choose the queries of these
+        return handler  # other programs choose the query strings of these routes
 
     async def answer(request: web.Request) -> web.StreamResponse:
         if request.query_string:
@@ -44,7 +45,7 @@ def with_query_check(route: Route, handler: Handler) -> Handler:
 
 
 def refuse_in_body(body: bytes, keys: Collection[str], hint: str) -> None:
-    """PistageError `invalid` if the body of a route that takes none has one of these keys."""
+    """Raise PistageError `invalid` if a JSON body sets one of `keys`. This is for routes that take no body."""
     with suppress(UnreadableError):
         sent = loads(body)
         if isinstance(sent, dict) and (found := [key for key in keys if sent.get(key)]):
@@ -52,8 +53,8 @@ def refuse_in_body(body: bytes, keys: Collection[str], hint: str) -> None:
 
 
 def _hint_for(name: str, value: str, route: Route) -> str:
-    """What to do instead; "" if the parameter is known, or harmless."""
-    known = ["project", *route.query.split()]  # clients name their project in every request
+    """Return a hint on how to correct a query parameter, or "" if the parameter is known or harmless."""
+    known = ["project", *route.query.split()]  # clients send their project with every request
     if name in known:
         return ""
     spelt = re.sub(r"[-_]", "", name).lower()

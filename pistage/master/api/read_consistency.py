@@ -1,4 +1,7 @@
-"""Consistency of reads: a master answers from its own state, after it has caught up with every answered change."""
+"""Linearizable and stale reads.
+
+By default, a master serves a read from its own state after it has applied every acknowledged change.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +24,10 @@ _APPLIED_WAIT_S = 4.0
 
 
 def linearizable_read(context: Masters, handler: Handler) -> Handler:
-    """Wrap `handler` so that it runs once this master's state holds every change answered before the request.
+    """Wrap `handler` so that it runs once this master has applied all changes acknowledged before the request.
 
-    With ?stale=1 it runs at once, with ?min_index=N once entry N is applied. The headers say how fresh the answer is.
+    With ?stale=1 the handler runs immediately, and with ?min_index=N it runs once log entry N is applied. Response
+    headers report how fresh the data is.
     """
 
     async def answer(request: web.Request) -> web.StreamResponse:
@@ -34,7 +38,7 @@ def linearizable_read(context: Masters, handler: Handler) -> Handler:
             await _wait_for_index(context, least)
         else:
             await wait_until_fresh(context)
-        least_fresh = freshness(context)  # the state may be newer by the time at which it is read
+        least_fresh = freshness(context)  # a lower bound: the handler may read a newer state
         response = await handler(request)
         if not response.prepared:
             response.headers.update(least_fresh)
@@ -44,7 +48,11 @@ def linearizable_read(context: Masters, handler: Handler) -> Handler:
 
 
 def freshness(context: Masters) -> dict[str, str]:
-    """Headers that say how fresh an answer is: the leader, when it was last heard (-1: never), the applied index."""
+    """Return the headers that report how fresh a response is.
+
+    They contain the leader's URL, the milliseconds since the last contact with it (-1 for never), and the applied log
+    index.
+    """
     contact_s = context.replica.leader_contact_s
     leader = context.url_of(context.replica.leader)
     return ({LEADER: leader} if leader else {}) | {
@@ -54,12 +62,18 @@ def freshness(context: Masters) -> dict[str, str]:
 
 
 def freshness_of_output(context: Masters) -> dict[str, str]:
-    """The same for output that is read with ?stale=1. A master that does not lead may not have all of it."""
+    """Return the freshness headers for logs that are read with ?stale=1.
+
+    A master that is not the leader may have only part of the logs, so it marks the response as possibly incomplete.
+    """
     return freshness(context) | ({} if context.replica.is_leading else {INCOMPLETE: "maybe"})
 
 
 async def wait_until_fresh(context: Masters) -> None:
-    """Wait until this master's state holds every answered change. PistageError `unavailable` without a leader."""
+    """Wait until this master has applied all acknowledged changes.
+
+    Raises PistageError `unavailable` if there is no leader.
+    """
     await until_fresh(context.replica)
 
 

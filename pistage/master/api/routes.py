@@ -1,4 +1,8 @@
-"""Wires the route classes: gives each the parts that it names, and each handler what its declaration asks for."""
+"""Builds the API's route table.
+
+Each route class gets the master components that it declares as fields. Each handler is wrapped with the checks and
+leader forwarding that its declaration specifies.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +80,7 @@ from pistage.value import Frozen, replace
 
 
 class OpenApiHandlers(Frozen):
-    """The handler of /openapi.json."""
+    """The route that serves the OpenAPI document at /openapi.json."""
 
     @declaration.Route(
         "GET", "/openapi.json", Permission.USER, By.THIS_MASTER, answers={200: dict[str, Any], 304: None}
@@ -86,7 +90,7 @@ class OpenApiHandlers(Frozen):
         return http.answer_cached(request, await asyncio.to_thread(_document))
 
 
-#: Every route class, under its heading in the manual.
+#: All route classes, grouped by their heading in the manual.
 ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
     "Runs": (RunHandlers, WhyHandlers, HoldHandlers, SourceHandlers),
     "Shells": (ShellHandlers,),
@@ -126,12 +130,12 @@ ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
 
 
 def declared_routes() -> list[declaration.Route]:
-    """Every route, with a handler that belongs to no master."""
+    """Return all route declarations, with handlers that are not bound to a master."""
     return [route for classes in ROUTE_CLASSES.values() for one in classes for route in routes_in(one)]
 
 
 def routes_of(context: ApiContext) -> list[declaration.Route]:
-    """Every route of a master."""
+    """Return all routes, with handlers that are bound to the master in `context`."""
     routes = []
     for route_class in (one for classes in ROUTE_CLASSES.values() for one in classes):
         owner = wire(route_class, context)
@@ -140,12 +144,12 @@ def routes_of(context: ApiContext) -> list[declaration.Route]:
 
 
 def wire(route_class: Any, context: ApiContext) -> Any:
-    """Make an instance of a route class. Each public field gets the part of `context` with its name."""
+    """Create an instance of a route class, setting each public field to the attribute of `context` with that name."""
     return route_class(**{name: getattr(context, name) for name in route_class.__struct_fields__ if name[0] != "_"})
 
 
 def served(routes: Sequence[declaration.Route]) -> list[tuple[str, str, Handler]]:
-    """Method, path and handler of each, under every spelling of its path."""
+    """Return the method, path and handler of each route, with an additional entry for each alias of its path."""
     return [(one.method, _for_any_name(path), one.handler) for one in routes for path in (one.path, *one.aliases)]
 
 
@@ -165,7 +169,10 @@ def _handler_of(route: declaration.Route, owner: object, context: ApiContext) ->
 
 
 def _confirmed(handler: Handler) -> Handler:
-    """Check the caller again. While a request waits for a leader, this master may learn of an earlier revocation."""
+    """Wrap `handler` so that it first checks the caller's access again.
+
+    While a request waits for a leader, this master may learn of a revocation that happened earlier.
+    """
 
     async def answer(request: web.Request) -> web.StreamResponse:
         if (confirm := request.get(CONFIRM)) is not None:
@@ -192,7 +199,7 @@ def _answered_by(route: declaration.Route, handler: Handler, masters: Masters) -
 
 
 def _for_any_name(path: str) -> str:
-    """The path with placeholders that also match braces and line ends, which those of aiohttp do not."""
+    """Rewrite the placeholders of a path to also match braces and newlines, which aiohttp's defaults do not."""
     return re.sub(r"{(\w+)}", r"{\1:[^/]+}", re.sub(r":(\.[+*])}", r":(?s:\1)}", path))
 
 

@@ -1,4 +1,7 @@
-"""Warns of secrets, receivers and pipelines that are named and missing. That is no error: they may come in time."""
+"""Warnings about secrets, notification channels and pipelines that a pipeline file refers to but that do not exist.
+
+These are not errors, because the missing resource may be created before it is needed.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ from pistage.master.state.queries import action_queries, notice_queries, secret_
 
 
 async def without_missing_secrets(replica: Replica, planned: Planned, project: str) -> Planned:
-    """The plan of a working tree, which skips the steps that name them, and warns of that."""
+    """Adjust the plan of a working tree run to skip steps whose secrets are unavailable, with a warning."""
     async with replica.reader.single() as snapshot:
         rules = await secret_queries.rules(snapshot, project)
     reserved = {name for name, rule in rules.items() if codec.from_json(SecretRule, rule).repositories}
@@ -29,7 +32,7 @@ async def without_missing_secrets(replica: Replica, planned: Planned, project: s
 
 
 async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str) -> list[FindingAnswer]:
-    """A warning for each secret that steps of the plans name and would not get, if they started now."""
+    """Return a warning for each secret that the plans' steps use but would not receive if they started now."""
     asking = {
         (use.name, use.shared, task.approval is not None): (plan.name, task.name, plan.git and plan.git.repository)
         for plan in plans
@@ -63,7 +66,7 @@ async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str)
 
 
 async def missing_receivers(replica: Replica, notify: Sequence[Notify], project: str) -> Sequence[FindingAnswer]:
-    """A warning for each receiver that `notify` names and that does not exist. It may exist once the run ends."""
+    """Return a warning for each notification channel in `notify` that does not exist yet."""
     named = {one.to for one in notify if one.to}
     if not named:
         return []
@@ -84,7 +87,7 @@ async def missing_receivers(replica: Replica, notify: Sequence[Notify], project:
 
 
 async def unknown_pipelines(replica: Replica, names: Collection[str], project: str, path: str) -> list[FindingAnswer]:
-    """A warning for each of these names under which nothing has run, and nothing is registered."""
+    """Return a warning for each pipeline name that has never run and is not registered."""
     if not names:
         return []
     async with replica.reader.single() as snapshot:

@@ -1,4 +1,4 @@
-"""What a master refuses while it is a trial restore."""
+"""Makes the API read-only on a master that is running a test restore (a "trial" in identifiers)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ from pistage.master.web.permissions import Permission, Permissions, permission_f
 
 
 def refuse_in_trial(routes: Sequence[Route], permissions: Permissions) -> Middleware:
-    """Middleware: a trial restore can be read, and nothing else. Agents go on to look for another master."""
+    """Return middleware that rejects changes and agent requests during a test restore.
+
+    Agents get `unavailable`, so that they try another master.
+    """
     allowed = {route.handler: route.path for route in routes if route.is_in_trial or route.changes_nothing}
 
     @web.middleware

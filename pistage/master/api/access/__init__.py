@@ -1,1 +1,8 @@
-"""Routes that let browsers and agents in, and routes of secrets."""
+"""API routes for access control and credentials.
+
+`logins`, `sso` and `terminal_logins` authenticate users, and `invitations` admits agents. `users`, `members`, `tokens`,
+`projects` and `offboarding` manage accounts and roles. `secrets` and `registries` store credentials for steps, and
+`audit` serves the audit log.
+
+See docs/internals/decisions/0024-access.md.
+"""

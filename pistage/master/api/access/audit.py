@@ -1,4 +1,4 @@
-"""Routes of the audit trail: read it, and bring the rows of other masters to the leader."""
+"""API routes for the audit log: listing its entries, and collecting entries from other masters on the leader."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ from pistage.master.web.permissions import Permission
 from pistage.value import replace
 
 _CURSOR: Final = re.compile(r"([0-9]{1,15})-([0-9]{1,18})")
-#: The action after which a project's name may be that of another project.
+#: The audit action for removing a project. After it, the project's name may belong to a different project.
 PROJECT_REMOVED: Final = "projects.remove"
 
 
 class AuditHandlers(ClientHandlers, kw_only=False):
-    """Handlers of /api/v1/audit, and of the rows that other masters send."""
+    """The routes that list the audit log and receive audit entries from other masters."""
 
     @Route(
         "GET",
@@ -69,7 +69,7 @@ class AuditHandlers(ClientHandlers, kw_only=False):
 
 
 def audited_routes(routes: Sequence[Route]) -> Mapping[Handler, AuditedRoute]:
-    """What the audit trail needs of each route, by its handler."""
+    """Return the route metadata that audit logging needs, keyed by handler."""
     return {
         route.handler: AuditedRoute(
             action=action_of(route.method, route.template),

@@ -1,4 +1,4 @@
-"""Routes that let agents in without the cluster's token: invite, list, join, revoke."""
+"""API routes for join tokens ("invitations"), with which agents join the cluster without the cluster token."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _SECRET_BYTES: Final = 32
 
 
 class AdmissionHandlers(Mutable, kw_only=False):
-    """Handlers of invitations."""
+    """The routes that create, list and revoke join tokens, and that admit and revoke the agents that use them."""
 
     replica: Replica
     masters: Masters
@@ -68,7 +68,8 @@ class AdmissionHandlers(Mutable, kw_only=False):
         sent = await bodies.read(request, InvitationBody, expected=f"{expected}, or nothing")
         refuse_unknown_projects(self.directory, sent.projects)
         secret = secrets.token_urlsafe(_SECRET_BYTES)
-        knows_token = self.replica.command_version >= versions.SINCE[RevokeInvitation]  # else it is adopted later
+        # Otherwise the join token is bound to the cluster token later.
+        knows_token = self.replica.command_version >= versions.SINCE[RevokeInvitation]
         age_ms = round(1000 * sent.age_s)
         if (token := self.callers.caller_of(request).token) is not None:
             age_ms = min(age_ms, token.ends_at - self.replica.now_ms())
@@ -95,7 +96,7 @@ class AdmissionHandlers(Mutable, kw_only=False):
         )
 
     def _maker_of(self, request: web.Request) -> str:
-        """The digest of the credential of a request; "" for the cluster's token."""
+        """Return the digest of the request's API token or session, or "" for the cluster token."""
         caller = self.callers.caller_of(request)
         credential = caller.token or caller.session
         return "" if credential is None else credential.digest
@@ -151,11 +152,11 @@ class AdmissionHandlers(Mutable, kw_only=False):
         invitation, token = digest_of(sent.invitation), self.agent_credentials.token_digest
         async with self.replica.reader.single() as snapshot:
             is_known = await invitation_queries.is_known(snapshot, invitation, sent.digest, token)
-        if not is_known:  # a guess must not become an entry of the log
+        if not is_known:  # a guessed secret must not cause a Raft log entry
             await asyncio.sleep(limits.LOGIN_REFUSAL_S)  # delay failed attempts only
             raise used_invitation()
         former = None
-        if self.replica.command_version >= versions.SINCE[RefreshCredentials]:  # others ignore the field
+        if self.replica.command_version >= versions.SINCE[RefreshCredentials]:  # older masters ignore the field
             proof = request.headers.get(PROOF, "")
             former = await self.agent_credentials.former(sent.agent_id, sent.invitation, proof)
         if former == "":
@@ -166,7 +167,7 @@ class AdmissionHandlers(Mutable, kw_only=False):
         return web.Response(status=204)
 
     async def _refuse_used_id(self, agent_id: str) -> None:
-        """Refuse an id by which a new agent would be taken for another, or would get the tasks of a revoked one."""
+        """Reject an agent id that is another agent's name, or that would inherit the tasks of a revoked agent."""
         async with self.replica.reader.single() as snapshot:
             if await invitation_queries.is_anothers(snapshot, agent_id, agent_id):
                 raise PistageError(Code.CONFLICT, "this id is the name of another agent", hint="remove the file `id`")
@@ -208,7 +209,10 @@ def _invitation(row: Row) -> ListedInvitation:
 
 
 async def _admitted_agent(snapshot: Snapshot, reference: str) -> tuple[str, str]:
-    """Id and name of an agent. One that was removed, or has never connected, is let in too, and known by its id."""
+    """Return the id and name of an agent.
+
+    An agent that was removed or has never connected may still have a credential. Its id is then also used as its name.
+    """
     try:
         return await agent_queries.resolve_agent(snapshot, reference)
     except PistageError:

@@ -1,4 +1,4 @@
-"""Routes of a browser's session: logging in and out, links that log in, and setting one's password."""
+"""API routes for browser sessions: login, logout, login links and password changes."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _SHOWN: Final = '{"user", "password"}, {"token": the cluster\'s} or {"code": of 
 
 
 class LoginHandlers(ClientHandlers, kw_only=False):
-    """Handlers of /api/v1/session."""
+    """The routes under /api/v1/session, which log browsers in and out and set passwords."""
 
     members: Members
     logins: Logins
@@ -49,9 +49,9 @@ class LoginHandlers(ClientHandlers, kw_only=False):
     identity_provider: IdentityProvider | None
 
     async def refuse_until_upgraded(self) -> None:
-        """PistageError `unavailable` until every master knows logins: a leader that does not would say 404."""
+        """Raise PistageError `unavailable` until all masters support logins. An older leader would respond with 404."""
         if self.callers.has_token and self.replica.command_version == versions.FIRST:
-            await self.members.until_known()  # a new cluster is ready a moment before it knows its version
+            await self.members.until_known()  # a new cluster is ready shortly before it knows its version
         if self.callers.has_token and self.replica.command_version == versions.FIRST:
             raise PistageError(
                 Code.UNAVAILABLE,
@@ -124,7 +124,7 @@ class LoginHandlers(ClientHandlers, kw_only=False):
         return response
 
     async def _make_login(self, request: web.Request, response: web.Response, sent: LoginBody) -> tuple[str, int]:
-        """Check what was shown, and set the cookie. Returns the owner of the session, and its end."""
+        """Verify the credentials and set the session cookie. Returns the session's owner and expiry time."""
         match sent:
             case LoginBody(user=str(name), password=str(password), token=None, code=None):
                 address = self.callers.address_of(request)
@@ -141,13 +141,13 @@ class LoginHandlers(ClientHandlers, kw_only=False):
                 raise PistageError(Code.INVALID, f"expected one of {_SHOWN}", hint="`pistage open` makes a link")
         if owner == CLUSTER:
             await self.directory.until_current()
-            self.gate.caller_of(Credential(CredentialKind.CLUSTER_TOKEN))  # raises if that is revoked
+            self.gate.caller_of(Credential(CredentialKind.CLUSTER_TOKEN))  # raises if the cluster token is retired
         return owner, await self.logins.log_in(request, response, owner, link=link)
 
     def _refuse_unless_cluster_token(self, token: str) -> None:
         if self.logins.is_token(token):
             return
-        if token.startswith(TOKEN_PREFIX):  # a session would allow more than the token, and outlive it
+        if token.startswith(TOKEN_PREFIX):  # a session would have more rights than the token, and outlive it
             hint = "log in with your name and password, or by single sign-on"
             raise PistageError(Code.UNAUTHENTICATED, "a user's token logs in no browser", hint=hint)
         raise PistageError(
@@ -226,11 +226,12 @@ class LoginHandlers(ClientHandlers, kw_only=False):
     the cluster's token; with a user's, the link is the plain address.""")
     async def make_link(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, LoginLinkBody, expected='{"path": page to open, such as "/runs"}')
-        if csrf.LOGIN in request:  # else a login could prolong itself for ever
+        if csrf.LOGIN in request:  # otherwise a session could extend itself forever
             raise PistageError(
                 Code.FORBIDDEN, "creating a link requires a token, not a browser session", hint="use `pistage open`"
             )
-        # A link for a user's token would allow more than that token, outlive it, and set a password.
+        # A link created with a user's API token would have more rights than the token, outlive it, and allow setting a
+        # password.
         if not self.callers.has_token or self.callers.owner_of(request) != CLUSTER:
             return http.answer({**csrf.link_to(request, sent.path or "/"), "expires_at": None})
         code = secrets.token_urlsafe(_SECRET_BYTES)

@@ -1,4 +1,4 @@
-"""Routes of the members of a project: list them, give a role, take it away."""
+"""API routes for project members: listing them, and granting and removing roles."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ from pistage.value import replace
 
 
 class MemberHandlers(ClientHandlers, kw_only=False):
-    """Handlers under /api/v1/members."""
+    """The routes under /api/v1/members, which manage the roles of users in a project."""
 
-    # With defaults, for programs that were written against earlier releases.
+    # These have defaults for programs that were written against earlier releases.
     credentials: Credentials | None = None
     directory: Directory | None = None
 

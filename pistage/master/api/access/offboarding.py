@@ -1,4 +1,7 @@
-"""Shows what stops when a user leaves, and hands it to an heir with new credentials."""
+"""User offboarding: lists the resources that stop working when a user leaves, and transfers them to a new owner.
+
+Transferred webhooks and API tokens get new secrets.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +35,15 @@ from pistage.master.web.caller import CALLER, digest_of_token, new_token
 from pistage.value import Frozen, replace
 
 _SECRET_BYTES: Final = 32
-#: The kinds that get a new credential, with the action of that in the audit trail.
+#: The kinds of resource that get a new credential when transferred, with the audit log action for the change.
 _RENEWED: Final = {DependentKind.WEBHOOK: "webhooks.set", DependentKind.TOKEN: "tokens.create"}
 
 
 async def answer_dependents(replica: Replica, before: Account, after: Account | None) -> web.Response:
-    """Answer with what stops if an account changes in this way. None is a user who is removed."""
+    """Build a response that lists the resources that stop working if an account changes from `before` to `after`.
+
+    `after` is None if the user is removed.
+    """
     async with replica.reader.snapshot() as snapshot:
         lost = owners.lost_among(
             await dependent_queries.of_user(snapshot, before.name, replica.now_ms()), before, after
@@ -50,14 +56,17 @@ async def answer_dependents(replica: Replica, before: Account, after: Account | 
 
 
 class DependentTransfer(Frozen, kw_only=False):
-    """A request that removes a user or a role, and names an heir."""
+    """Handles a request that removes a user or a role and transfers the dependent resources to another user."""
 
     replica: Replica
     credentials: Credentials
     request: web.Request
 
     async def answer(self, command: c.RemoveUser | c.RemoveMember) -> web.Response:
-        """Carry it out. The removal comes first, so that whatever gets no new credential stays stopped."""
+        """Remove the user or role, then issue new credentials for the transferred resources.
+
+        The removal comes first, so that any resource that does not get a new credential stays stopped.
+        """
         leaver, heir = self.request.match_info["name"], self.request.query["transfer_to"]
         if not heir:
             raise PistageError(Code.USAGE, "transfer_to: expected the name of a user", hint="is a variable not set?")
@@ -72,7 +81,10 @@ class DependentTransfer(Frozen, kw_only=False):
         return http.answer(UserDependents(items=items), status=201, headers={"Cache-Control": "no-store"})
 
     async def _renewed(self, one: Dependent, heir: str, tokens: Mapping[str, Row]) -> UserDependent:
-        """A failure must not lose the secrets of the others, which only this answer has."""
+        """Issue a new credential for a transferred resource, and return the secret or the problem.
+
+        A failure is returned, not raised, because this response has the only copy of the other resources' new secrets.
+        """
         if not one.is_transferable or one.kind not in _RENEWED:
             return {}
         entry = replace(entry_of(self.request, _RENEWED[one.kind]), project=one.project, target=printable(one.name))

@@ -1,4 +1,4 @@
-"""Routes of projects: list them with their use and quota, add, change and remove them."""
+"""API routes for projects: listing, adding, changing and removing them, with their quotas and strict project settings."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ _EXPECTED: Final = (
     '{"is_public": boolean, "is_strict": boolean, "uses_shared_agents": boolean,'
     ' "quota": {"runs", "cpus_milli", "memory_bytes", "gpus", "stored_bytes": number or null}}'
 )
-_PURGES_MAX: Final = 10  # commands of one request, which must be answered within seconds
+_PURGES_MAX: Final = 10  # Raft commands per request, which must finish within seconds
 
 
 class ProjectHandlers(ClientHandlers, kw_only=False):
-    """Handlers under /api/v1/projects."""
+    """The routes that manage projects and report what strict mode changes in them."""
 
     directory: Directory
     settings: MasterConfig

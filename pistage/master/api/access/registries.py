@@ -1,4 +1,4 @@
-"""Routes of logins for registries: keep them, list them and forget them. Agents alone get passwords."""
+"""API routes for container registry logins: storing, listing and deleting them. Only agents receive passwords."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _EXPECTED: Final = '{"username": text, "password": text, "untrusted": false}'
 
 
 class RegistryHandlers(ClientHandlers, kw_only=False):
-    """Handlers under /api/v1/registries, and the one for agents."""
+    """The routes under /api/v1/registries, and the route from which agents fetch a registry login."""
 
     secrets: SecretStore
     audit: AuditTrail
@@ -100,7 +100,7 @@ class RegistryHandlers(ClientHandlers, kw_only=False):
     async def _view(self, snapshot: Snapshot, row: Row) -> KeptLogin:
         try:
             login = await known_login(self.secrets, snapshot, row["project"], row["name"])
-        except PistageError:  # without the cluster key it can still be removed
+        except PistageError:  # without the cluster key, the login can still be listed and removed
             login = None
         rule: SecretRule = codec.from_json(SecretRule, row["rule"])
         return {

@@ -1,4 +1,8 @@
-"""Routes of secrets: set them, say who may use them, list and remove them. No answer has a value."""
+"""API routes for secrets and OIDC identity tokens.
+
+Users set, restrict, list and delete secrets, and never receive their values. Agents fetch the secrets of their
+attempts. The OIDC discovery document and public keys need no login.
+"""
 
 from __future__ import annotations
 
@@ -59,13 +63,13 @@ _EXPECTED: Final = (
     '{"value": text, or "source": "vault:a/b#c", "actions": [names], "agents": ["zone=prod"], "untrusted": false,'
     ' "approved_by": ["role:admin"], "repositories": [names], "branches": ["main"], "tags": ["v*"]}'
 )
-_IS_ELSEWHERE: Final = b""  # the sealed value of a secret that has a source
-_AUDITED_AT_ONCE: Final = 2_000  # rows of one request; the other attempts ask for themselves
-_GIVEN_AT_ONCE: Final = 1  # many attempts may begin together, and the leader has heartbeats to answer between them
+_IS_ELSEWHERE: Final = b""  # the stored value of a secret that has an external source
+_AUDITED_AT_ONCE: Final = 2_000  # audit entries per request; the remaining attempts send their own requests
+_GIVEN_AT_ONCE: Final = 1  # many attempts may start at once, and the leader must handle heartbeats in between
 
 
 class AgentSecretHandlers(Mutable, kw_only=False, dict=True):
-    """Handlers for agents."""
+    """The routes from which agents fetch the secrets of their attempts."""
 
     replica: Replica
     settings: MasterConfig
@@ -81,7 +85,7 @@ class AgentSecretHandlers(Mutable, kw_only=False, dict=True):
     @summary("Give an agent the secrets of an attempt that it is about to begin.")
     async def give(self, request: web.Request) -> web.Response:
         asked = unpack_fields(SecretsRequest, await http.read_body(request, bytes_max=limits.MIB))
-        # No transaction, which would take two more changes of thread: a secret that changes meanwhile is no harm.
+        # A transaction would cost two more thread switches, and a concurrent change to a secret is harmless.
         agent_id = request.get(AGENT)
         async with self._room, self.replica.reader.single() as snapshot:
             decide = partial(secrets_for, self.secrets, self.id_tokens, snapshot, asked, agent_id)
@@ -110,7 +114,7 @@ class AgentSecretHandlers(Mutable, kw_only=False, dict=True):
                 room -= sum(len(value) for value in granted.values.values())
                 if room < 0 or len(entries) > _AUDITED_AT_ONCE:
                     break
-                if not granted.places:  # these may take long, and others must not wait for them
+                if not granted.places:  # external sources may be slow, and must not delay other attempts
                     given[attempt_id] = granted.values
                     entries += handout_entries(request, granted.attempt, granted.values)
         await self.audit.write(entries)
@@ -118,7 +122,7 @@ class AgentSecretHandlers(Mutable, kw_only=False, dict=True):
 
 
 class IssuerHandlers(Mutable, kw_only=False):
-    """Handlers for those who check identity tokens. They hold nothing secret, and anybody may ask."""
+    """The public OIDC routes that other services use to verify identity tokens. They expose nothing secret."""
 
     id_tokens: IdTokenSigner
 
@@ -134,7 +138,7 @@ class IssuerHandlers(Mutable, kw_only=False):
 
 
 class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
-    """Handlers under /api/v1/secrets."""
+    """The routes under /api/v1/secrets, with which users manage a project's secrets."""
 
     settings: MasterConfig
     secrets: SecretStore
@@ -168,7 +172,7 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         sent = await bodies.read(request, SecretBody, expected=_EXPECTED)
         value = None if sent.value is None else _checked(sent.value)
         if sent.source is not None:
-            self.callers.require(request, Permission.OPERATOR)  # the masters' sources belong to no project
+            self.callers.require(request, Permission.OPERATOR)  # external sources are shared by all projects
             if value is not None:
                 raise PistageError(Code.INVALID, "a secret has a value or a source, not both", hint="leave one out")
             await self._sources.read(sent.source)
@@ -198,7 +202,7 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         return http.answer(await self._shown(project, name))
 
     async def _rule_of_repositories(self, sent: SecretBody, project: str) -> dict[str, Any]:
-        """The fields of the rule that the body sets about repositories."""
+        """Validate the body's repository, branch and tag restrictions, and return them as `SecretRule` fields."""
         given = {"repositories": sent.repositories, "branches": sent.branches, "tags": sent.tags}
         fields = {name: tuple(dict.fromkeys(items)) for name, items in given.items() if items is not None}
         for pattern in (*(sent.branches or ()), *(sent.tags or ())):
@@ -218,7 +222,7 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         return fields | {"repository_ids": tuple(ids)}
 
     async def _refuse_predefined(self, actions: Iterable[str], project: str) -> None:
-        """Callers say where a predefined action sends what it gets, so no secret can be bound to one."""
+        """Reject binding a secret to a predefined action, because its callers choose where it sends the secret."""
         for action in (name for name in actions if name in predefined_actions()):
             if (await self.planner.find_action(action, project)).is_predefined:
                 hint = "register an action that uses it, with the address in its text, and name that one"
@@ -248,7 +252,7 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
 
 
 def check_change_of_rule(callers: Callers, request: web.Request, one: SecretRule, other: SecretRule | None) -> None:
-    """PistageError `forbidden` if the rules before and after a change differ, unless the caller is an admin."""
+    """Raise PistageError `forbidden` if a secret's restrictions would change and the caller is not an admin."""
     if one == other:
         return
     try:
@@ -259,7 +263,7 @@ def check_change_of_rule(callers: Callers, request: web.Request, one: SecretRule
 
 
 def secret_name(name: str) -> str:
-    """The name, if a secret can have it."""
+    """Return `name` if it is a valid secret name, otherwise raise PistageError `invalid`."""
     if not re.fullmatch(SECRET_NAME, name):
         raise PistageError(
             Code.INVALID,
@@ -318,7 +322,10 @@ def _view(row: Row) -> ShownSecret:
 
 
 async def _refusals(decide: Callable[..., Awaitable[object]], attempt: Row) -> dict[str, str]:
-    """Why secrets are refused to an attempt, by name. Each is decided alone: the first refusal hides the others."""
+    """Return the reason for each secret that is denied to an attempt, by secret name.
+
+    Each secret is checked separately, because a combined check stops at the first denial.
+    """
     reasons = {}
     for name in dict.fromkeys(use.name for use in secret_uses_of(json.loads(attempt["spec"]), attempt["late"])):
         try:

@@ -1,4 +1,4 @@
-"""Routes of single sign-on: to the provider, and back from it."""
+"""API routes for single sign-on (SSO) with OIDC: the redirect to the identity provider, and its callback."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _COOKIE: Final = "pistage_sso"
 
 
 class SsoHandlers(Mutable, kw_only=False):
-    """Handlers of /api/v1/sso."""
+    """The routes under /api/v1/sso, which start and complete a single sign-on login."""
 
     settings: MasterConfig
     replica: Replica
@@ -54,10 +54,10 @@ class SsoHandlers(Mutable, kw_only=False):
         return flows.SsoFlows(self.logins.digest_of("the key of single sign-on"), self.clock.now_ms)
 
     async def refuse_unless_ready(self) -> None:
-        """PistageError `not_found` without single sign-on, `unavailable` until every master knows it."""
+        """Raise PistageError `not_found` if SSO is not configured, or `unavailable` until all masters support it."""
         self._provider()
         if self.replica.command_version < versions.SINCE[SyncSsoUser]:
-            await self.members.until_known()  # a new cluster is ready a moment before it knows its version
+            await self.members.until_known()  # a new cluster is ready shortly before it knows its version
         if self.replica.command_version < versions.SINCE[SyncSsoUser]:
             raise PistageError(
                 Code.UNAVAILABLE,
@@ -79,7 +79,7 @@ class SsoHandlers(Mutable, kw_only=False):
     async def begin(self, request: web.Request) -> web.Response:
         page = flows.checked_page(request.query.get("next") or "/")
         if not (csrf.is_at_public_url(request) or http.is_set(request, "moved")):
-            # The cookie must be of the host of the callback. Only once, since a proxy may hide the host.
+            # The cookie must be set on the callback's host. Redirect only once, because a proxy may hide the host.
             return _redirect(str(URL(self.settings.public_url + _LOGIN_PATH).with_query(next=page, moved=1)))
         secret = flows.secret_for(request.cookies.get(_COOKIE, ""))
         response = _redirect(await self._provider().login_url(self._flows.begin(secret, page)))
@@ -90,7 +90,7 @@ class SsoHandlers(Mutable, kw_only=False):
             max_age=flows.FLOW_S,
             path=public.raw_path,
             httponly=True,
-            samesite="Lax",  # the provider's site sends the browser back
+            samesite="Lax",  # the browser returns from the provider's site
             secure=public.scheme == "https",
         )
         return response
@@ -117,7 +117,10 @@ class SsoHandlers(Mutable, kw_only=False):
         return response
 
     async def _admit(self, request: web.Request, settings: SingleSignOn, user: ProviderUser) -> str:
-        """Record the user's groups, and return their name. PistageError `forbidden` if they have no role then."""
+        """Record the user's groups, and return their user name.
+
+        Raises PistageError `forbidden` if the user has no role afterwards.
+        """
         async with self.replica.reader.snapshot() as snapshot:
             name = await sso_queries.name_of(snapshot, roles.subject_of(settings, user.subject)) or ""
             free = [one for one in roles.names_for(user) if not await sso_queries.is_taken(snapshot, one)]
@@ -128,7 +131,7 @@ class SsoHandlers(Mutable, kw_only=False):
             command = replace(command, logins=())
         if user.why_no_groups:
             self._refuse_if_groups_matter(name, user)
-        # Anybody may have an account at the provider: who has nothing to gain or lose here writes nothing to the log.
+        # Anyone may have an account at the provider, so write to the Raft log only for users who have or gain a role.
         if command.roles or command.is_operator or self._has_role(name):
             if not command.name:
                 raise _no_name(user)
@@ -147,7 +150,10 @@ class SsoHandlers(Mutable, kw_only=False):
         return name
 
     def _refuse_if_groups_matter(self, name: str, user: ProviderUser) -> None:
-        """Unknown groups neither confirm those of the last login nor take them away."""
+        """Reject a login whose groups are unknown if the user had groups at the last login.
+
+        Without the current groups, the earlier ones can be neither confirmed nor removed.
+        """
         account = self.directory.accounts.get(name)
         if account is not None and account.groups:
             hint = "try again later; else let the provider put them into the ID token, and set sso.userinfo to false"
@@ -170,7 +176,10 @@ class SsoHandlers(Mutable, kw_only=False):
 
 
 def _no_name(user: ProviderUser) -> PistageError:
-    """A number would make a name that tells nobody who it is, so an operator chooses one."""
+    """Build the error for an SSO user who has no usable user name.
+
+    A generated numeric name would not identify the person, so a cluster administrator must choose a name.
+    """
     subject = shlex.quote(user.subject)
     reason = user.why_no_name or f"{user.name[:70]!r} cannot be the name of a user"
     hint = f"ask a cluster administrator to choose one: `pistage user add NAME --sso {subject}`"

@@ -1,4 +1,7 @@
-"""Routes of `pistage login`: a token for a password, for an invitation, or for a code that a browser confirms."""
+"""API routes for `pistage login`, which issue an API token to a terminal.
+
+The user authenticates with a password, an invitation, or a device code that they confirm in a browser.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ T = TypeVar("T", bound=Body)
 
 
 class TerminalLoginHandlers(ClientHandlers, kw_only=False):
-    """Handlers of /api/v1/session/token and /api/v1/device-logins."""
+    """The routes that issue API tokens to terminals: /api/v1/session/token and /api/v1/device-logins."""
 
     logins: Logins
     directory: Directory
@@ -69,7 +72,7 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
         return http.answer(made, status=201, headers=_NOT_STORED)
 
     async def _accept(self, link: str, sent: TerminalTokenBody, address: str) -> str:
-        """Set the password by an invitation, which stays good after any refusal. Returns its user."""
+        """Set a user's password with an invitation, and return the user name. The invitation stays valid on failure."""
         user = await verification.load_link_owner(self.replica, link)
         if user == self.callers.cluster_owner:
             raise PistageError(
@@ -151,7 +154,11 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
         return web.Response(status=204)
 
     def _waiting_for(self, request: web.Request) -> DeviceCode:
-        """The code in the path. A token confirms none: it would get one that allows more and lasts longer."""
+        """Return the unconfirmed device code in the request path.
+
+        This requires a browser session. Otherwise an API token could obtain a token with more rights and a longer
+        lifetime.
+        """
         caller = self.callers.caller_of(request)
         if caller.session is None or caller.name not in self.directory.accounts:
             raise PistageError(

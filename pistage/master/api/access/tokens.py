@@ -1,4 +1,4 @@
-"""Routes of users' tokens: make, list and revoke them; and retire the cluster's token."""
+"""API routes that create, list and revoke API tokens, and that retire the cluster token."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ _CLUSTER_TOKEN: Final[ListedToken] = {
 
 
 class TokenHandlers(ClientHandlers, kw_only=False):
-    """Handlers under /api/v1/tokens."""
+    """The routes under /api/v1/tokens, which manage the API tokens of users and service accounts."""
 
     directory: Directory
     gate: ClientGate
@@ -136,7 +136,8 @@ class TokenHandlers(ClientHandlers, kw_only=False):
         async with self.replica.reader.single() as snapshot:
             row = await account_queries.token(snapshot, self.callers.caller_of(request), token_id)
         if row is None:
-            named = "with this id" if token_id.startswith(TOKEN_PREFIX) else repr(token_id[:50])  # it may be a secret
+            # The caller may have sent a secret.
+            named = "with this id" if token_id.startswith(TOKEN_PREFIX) else repr(token_id[:50])
             hint = f"`pistage token ls` lists yours; the id is what follows {TOKEN_PREFIX} in a token, up to the next _"
             raise PistageError(Code.NOT_FOUND, f"no token {named}", hint=hint)
         await self.replica.propose(RevokeToken(id=token_id))

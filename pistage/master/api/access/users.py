@@ -1,4 +1,8 @@
-"""Routes of users: add, list, rename and remove them, make operators, link accounts, and invite people."""
+"""API routes for users and service accounts.
+
+They add, list, rename and remove users, grant cluster administrator rights, link external accounts, and create
+invitation links.
+"""
 
 from __future__ import annotations
 
@@ -54,13 +58,13 @@ _LINK: Final = '{"forge": URL, "account_id": text, "login": text}, or {"subject"
 
 
 class UserHandlers(ClientHandlers, kw_only=False):
-    """Handlers under /api/v1/users."""
+    """The routes under /api/v1/users, with which cluster administrators manage users."""
 
     gate: ClientGate
     logins: Logins
     passwords: Passwords
     identity_provider: IdentityProvider | None
-    # With defaults, for programs that were written against earlier releases.
+    # These have defaults for programs that were written against earlier releases.
     credentials: Credentials | None = None
     directory: Directory | None = None
 
@@ -136,7 +140,8 @@ class UserHandlers(ClientHandlers, kw_only=False):
     @summary("Create a user an operator.")
     async def make_operator(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
-        await bodies.read(request, Body, expected="nothing; DELETE takes it away")  # not {"is_operator": false}
+        # Rejects a body such as {"is_operator": false}.
+        await bodies.read(request, Body, expected="nothing; DELETE takes it away")
         await self.replica.propose(SetOperator(name=name, is_operator=True))
         return http.answer(_shown(await self._load(name)))
 
@@ -163,7 +168,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
         await self.replica.propose(RenameUser(name=request.match_info["name"], new_name=sent.name))
         return http.answer(_shown(await self._load(sent.name)))
 
-    # Links hold in every project, and decide who may not approve there: so they are not for the admin of one.
+    # Account links apply to all projects and decide who may not approve in them, so project admins cannot change them.
     @Route("POST", "/api/v1/users/{name}/link", Permission.OPERATOR, By.LEADER, body=LinkBody, answers={200: User})
     @summary("""Link an account to a user: one of the {"forge"} with that URL, by its {"account_id"}, its {"login"} or
     both; or the {"subject"} with which they log in by single sign-on.""")
@@ -222,7 +227,11 @@ class UserHandlers(ClientHandlers, kw_only=False):
         return None if password is None else await self.passwords.hash(password, self.callers.address_of(request))
 
     def _subject_in(self, sent: UserBody) -> str | None:
-        """A user of single sign-on is added by subject alone: by name, whoever takes that name would become them."""
+        """Validate and return the SSO subject of a new user, or None for other kinds of user.
+
+        SSO users are identified only by subject. If they were matched by name, anyone who took that name at the
+        provider would become them.
+        """
         if sent.kind != "sso" and sent.subject is None:
             return None
         if sent.kind != "sso" or sent.subject is None or sent.password is not None:
@@ -231,7 +240,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
         return subject_of(self._sso(), sent.subject)
 
     def _account_in(self, sent: LinkBody) -> tuple[str, str]:
-        """The provider and the id."""
+        """Return the provider URL and the account id that the request body specifies."""
         if bool(sent.forge) == bool(sent.subject) or (sent.subject and sent.account_id):
             raise PistageError(
                 Code.INVALID, f"expected {_LINK}", hint="`pistage forge ls` shows the URLs of Git providers"
@@ -251,7 +260,10 @@ class UserHandlers(ClientHandlers, kw_only=False):
         return row
 
     def _refuse_lockout(self, request: web.Request) -> None:
-        """Whoever makes the change stays an operator, so that one is left."""
+        """Reject a request that could remove the caller's own administrator rights once the cluster token is retired.
+
+        This guarantees that at least one cluster administrator remains.
+        """
         if self.gate.is_cluster_token_revoked and request.match_info["name"] == self.callers.owner_of(request):
             raise PistageError(
                 Code.CONFLICT,
@@ -268,7 +280,7 @@ def _shown(row: Row) -> User:
         "is_operator": bool(row["is_operator"] or row["is_operator_by_group"]),
         "is_operator_by_group": bool(row["is_operator_by_group"]),
         "has_password": bool(row["has_password"]),
-        "roles": dict(given),  # of two in one project the higher stays
+        "roles": dict(given),  # with two roles in one project, the higher one wins
         "groups": json.loads(row["groups"]),
         "former_names": sorted(json.loads(row["former_names"])),
         "accounts": _accounts_in(row),

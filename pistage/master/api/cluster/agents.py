@@ -1,4 +1,4 @@
-"""Routes of agents: list, drain, resume, give to projects, remove."""
+"""API routes for agents: listing, draining, resuming and removing them, and assigning them to projects."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from pistage.wire.stored_files import pack_fields, unpack_fields
 
 
 class AgentHandlers(Mutable, kw_only=False):
-    """Handlers under /api/v1/agents, and of the sessions of agents."""
+    """The routes under /api/v1/agents, and the routes that agents call for their session and for cleanup."""
 
     replica: Replica
     sessions: Sessions
@@ -118,7 +118,8 @@ class AgentHandlers(Mutable, kw_only=False):
     @summary("Tell an agent which containers, networks and volumes of lost agents it can remove from its machine.")
     async def orphans(self, request: web.Request) -> web.Response:
         asked = unpack_fields(WorkOwners, await http.read_body(request, bytes_max=limits.MIB)).owners
-        is_restored = await unconfirmed_restore(self.replica.reader) is not None  # the state may lack live work
+        # A restored state may not know about running work.
+        is_restored = await unconfirmed_restore(self.replica.reader) is not None
         async with self.replica.reader.snapshot() as snapshot:
             cluster_id = await cluster_queries.cluster_id(snapshot)
             ours = () if is_restored else (one for one in asked if one.cluster_id == cluster_id)
@@ -148,7 +149,7 @@ class AgentHandlers(Mutable, kw_only=False):
 
 
 async def list_agents(snapshot: Snapshot, presence_of: Callable[[str], Agent]) -> list[Agent]:
-    """Every agent in JSON, with what `presence_of` knows of its session."""
+    """Return all agents as API objects, with the connection status from `presence_of`."""
     return [_agent(row) | presence_of(row["id"]) for row in await agent_queries.agents(snapshot)]
 
 
@@ -177,7 +178,7 @@ def _agent(row: Row) -> Agent:
 
 
 async def _tasks_by_agent(snapshot: Snapshot) -> dict[str, list[TaskOnAgent]]:
-    """The tasks that hold the slots of each agent, of all projects, the oldest first."""
+    """Return the tasks of all projects that occupy each agent's slots, oldest first, by agent id."""
     found: dict[str, list[TaskOnAgent]] = {}
     for row in await agent_queries.held_tasks(snapshot):
         run = RunReference(id=row["id"], name=row["name"], number=row["number"])

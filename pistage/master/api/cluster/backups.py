@@ -1,4 +1,4 @@
-"""Routes of backups and restores."""
+"""API routes for backup and restore."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _DIGEST: Final = re.compile(r"[0-9a-f]{64}")
 
 
 class BackupHandlers(Mutable, kw_only=False):
-    """Handlers of /api/v1/cluster/backup and /api/v1/cluster/confirm."""
+    """The routes that download logs and file blocks for a backup, record its completion, and confirm a restore."""
 
     replica: Replica
     retention: OutputRetention
@@ -70,7 +70,7 @@ class BackupHandlers(Mutable, kw_only=False):
             try:
                 while (piece := await run_in_thread(next, pieces, None)) is not None:
                     await response.write(piece)
-            except PistageError as error:  # a part must not look like all
+            except PistageError as error:  # a partial archive must not appear complete
                 request.protocol.force_close()
                 raise ConnectionError(str(error)) from None
         await response.write_eof()
@@ -124,5 +124,5 @@ class BackupHandlers(Mutable, kw_only=False):
 
 
 def restore_view(mark: RestoreMark) -> UnconfirmedRestore:
-    """A restore that is not confirmed, as the API shows it."""
+    """Convert the marker of an unconfirmed restore to its API form."""
     return {"at": rfc3339(mark.at), "state_at": rfc3339(mark.state_at), "is_trial": mark.is_trial}

@@ -1,4 +1,4 @@
-"""The route that tells autoscalers which work waits only for a machine."""
+"""The API route that reports to autoscalers which tasks are waiting only for an agent."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from pistage.value import Mutable
 
 
 class DemandHandlers(Mutable, kw_only=False):
-    """The handler of /api/v1/demand."""
+    """The route /api/v1/demand, which reports the demand for agents."""
 
     dispatcher: Dispatcher
 
@@ -30,7 +30,7 @@ class DemandHandlers(Mutable, kw_only=False):
     ?labels=KEY=VALUE,… only those that an agent with exactly these labels could take.""")
     async def demand(self, request: web.Request) -> web.Response:
         found = await self.dispatcher.load_shortages(is_detailed=True)
-        if found is None:  # zero would scale a fleet down
+        if found is None:  # reporting zero would scale the fleet down
             raise PistageError(
                 Code.UNAVAILABLE, "only a leader that has loaded the queue knows the demand", hint="try again"
             )
@@ -41,7 +41,7 @@ class DemandHandlers(Mutable, kw_only=False):
 
 
 def waiting_work(found: Iterable[Shortage]) -> list[WaitingWork]:
-    """Sum the shortages with the same project, selectors and size of agent. Those with most tasks come first."""
+    """Sum the shortages that have the same project, label selectors and agent size, largest task count first."""
     sums: dict[tuple[str, tuple[str, ...], tuple[int, int, int]], list[int]] = {}
     for one in found:
         key = (one.project, tuple(sorted(map(constraint_text, one.demand.constraints))), amounts_of(one.demand.whole))

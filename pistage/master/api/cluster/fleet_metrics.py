@@ -1,4 +1,7 @@
-"""The metrics of tasks, agents, repositories and backups. Only the leader measures, so sums over masters are right."""
+"""Prometheus metrics for tasks, agents, repositories and backups.
+
+Only the leader measures them, so that sums across masters are correct.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +28,13 @@ from pistage.wire.metrics import Histogram, Metric, Samples
 _OF_TASK: Final = ("queue", "project", "agent")
 _BUCKETS_S: Final = (0.25, 1, 5, 15, 30, 60, 120, 300, 600, 1800, 3600, 14400, 86400)
 _TIMES: Final = {"wait": "pistage_task_wait_seconds", "duration": "pistage_task_duration_seconds"}
-#: By the end of a metric's name: the column, how many of that make one unit, and the words for it.
+#: For each metric name suffix: the database column, the divisor that converts it to the unit, and the help text.
 _RESOURCES: Final = {
     "slots": ("slots", 1, "Slots"),
     "cpus": ("cpus_milli", 1000, "CPUs"),
     "memory_bytes": ("memory_bytes", 1, "Memory"),
 }
-#: Each of these is a metric for each resource.
+#: Each entry produces one metric per resource.
 _USES: Final = {
     "used": ("reserved by tasks", _OF_TASK),
     "offered": ("that agents offer", ("projects",)),
@@ -43,7 +46,7 @@ _DEMANDS: Final[dict[str, tuple[Literal["tasks", "cpus_milli", "memory_bytes"], 
     "cpus": ("cpus_milli", 1000, "CPUs of the tasks"),
     "memory_bytes": ("memory_bytes", 1, "Memory of the tasks"),
 }
-#: Refusals that are no fault. Released agents send only the text.
+#: Reasons for refusing work that are not faults. Released agents send only the message text.
 _ORDINARY: Final = {"": "accepting", STARTING: "starting", STOPPING: "stopping"}
 _STATUSES: Final = (*_ORDINARY.values(), "draining", "spent", "disconnected", "refusing")
 
@@ -72,7 +75,7 @@ FLEET_METRICS: Final = {
 
 
 class FleetMetrics:
-    """Has the values of `FLEET_METRICS`. Their cost grows with agents and repositories, and not with runs."""
+    """Collects the values of `FLEET_METRICS`. The cost grows with the number of agents and repositories, not runs."""
 
     def __init__(self, replica: Replica, sessions: Sessions) -> None:
         self._replica, self._sessions = replica, sessions
@@ -80,7 +83,10 @@ class FleetMetrics:
         replica.on_applied(self._observe)
 
     async def values(self, snapshot: Snapshot) -> dict[str, Samples]:
-        """The samples. A former leader keeps its histograms, so that its last observations are scraped too."""
+        """Return the current samples, by metric name.
+
+        A former leader still reports its histograms, so that its last observations are scraped.
+        """
         values: dict[str, Samples] = {**self._histograms}
         if not self._replica.is_leading:
             return values
@@ -95,7 +101,7 @@ class FleetMetrics:
         return values | _use_of(agents, held, statuses)
 
     def _observe(self, outcome: Outcome) -> None:
-        # Only entries of this master's own term: an earlier leader may have counted the others.
+        # Count only entries from this master's own term, because an earlier leader may have counted the others.
         leadership = self._replica.node.leadership
         if leadership is not None and outcome.index >= leadership.first_index:
             for one in outcome.timings:
@@ -113,7 +119,7 @@ class FleetMetrics:
 
 
 def demand_values(found: Iterable[Shortage]) -> dict[str, Samples]:
-    """The gauges of the work that waits only for a machine."""
+    """Return the gauge samples for tasks that are waiting only for an agent."""
     items = waiting_work(found)
     return {
         f"pistage_demand_{name}": [((one["project"], ",".join(one["agent"])), one[key] / unit) for one in items]
@@ -123,7 +129,7 @@ def demand_values(found: Iterable[Shortage]) -> dict[str, Samples]:
 
 @lru_cache(maxsize=1024)
 def agent_label(demand_json: str) -> str:
-    """The value of the label `agent`: what a task asks of an agent's labels, in a fixed order."""
+    """Return the value of the metric label `agent`: the task's agent label selectors, sorted."""
     demand: Demand | None = codec.from_json_or_none(Demand, demand_json)
     return "" if demand is None else ",".join(sorted(map(constraint_text, demand.constraints)))
 
@@ -139,7 +145,7 @@ def _use_of(agents: Sequence[Row], held: Sequence[Row], statuses: Mapping[str, s
         for row in held:
             used[row["agent_id"]] += row[column]
             by_task[row["queue"], row["project"], agent_label(row["demand"])] += row[column]
-        # An agent that takes no work offers only what it holds, so offered minus used is what tasks can still get.
+        # An agent that accepts no work offers only what it is using, so offered minus used is the available capacity.
         offered = {one["id"]: one[column] if statuses[one["id"]] == "accepting" else used[one["id"]] for one in agents}
         values[f"pistage_used_{resource}"] = [(labels, amount / unit) for labels, amount in sorted(by_task.items())]
         values[f"pistage_offered_{resource}"] = _sums(by_projects, offered, unit)
@@ -157,9 +163,10 @@ def _projects_label(projects_json: str | None) -> str:
 
 
 def _by_label(agents: Iterable[Row]) -> dict[str, list[str]]:
-    """The ids of the agents with each label, without `host`, which would add series for every ephemeral agent.
+    """Return the ids of the agents that have each label.
 
-    Keys with few values come first, so that another key with a value for each agent cannot displace them.
+    The `host` label is omitted, because it would add a series for every ephemeral agent. Keys with few values come
+    first, so that another key with one value per agent cannot displace them.
     """
     keys: dict[str, dict[str, list[str]]] = {}
     for agent in agents:

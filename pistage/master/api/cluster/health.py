@@ -1,4 +1,4 @@
-"""Routes of a master's health, and its metrics in the text format of Prometheus."""
+"""API routes for a master's health checks and Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ METRICS: Final = {
 
 
 class HealthHandlers(Mutable, kw_only=False):
-    """Handlers of /livez, /readyz and /metrics."""
+    """The liveness, readiness and metrics routes: /livez, /readyz and /metrics."""
 
     replica: Replica
     settings: MasterConfig

@@ -1,4 +1,4 @@
-"""Routes for other masters only: hello, links, output replication, joining, snapshots."""
+"""API routes that only other masters call: handshake, Raft messages, log replication, joining and snapshots."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from pistage.value import Mutable, field, replace
 from pistage.wire.log_replication import pack_copy_answer, unpack_copy_question
 from pistage.wire.peers import pack_hello, unpack_hello
 
-_FIRST_SCHEMA = 7  # of the first release, whose masters do not send their schema
+_FIRST_SCHEMA = 7  # schema of the first release, whose masters do not send their schema version
 
 
 class PeerHandlers(Mutable, kw_only=False):
-    """Handlers under /raft/v1."""
+    """The routes under /raft/v1, with which masters communicate with each other."""
 
     replica: Replica
     peers: Peers
@@ -78,16 +78,17 @@ class PeerHandlers(Mutable, kw_only=False):
     @summary("Show the manifest of a snapshot at ?index= or later; makes one if there is none.")
     async def snapshot(self, request: web.Request) -> web.Response:
         index = http.number_in(request, "index", 0)
-        if http.number_in(request, "schema", _FIRST_SCHEMA) < machine.SCHEMA:  # its program is too old for this state
+        # The requesting master is too old for this state.
+        if http.number_in(request, "schema", _FIRST_SCHEMA) < machine.SCHEMA:
             raise PistageError(Code.UNAVAILABLE, "that master cannot read this state", hint="upgrade it first")
         replica, offered = self.replica, self.snapshots
         if replica.applied_index < index:
             raise PistageError(Code.UNAVAILABLE, f"this master is at {replica.applied_index} itself", hint="try again")
         try:
-            async with self._offering:  # others that want the same snapshot wait here, and not on threads
+            async with self._offering:  # concurrent requests wait here instead of blocking threads
                 manifest = await asyncio.to_thread(offered.offer, replica.reader.path, index)
         except DamagedError as error:
-            replica.stop(error)  # a master with a damaged state must not lead: it cannot help others to catch up
+            replica.stop(error)  # a master with a damaged state cannot help others catch up, so it must not lead
             raise
         return http.answer(snapshots.manifest_to_json(manifest))
 

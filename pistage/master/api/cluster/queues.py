@@ -1,4 +1,4 @@
-"""Routes of queues: list them with their load, set and reset their settings."""
+"""API routes for queues: listing them with their load, and setting and resetting their settings."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from pistage.master.state.queries import scheduler_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
 
-#: The same names as in definitions; a test compares them.
+#: Must match the pattern for queue names in pipeline files; a test compares the two.
 NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}")
 
 
 class QueueHandlers(ClientHandlers, kw_only=False):
-    """Handlers under /api/v1/queues."""
+    """The routes under /api/v1/queues, which list and configure queues."""
 
     @Route("GET", "/api/v1/queues", Permission.USER, By.READ, answers={200: PageOf(Queue)})
     @summary("List queues that have settings or runs, and how many runs of the caller's projects run and wait in them.")
@@ -68,7 +68,7 @@ class QueueHandlers(ClientHandlers, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             found = [queue for queue in await scheduler_queries.queues(snapshot) if queue[0].name == name]
             closed = await scheduler_queries.closed_queues(snapshot)
-        # Somebody else may have reset the queue since the change.
+        # Another request may have reset the queue since the change.
         return http.answer(_view(*found[0], closed) if found else _view(QueueSettings(name=name), False, 0, 0, closed))
 
 

@@ -1,7 +1,12 @@
-"""Commands: typed changes of the state. They are the only entries that Pistage itself puts into the Raft log.
+"""Raft commands: the typed changes to the replicated state.
 
-The proposer chooses ids and random numbers, and `Replica.propose` sets the time (`at`, milliseconds UTC), so that
-applying a command is deterministic. The meaning of a released command never changes; a new meaning needs a new `kind`.
+They are the only entries that Pistage itself appends to the Raft log. Each module defines the commands of one subject,
+`Command` is their union, and `versions` determines which of them a cluster may use. `pistage.core.machine` applies
+them.
+
+To make applying a command deterministic, the proposer chooses all ids and random numbers, and `Replica.propose` sets
+the time (`at`, milliseconds UTC). The meaning of a released command never changes; a new meaning needs a new `kind`.
+See docs/internals/decisions/0003-log-state-and-output.md.
 """
 
 from __future__ import annotations

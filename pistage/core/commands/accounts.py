@@ -1,4 +1,4 @@
-"""Commands about users, their roles in projects, and their tokens. `owner` is who makes the change."""
+"""Raft commands for user accounts, project roles and API tokens. `owner` is the user who makes the change."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from pistage.value import Hidden, Tagged
 
 
 class AddUser(Tagged, tag="add_user", since=4):
-    """Add a user. Refused if the name is taken, unless by a command with the same `request_key`."""
+    """Add a user. Rejected if the name is taken, unless an earlier command with the same `request_key` added that user."""
 
     at: int = 0
     name: str
     user_kind: UserKind = UserKind.LOCAL
-    subject: str | None = None  # of a user of single sign-on, with its issuer
+    subject: str | None = None  # issuer and subject of a single sign-on user
     is_operator: bool = False
     owner: str
-    password: Hidden[str | None] = None  # its hash
+    password: Hidden[str | None] = None  # password hash
     request_key: str = ""
 
 
 class SetOperator(Tagged, tag="set_operator", since=4):
-    """Make a user an operator, or take that away. What groups give stays."""
+    """Grant or revoke cluster administrator rights. Rights that come from single sign-on groups are not affected."""
 
     at: int = 0
     name: str
@@ -31,7 +31,10 @@ class SetOperator(Tagged, tag="set_operator", since=4):
 
 
 class RemoveUser(Tagged, tag="remove_user", since=4):
-    """Remove a user with all roles, tokens, logins and links. What depends on them stops, or goes to the `heir`."""
+    """Remove a user with all their roles, tokens, sessions and links.
+
+    Triggers and credentials that depend on the user stop working, or are transferred to the user named by `heir`.
+    """
 
     at: int = 0
     name: str
@@ -39,7 +42,7 @@ class RemoveUser(Tagged, tag="remove_user", since=4):
 
 
 class PutMember(Tagged, tag="put_member", since=4):
-    """Give a user a role in a project, in place of the one that was given by hand before."""
+    """Assign a project role to a user, replacing any role that was assigned manually before."""
 
     at: int = 0
     project: str
@@ -49,7 +52,10 @@ class PutMember(Tagged, tag="put_member", since=4):
 
 
 class RemoveMember(Tagged, tag="remove_member", since=4):
-    """Take away the role that was given by hand. What groups give stays. `heir` is as for `RemoveUser`."""
+    """Remove a user's manually assigned project role.
+
+    Roles from single sign-on groups are not affected. `heir` works as in `RemoveUser`.
+    """
 
     at: int = 0
     project: str
@@ -58,40 +64,45 @@ class RemoveMember(Tagged, tag="remove_member", since=4):
 
 
 class CreateToken(Tagged, tag="create_token", since=4):
-    """Add a token of a user; see `access.Token`."""
+    """Create an API token for a user; see `access.Token`."""
 
     at: int = 0
     id: str
     digest: str
     user: str
-    name: str = ""  # what it is for
+    name: str = ""  # describes the token's purpose
     project: str | None
     role: Role | None = None
     ends_at: int
     owner: str
-    known_by: Annotated[tuple[str, ...], Since(5)] = ()  # who else has seen it, or a token by which it is made
+    # Other users who have seen this token, or the token that created it.
+    known_by: Annotated[tuple[str, ...], Since(5)] = ()
 
 
 class RevokeToken(Tagged, tag="revoke_token", since=4):
-    """Remove a token."""
+    """Revoke an API token."""
 
     at: int = 0
     id: str
 
 
 class RefreshTokens(Tagged, tag="refresh_tokens", since=4):
-    """Record which tokens were used of late."""
+    """Update the last-used time of API tokens that were used recently."""
 
     at: int = 0
-    used: tuple[str, ...]  # digests
+    used: tuple[str, ...]  # token digests
 
 
 class RevokeClusterToken(Tagged, tag="revoke_cluster_token", since=4):
-    """Stop accepting the cluster's token from clients. Agents and masters go on with it, and a new one is accepted."""
+    """Stop accepting the current cluster token from API clients.
+
+    Agents and masters continue to use it, and clients can use a new cluster token.
+    """
 
     at: int = 0
     digest: str
-    agents_digest: Annotated[str, Since(5)] = ""  # the token as admissions know it, if no new agent may join with it
+    # If set, new agents cannot join with the token either; its digest as used for agent enrollment.
+    agents_digest: Annotated[str, Since(5)] = ""
 
 
 AccountCommand = (

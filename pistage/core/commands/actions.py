@@ -1,4 +1,4 @@
-"""Commands that register, accept and delete actions."""
+"""Raft commands that register, accept and delete registered actions."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from pistage.value import Tagged
 
 
 class PutAction(Tagged, tag="put_action"):
-    """Register `text` as a new version of the action `name`, unless the newest version has the same text.
+    """Register `text` as a new version of the action `name`, unless the latest version has the same text.
 
-    Unless it `needs_acceptance`, the version is accepted, also if it is not new.
+    Without `needs_acceptance`, the version is marked as accepted, even if it already existed.
     """
 
     at: int = 0
@@ -20,14 +20,17 @@ class PutAction(Tagged, tag="put_action"):
     name: str
     text: str
     allows_untrusted: Annotated[bool | None, Since(5)] = (
-        None  # whether strangers may use it; None: as before, and at first not
+        None  # whether untrusted runs may use the action; None leaves the setting unchanged (off for a new action)
     )
     sha256: str
     needs_acceptance: Annotated[bool, Since(5)] = False
 
 
 class AcceptAction(Tagged, tag="accept_action", since=5):
-    """Let the newest version of an action have bound secrets. Refused unless its text has this SHA-256."""
+    """Accept the latest version of an action, which allows it to use bound secrets.
+
+    Rejected unless the text of that version has this SHA-256.
+    """
 
     at: int = 0
     project: str

@@ -1,4 +1,4 @@
-"""Commands that register, lose, drain and remove agents, and give them to projects."""
+"""Raft commands that register, drain and remove agents, declare them lost, and assign them to projects."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pistage.value import Tagged
 
 
 class RegisterAgent(Tagged, tag="register_agent"):
-    """Register an agent. The answer has its epoch, which is higher for a new incarnation."""
+    """Register an agent. The result contains the agent's epoch, which increases with each new incarnation of the agent."""
 
     at: int = 0
     info: AgentInfo
@@ -26,7 +26,10 @@ class LoseAgent(Tagged, tag="lose_agent"):
 
 
 class PauseLosses(Tagged, tag="pause_losses"):
-    """Declare no agent lost before `until`: many fell silent at once, so the masters are the more likely cause."""
+    """Suspend the detection of lost agents until the time `until`.
+
+    Used when many agents go silent at once, which suggests a problem with the masters instead.
+    """
 
     at: int = 0
     until: int
@@ -46,7 +49,7 @@ class SetAgentDrain(Tagged, tag="set_agent_drain"):
 
 
 class AssignAgent(Tagged, tag="assign_agent", since=4):
-    """Give an agent to projects: it takes only their tasks. With None it is shared. What it runs goes on."""
+    """Restrict an agent to the tasks of `projects`, or share it among projects if that is None. Running tasks continue."""
 
     at: int = 0
     agent_id: str
@@ -54,10 +57,11 @@ class AssignAgent(Tagged, tag="assign_agent", since=4):
 
 
 class RemoveAgent(Tagged, tag="remove_agent"):
-    """Remove an agent. Refused while it has work, except with `is_forced`, which ends that work as lost.
+    """Remove an agent. Rejected while it is running tasks, unless `is_forced` is set, which marks those tasks as lost.
 
-    With an `epoch` it is refused if the agent has come back since. With `keeps_gangs` it is refused while unfinished
-    tasks need the agent's networks or volumes. A one-task agent loses its credential.
+    If `epoch` is set, the command is rejected if the agent has reconnected with a later epoch. If `keeps_gangs` is set,
+    it is rejected while unfinished tasks need the agent's networks or volumes. A one-task agent also loses its
+    credential.
     """
 
     at: int = 0

@@ -1,4 +1,4 @@
-"""Commands that end the wait of a task for its approval."""
+"""Raft commands that approve or reject tasks, and expire pending approvals."""
 
 from __future__ import annotations
 
@@ -9,10 +9,11 @@ from pistage.value import Tagged, field
 
 
 class DecideApproval(Tagged, tag="decide_approval", since=4):
-    """Approve or reject a task. Refused unless it waits for that, and `owner` may decide as the accounts are then.
+    """Approve or reject a task that is waiting for approval.
 
-    `role_max` is the most that the owner's credential allows in the project. `inputs` are checked already, and texts.
-    The same decision by the same owner changes nothing when it is repeated.
+    The command fails if the task is not waiting, or if `owner` lacks the permission at the time the command is applied.
+    `role_max` is the highest project role that the owner's credential allows. `inputs` are strings that were already
+    validated. Repeating the same decision as the same user has no effect.
     """
 
     at: int = 0
@@ -26,7 +27,10 @@ class DecideApproval(Tagged, tag="decide_approval", since=4):
 
 
 class ExpireApprovals(Tagged, tag="expire_approvals", since=4):
-    """End these tasks, each a run and a position, if they still wait for an approval whose time is over."""
+    """Finish tasks whose approval has timed out, if they are still waiting for it.
+
+    Each task is given as a run id and a position.
+    """
 
     at: int = 0
     tasks: tuple[tuple[str, int], ...]

@@ -7,7 +7,7 @@ from pistage.value import Frozen, Tagged
 
 
 class Assignment(Frozen):
-    """Assigns a queued task to an agent, as a new attempt."""
+    """The assignment of a queued task to an agent, which creates a new attempt."""
 
     attempt_id: str
     run_id: str
@@ -17,9 +17,9 @@ class Assignment(Frozen):
 
 
 class AssignTasks(Tagged, tag="assign_tasks"):
-    """Assign queued tasks to agents. The log index of this command is the fence of each attempt.
+    """Assign queued tasks to agents. The Raft log index of this command becomes the fencing token of each attempt.
 
-    Each assignment is refused on its own if anything that it relied on has changed; the answer has the reasons.
+    An individual assignment is rejected if the state it was based on has changed. The result lists the reasons.
     """
 
     at: int = 0
@@ -27,7 +27,7 @@ class AssignTasks(Tagged, tag="assign_tasks"):
 
 
 class RecordEvents(Tagged, tag="record_events"):
-    """Record reports of agents, in order. The answer lists the attempts whose events were refused."""
+    """Record attempt events reported by agents, in order. The result lists the attempts whose events were rejected."""
 
     at: int = 0
     events: tuple[AttemptEvent, ...]

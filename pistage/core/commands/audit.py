@@ -1,6 +1,6 @@
-"""Rows of the audit trail, and the commands that add and remove them.
+"""Audit log entries, and the Raft commands that add and delete them.
 
-The row of a change needs no command: it travels in the same entry of the log as the change.
+Auditing a state change needs no separate command: its audit entry is part of the same Raft log entry as the change.
 """
 
 from __future__ import annotations
@@ -13,15 +13,18 @@ from pistage.value import Frozen, Tagged, field
 
 
 class AuditOutcome(StrEnum):
-    """How a request ended."""
+    """The outcome of an audited request."""
 
     DONE = auto()
-    REFUSED = auto()  # for its credential, or for its role
-    FAILED = auto()  # with an error, after it had changed something
+    REFUSED = auto()  # invalid credential or insufficient role
+    FAILED = auto()  # failed with an error after it had already changed something
 
 
 class AuditEntry(Frozen):
-    """A row of the audit trail, without the id and the time that the log gives it. What is not known is ""."""
+    """An audit log entry, without the id and timestamp that it gets from the Raft log.
+
+    Unknown fields are empty strings.
+    """
 
     user: str = ""
     credential: str = ""
@@ -31,20 +34,20 @@ class AuditEntry(Frozen):
     target: str = ""
     details: Mapping[str, str | int | bool] = field(default_factory=dict)
     outcome: AuditOutcome = AuditOutcome.DONE
-    count: int = 1  # of the refusals that it stands for
-    first_at: Instant | None = None  # when it happened, if it had to wait for its command
-    replaces: int = 0  # the index of the log entry that wrote an earlier row of the same request
+    count: int = 1  # number of rejected requests that this entry represents
+    first_at: Instant | None = None  # time of the event, if the entry was buffered before it was written
+    replaces: int = 0  # Raft log index of an earlier audit entry for the same request, which this entry replaces
 
 
 class RecordAudit(Tagged, tag="record_audit", since=4):
-    """Add rows about what is no command, such as refusals and secrets that are handed out."""
+    """Add audit log entries for events that are not commands, such as rejected requests and access to secrets."""
 
     at: int = 0
     entries: tuple[AuditEntry, ...]
 
 
 class ForgetAudit(Tagged, tag="forget_audit", since=4):
-    """Remove the oldest rows from before a time, at most `rows_max`."""
+    """Delete up to `rows_max` audit log entries that are older than `before`, oldest first."""
 
     at: int = 0
     before: int

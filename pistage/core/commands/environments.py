@@ -1,4 +1,4 @@
-"""Commands that set and remove environments, and decide on the deployments that wait for them."""
+"""Raft commands that configure and delete environments, and decide whether pending deployments may proceed."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pistage.value import Frozen, Tagged
 
 
 class PutEnvironment(Tagged, tag="put_environment", since=5):
-    """Replace the rule of an environment, which need not exist. The state looks up the ids of its repositories."""
+    """Create an environment or replace its rule. The state machine resolves the rule's repository names to ids."""
 
     at: int = 0
     project: str
@@ -16,7 +16,10 @@ class PutEnvironment(Tagged, tag="put_environment", since=5):
 
 
 class DeleteEnvironment(Tagged, tag="delete_environment", since=5):
-    """Forget an environment with its rule and its history. Refused while a deployment waits for it or runs."""
+    """Delete an environment with its rule and deployment history.
+
+    Rejected while a deployment to it is waiting or running.
+    """
 
     at: int = 0
     project: str
@@ -24,23 +27,24 @@ class DeleteEnvironment(Tagged, tag="delete_environment", since=5):
 
 
 class DeploymentVerdict(Frozen):
-    """What the leader found for a deployment. It is ignored unless the environment is still at `fence`.
+    """The leader's decision on whether a deployment may proceed.
 
-    At most one reason is set. Without any, the deployment goes on: to its approval, then to the lock.
+    It is ignored if the environment has changed since `fence`. At most one of the reasons is set. If none is set, the
+    deployment proceeds to its approval, and then acquires the environment's lock.
     """
 
     run_id: str
     position: int
     fence: int
-    refusal: str = ""  # it fails
-    superseded: str = ""  # it is cancelled
-    problem: str = ""  # it waits for another verdict
-    doubt: str = ""  # why its order can never be known: it needs the approval of an admin
-    is_protected: bool = False  # it is of the default branch, or the rule allows it
+    refusal: str = ""  # reason to fail the deployment
+    superseded: str = ""  # reason to cancel the deployment
+    problem: str = ""  # reason to wait for another verdict
+    doubt: str = ""  # why the deployment's order cannot be determined; an admin must approve it
+    is_protected: bool = False  # the deployment is from the default branch, or the environment's rule allows it
 
 
 class DecideDeployments(Tagged, tag="decide_deployments", since=5):
-    """Apply verdicts in their order. Those for deployments that wait for none are ignored."""
+    """Apply deployment verdicts in order. A verdict is ignored if its deployment is not waiting for one."""
 
     at: int = 0
     verdicts: tuple[DeploymentVerdict, ...]

@@ -1,4 +1,4 @@
-"""Commands about stored files: artifacts of runs, and caches of pipelines."""
+"""Raft commands for run artifacts and pipeline caches."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pistage.value import Frozen, Tagged
 
 
 class ArtifactKey(Frozen):
-    """An artifact: the run, the position of the task there, and the name."""
+    """Identifies an artifact by its run, the position of its task in that run, and its name."""
 
     run_id: str
     position: int
@@ -17,16 +17,19 @@ class ArtifactKey(Frozen):
 
 
 class RemoveArtifacts(Tagged, tag="remove_artifacts", since=2):
-    """Remove artifacts before their time, or at its end; at most `limits.STORED_REMOVALS_MAX`."""
+    """Delete up to `limits.STORED_REMOVALS_MAX` artifacts, either early or because they have expired."""
 
     at: int = 0
     keys: tuple[ArtifactKey, ...]
     reason: str
-    expired_by: Annotated[int, Since(5)] = 0  # if set, only those whose `keep` ends by then: a hit may have extended it
+    # If set, delete only artifacts that expire by this time. Result reuse may have extended their `keep` period.
+    expired_by: Annotated[int, Since(5)] = 0
 
 
 class CacheKey(Frozen):
-    """A cache: whose it is (see `machine.cache_owners`), its key, and the hash of the files that it names."""
+    """Identifies a cache by its owner (see `machine.cache_owners`), its key, and the hash of the files that it depends
+    on.
+    """
 
     project: str
     pipeline: str
@@ -37,18 +40,19 @@ class CacheKey(Frozen):
     action: Annotated[str, Since(4)] = ""
     repository_id: Annotated[str, Since(4)] = ""
     git_ref: str = ""
-    is_result: Annotated[bool, Since(5)] = False  # of the task `key`; `files_hash` is the key of that result
+    # Identifies a reusable task result: `key` is the task and `files_hash` is the reuse key.
+    is_result: Annotated[bool, Since(5)] = False
 
 
 class UseCaches(Tagged, tag="use_caches", since=2):
-    """Record that caches were put back, so that others are removed first."""
+    """Record that caches were restored, so that less recently used caches are evicted first."""
 
     at: int = 0
     keys: tuple[CacheKey, ...]
 
 
 class RemoveCaches(Tagged, tag="remove_caches", since=2):
-    """Remove caches; at most `limits.STORED_REMOVALS_MAX`."""
+    """Delete up to `limits.STORED_REMOVALS_MAX` caches."""
 
     at: int = 0
     keys: tuple[CacheKey, ...]

@@ -1,4 +1,4 @@
-"""The command that answers a hold: a failed step that waits for a person."""
+"""The Raft command that resumes a task that is paused for debugging after a failed step (a "hold")."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ from pistage.value import Tagged
 
 
 class ResumeTask(Tagged, tag="resume_task", since=4):
-    """Run the held steps of a task again, or only `step`; with `is_failed`, let them fail. Refused if none is held.
+    """Rerun the paused steps of a task, or only `step`. With `is_failed`, let the steps fail instead.
 
-    A repeated `request_key` changes nothing: by then the step may be held again.
+    Rejected if no step is paused. Repeating a `request_key` has no effect, because the step may have paused again by
+    then.
     """
 
     at: int = 0

@@ -1,4 +1,7 @@
-"""Commands about agents that are let in without the cluster's token. Of their secrets there are only digests."""
+"""Raft commands for agent join tokens ("invitations" in identifiers) and per-agent credentials.
+
+These let agents join without the cluster token. The commands contain only digests of the secrets.
+"""
 
 from __future__ import annotations
 
@@ -10,60 +13,66 @@ from pistage.value import Tagged, field
 
 
 class InviteAgents(Tagged, tag="invite_agents", since=2):
-    """Let up to `agents_max` new agents in that show the secret of this invitation."""
+    """Create a join token that lets up to `agents_max` new agents join the cluster."""
 
     at: int = 0
-    digest: str  # of the secret
+    digest: str  # digest of the join token's secret
     owner: str
     age_ms: int
     agents_max: int
-    token: Annotated[str, Since(4)] = ""  # a digest of the cluster's token: with another token the invitation has ended
+    # Digest of the cluster token; changing the cluster token invalidates the join token.
+    token: Annotated[str, Since(4)] = ""
     maker: Annotated[str, Since(4)] = (
-        ""  # the digest of the credential that made it, and with which it ends; "" for the token itself
+        ""  # digest of the credential that created the join token and limits its lifetime; "" for the cluster token
     )
-    name: Annotated[str, Since(4)] = ""  # of its agents; "" for any that is free
-    labels: Annotated[Mapping[str, str], Since(4)] = field(default_factory=dict)  # of its agents
-    projects: Annotated[tuple[str, ...], Since(4)] = ()  # to which its agents are given; without any they are shared
-    is_once: Annotated[bool, Since(5)] = False  # each of its agents gets one task, or one gang, and is then retired
+    name: Annotated[str, Since(4)] = ""  # name for the joining agents; "" allows any unused name
+    labels: Annotated[Mapping[str, str], Since(4)] = field(default_factory=dict)  # labels for the joining agents
+    # Projects that the joining agents are assigned to; if empty, the agents are shared.
+    projects: Annotated[tuple[str, ...], Since(4)] = ()
+    # Each agent runs one task, or one group of co-located tasks, and is then retired.
+    is_once: Annotated[bool, Since(5)] = False
 
 
 class AdmitAgent(Tagged, tag="admit_agent", since=2):
-    """Let in an agent that was invited: from now on it shows a secret of its own. A repetition changes nothing."""
+    """Enroll an agent that presented a join token.
+
+    Afterwards the agent authenticates with its own secret. Repeating the command has no effect.
+    """
 
     at: int = 0
-    invitation: str  # its digest
-    digest: str  # of the agent's own secret
+    invitation: str  # digest of the join token
+    digest: str  # digest of the agent's own secret
     agent_id: str
-    #: The digest of the secret that it showed so far; "" if it has proven none, so that its id must be free. None if
-    #: it may have any id: it has the cluster's token, or was let in by masters that did not ask.
+    #: Digest of the agent's previous secret. "" if it proved none, in which case its id must be unused. None if it may
+    #: use any id, because it has the cluster token or was enrolled by masters that did not check ids.
     former: Annotated[str | None, Since(3)] = None
 
 
 class RefreshCredentials(Tagged, tag="refresh_credentials", since=3):
-    """Record that agents with these credentials are still known, and forget credentials whose agents are gone."""
+    """Mark agent credentials as still in use, and delete the credentials of agents that no longer exist."""
 
     at: int = 0
-    known: tuple[str, ...]  # digests
+    known: tuple[str, ...]  # credential digests
     gone: tuple[str, ...]
 
 
 class RevokeAgent(Tagged, tag="revoke_agent", since=2):
-    """Let an agent in no more."""
+    """Revoke an agent's credential, so that the agent can no longer connect."""
 
     at: int = 0
     agent_id: str
 
 
 class RevokeInvitation(Tagged, tag="revoke_invitation", since=4):
-    """Let no more agents in by an invitation. The answer lists those that are revoked `with_agents`."""
+    """Revoke a join token. With `with_agents`, the result lists the agents that were revoked along with it."""
 
     at: int = 0
     digest: str
-    with_agents: bool  # those that came by it
+    with_agents: bool  # also revoke the agents that joined with this token
 
 
 class NameAgent(Tagged, tag="name_agent", since=4):
-    """Give the agent with this credential the name that it keeps."""
+    """Record the permanent name of the agent that has this credential."""
 
     at: int = 0
     digest: str
@@ -71,13 +80,15 @@ class NameAgent(Tagged, tag="name_agent", since=4):
 
 
 class AdoptAdmissions(Tagged, tag="adopt_admissions", since=4):
-    """End the invitations of other tokens of the cluster, and adopt what masters left that knew no grants.
+    """Revoke the join tokens of other cluster tokens, and upgrade records written before join tokens could grant names
+    and labels.
 
-    Their invitations count as made with this token, and grant nothing. Their agents are granted what they have.
+    Such older join tokens are treated as created with this cluster token, and grant nothing. Their agents are granted
+    the name and labels that they already have.
     """
 
     at: int = 0
-    token: str  # its digest
+    token: str  # digest of the current cluster token
 
 
 AdmissionCommand = (

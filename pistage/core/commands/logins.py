@@ -1,4 +1,7 @@
-"""Commands about logins: browsers that may use the API without the token. Of their secrets there are only digests."""
+"""Raft commands for browser sessions ("logins"), login links and passwords.
+
+A session lets a browser use the API without a token. The commands contain only digests of the secrets.
+"""
 
 from __future__ import annotations
 
@@ -9,60 +12,62 @@ from pistage.value import Hidden, Tagged
 
 
 class LogIn(Tagged, tag="log_in", since=2):
-    """Log in a browser that has shown the token, or whose user has proved who they are."""
+    """Create a session for a browser that presented the cluster token, or whose user has authenticated."""
 
     at: int = 0
-    digest: str  # of the secret in its cookie
+    digest: str  # digest of the secret in the session cookie
     owner: str
-    idle_ms: int  # the login ends after this time without a request
-    age_ms: int  # it ends after this time, used or not
+    idle_ms: int  # the session expires after this long without a request
+    age_ms: int  # the session expires after this long, even if it is in use
 
 
 class MakeLoginLink(Tagged, tag="make_login_link", since=2):
-    """Make a link that logs in one browser, once. That of a user is an invitation."""
+    """Create a single-use login link. A link for a user account serves as that user's invitation."""
 
     at: int = 0
-    digest: str  # of its code
+    digest: str  # digest of the link's code
     owner: str
     age_ms: int
     inviter: Annotated[str, Since(4)] = (
-        ""  # who invites the owner: the link replaces earlier ones, and ends when this is no operator
+        # The inviting user. If set, the link replaces earlier links, and expires if the inviter loses cluster
+        # administrator rights.
+        ""
     )
 
 
 class UseLoginLink(Tagged, tag="use_login_link", since=2):
-    """Log in a browser that has shown the code of a link. The link is gone then."""
+    """Create a session for a browser that presented the code of a login link, and delete the link."""
 
     at: int = 0
-    link: str  # digest of its code
+    link: str  # digest of the link's code
     digest: str
     idle_ms: int
     age_ms: int
 
 
 class RefreshLogins(Tagged, tag="refresh_logins", since=2):
-    """Record which logins were used of late, and remove those that have ended."""
+    """Extend the sessions that were used recently, and delete expired sessions."""
 
     at: int = 0
-    used: tuple[str, ...]  # digests
+    used: tuple[str, ...]  # session digests
     idle_ms: int
     age_ms: int
 
 
 class LogOut(Tagged, tag="log_out", since=2):
-    """End a login."""
+    """End a browser session."""
 
     at: int = 0
     digest: str
 
 
 class SetPassword(Tagged, tag="set_password", since=4):
-    """Set the password of a local user. That ends the user's invitations, and all sessions but `by`."""
+    """Set a local user's password. This invalidates the user's invitations and all their sessions except `by`."""
 
     at: int = 0
     user: str
-    password: Hidden[str]  # its hash
-    by: str = ""  # digest of the user's session or invitation that asks for it; refused if that has ended
+    password: Hidden[str]  # password hash
+    by: str = ""  # digest of the requesting session or invitation; the command is rejected if that has expired
 
 
 LoginCommand = LogIn | MakeLoginLink | UseLoginLink | RefreshLogins | LogOut | SetPassword

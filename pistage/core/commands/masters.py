@@ -1,4 +1,6 @@
-"""Commands about the masters: the cluster's id, their addresses, the version of commands, and the time of the log."""
+"""Raft commands for cluster-wide state: the cluster id, master addresses, the command version, the log's clock, backups
+and restores.
+"""
 
 from __future__ import annotations
 
@@ -9,33 +11,36 @@ from pistage.value import Tagged
 
 
 class FoundCluster(Tagged, tag="found_cluster"):
-    """Give the cluster its id. This is the first command of a cluster; another id is refused later."""
+    """Set the cluster id. This is a cluster's first command; later commands with a different id are rejected."""
 
     at: int = 0
     cluster_id: str
 
 
 class RegisterMaster(Tagged, tag="register_master"):
-    """Record a master's URL, and the newest version of commands that it knows. It need not be a member yet."""
+    """Record a master's URL and the highest command version that it supports.
+
+    The master need not be a cluster member yet.
+    """
 
     at: int = 0
     node_id: str
     url: str
-    version: str  # of Pistage, for people
+    version: str  # Pistage version, for display
     command_version: int
 
 
 class RaiseVersion(Tagged, tag="raise_version"):
-    """Allow commands up to this version from now on. The version never decreases."""
+    """Raise the cluster's command version, which allows commands up to that version. The version never decreases."""
 
     at: int = 0
     command_version: int
 
 
 class TurnBack(Tagged, tag="turn_back", since=2):
-    """Set the time of the log back from `was` to `at`, because the clock of an earlier leader was ahead.
+    """Move the Raft log's clock back from `was` to `at`, because a previous leader's clock was ahead.
 
-    No other command makes the time of the log earlier.
+    This is the only command that moves the log's clock backwards.
     """
 
     at: int = 0
@@ -47,15 +52,18 @@ class TurnBack(Tagged, tag="turn_back", since=2):
 
 
 class ConfirmRestore(Tagged, tag="confirm_restore", since=4):
-    """Accept a state that was restored or recovered: what is old by its word may be deleted again."""
+    """Confirm a restored or recovered state.
+
+    This resumes the deletion of data that has expired according to that state.
+    """
 
     at: int = 0
-    #: Accept too that an environment which the state lacks has had no deployment.
+    #: Also confirm that environments missing from the state have had no deployments.
     knows_environments: Annotated[bool, Since(5)] = False
 
 
 class RecordBackup(Tagged, tag="record_backup", since=5):
-    """Note that a complete backup has just ended."""
+    """Record that a complete backup has just finished."""
 
     at: int = 0
 

@@ -1,4 +1,4 @@
-"""Commands that set receivers of notices, and record the delivery of notices and traces."""
+"""Raft commands for notification channels ("receivers"), the delivery of notifications ("notices") and trace export."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ from pistage.value import Tagged
 
 
 class PutReceiver(Tagged, tag="put_receiver"):
-    """Add a receiver, or replace the one of that name, also for waiting notices. `sealed` has its credentials."""
+    """Create or replace a notification channel.
+
+    Pending notifications use the new settings. `sealed` holds the channel's encrypted credentials.
+    """
 
     at: int = 0
     project: str
@@ -26,7 +29,7 @@ class PutReceiver(Tagged, tag="put_receiver"):
 
 
 class DeleteReceiver(Tagged, tag="delete_receiver"):
-    """Delete a receiver, and give up its waiting notices."""
+    """Delete a notification channel and abandon its pending notifications."""
 
     at: int = 0
     project: str
@@ -34,9 +37,10 @@ class DeleteReceiver(Tagged, tag="delete_receiver"):
 
 
 class RecordTry(Tagged, tag="record_try"):
-    """Record the result of a try to deliver a notice: its `number`, from 1, and when the next try is due, if any.
+    """Record the result of an attempt to deliver a notification.
 
-    Refused unless it is the next try of a waiting notice: otherwise another leader was faster.
+    `number` counts attempts from 1, and `due_at` is the time of the next attempt, if any. Rejected unless this is the
+    next attempt of a pending notification; otherwise another leader has already recorded it.
     """
 
     at: int = 0
@@ -45,17 +49,17 @@ class RecordTry(Tagged, tag="record_try"):
     number: int
     verdict: NoticeState
     due_at: Instant | None = None
-    status: Annotated[int, Meta(ge=0, le=999)] | None = None  # of the answer, if there was one
+    status: Annotated[int, Meta(ge=0, le=999)] | None = None  # HTTP status of the response, if there was one
     reason: str = ""
 
     def __post_init__(self) -> None:
-        # Checked before the command is proposed: such a notice would neither be retried nor end.
+        # Checked before the command is proposed, because such a notification would never be retried or finished.
         if (self.due_at is not None) != (self.verdict is NoticeState.WAITING):
             raise ValueError("expected `due_at` for a waiting notice, and for no other")
 
 
 class RecordTraced(Tagged, tag="record_traced", since=5):
-    """Record that the traces of all runs that ended up to this event are exported or dropped."""
+    """Record that the traces of all runs that finished up to this event have been exported or dropped."""
 
     at: int = 0
     event_id: int

@@ -1,4 +1,4 @@
-"""Commands about projects."""
+"""Raft commands that create, configure and remove projects."""
 
 from __future__ import annotations
 
@@ -15,16 +15,18 @@ class PutProject(Tagged, tag="put_project", since=4):
     at: int = 0
     name: str
     is_public: bool = False
-    uses_shared_agents: bool = True  # those that are given to no project
+    uses_shared_agents: bool = True  # shared agents are those not assigned to any project
     quota: Quota = field(default_factory=Quota)
     owner: str
     is_strict: Annotated[bool, Since(5)] = False
 
 
 class RemoveProject(Tagged, tag="remove_project", since=4):
-    """Remove a project whose runs have ended. It must be empty, unless all that it has `is_purged`.
+    """Remove a project that has no unfinished runs.
 
-    One command removes only some runs: repeat it until the answer says `is_removed`.
+    The project must be empty unless `is_purged` is set, which deletes its contents.
+
+    Each command deletes a limited number of runs, so repeat it until the result has `is_removed` set.
     """
 
     at: int = 0

@@ -15,7 +15,7 @@ class PutQueue(Tagged, tag="put_queue"):
     at: int = 0
     queue: QueueSettings
     allows_untrusted: Annotated[bool | None, Since(5)] = (
-        None  # whether strangers may name it; with None that stays, and is no for a new one
+        None  # whether untrusted runs may use the queue; None leaves the setting unchanged (off for a new queue)
     )
 
 

@@ -1,4 +1,4 @@
-"""Commands about forges and repositories, and about the heads of these, whose moves make runs."""
+"""Raft commands for Git providers ("forges"), repositories, and the ref ("head") updates that trigger runs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from pistage.value import Frozen, Tagged
 
 
 class PutForge(Tagged, tag="put_forge", since=4):
-    """Create or change a forge. Without `sealed` credentials it keeps its own. The answer says `is_new`."""
+    """Create or update a Git provider.
+
+    If `sealed` is None, its stored credentials are unchanged. The result contains `is_new`.
+    """
 
     at: int = 0
     project: str
@@ -27,7 +30,7 @@ class PutForge(Tagged, tag="put_forge", since=4):
 
 
 class DeleteForge(Tagged, tag="delete_forge", since=4):
-    """Delete a forge and its credentials. Refused while it has repositories."""
+    """Delete a Git provider and its credentials. Rejected while it has repositories."""
 
     at: int = 0
     project: str
@@ -35,9 +38,10 @@ class DeleteForge(Tagged, tag="delete_forge", since=4):
 
 
 class PutRepository(Tagged, tag="put_repository", since=4):
-    """Create or change a repository, as `PutForge` does; `id` is for a new one. The answer has the `id`, too.
+    """Create or update a repository. If `sealed` is None, its stored credentials are unchanged.
 
-    Its address changes only if the command `is_move`. `forge_id` is what its forge calls the one at that address.
+    `id` is used only for a new repository. The result contains `is_new` and the repository's `id`. The URL changes only
+    if `is_move` is set. `forge_id` is the Git provider's id for the repository at that URL.
     """
 
     at: int = 0
@@ -53,7 +57,7 @@ class PutRepository(Tagged, tag="put_repository", since=4):
 
 
 class DeleteRepository(Tagged, tag="delete_repository", since=4):
-    """Delete a repository with its credentials, heads and history. Its runs stay."""
+    """Delete a repository with its credentials, refs and history. Its runs are retained."""
 
     at: int = 0
     project: str
@@ -61,10 +65,10 @@ class DeleteRepository(Tagged, tag="delete_repository", since=4):
 
 
 class MoveHeads(Tagged, tag="move_heads", since=4):
-    """Move heads and make their runs, all or none.
+    """Atomically update refs and create the runs that the updates trigger.
 
-    Refused unless each head is at `before`, so that no commit is run twice, and `fence` is that of the repository's
-    last change. `cause` says how the masters came to look.
+    Rejected unless each ref is still at `before`, so that no commit runs twice, and unless `fence` matches the
+    repository's latest change. `cause` describes what prompted the masters to check the repository.
     """
 
     at: int = 0
@@ -75,7 +79,7 @@ class MoveHeads(Tagged, tag="move_heads", since=4):
 
 
 class BeginHeads(Tagged, tag="begin_heads", since=4):
-    """Note the heads of a repository that has none yet, without runs. Refused as `MoveHeads` is."""
+    """Record the initial refs of a repository without creating runs. Rejected under the same conditions as `MoveHeads`."""
 
     at: int = 0
     repository_id: str
@@ -85,10 +89,13 @@ class BeginHeads(Tagged, tag="begin_heads", since=4):
 
 
 class NoteRepository(Tagged, tag="note_repository", since=4):
-    """Note the default branch of a repository, and why it cannot be read; "" if it can. None leaves either as it is.
+    """Update a repository's default branch and its read error (`problem`, "" if it is readable).
 
-    With a `cause` there is a row in its history, for a delivery that moved no head. It `is_lost` while its server
-    refuses it. It `has_caught_up` once all heads that moved since a restored backup are noted.
+    None leaves a field unchanged.
+
+    With a `cause`, an entry is added to the repository's history for a webhook delivery that updated no ref. `is_lost`
+    is true while the Git server denies access to the repository. `has_caught_up` is set once all refs that changed
+    since a restored backup have been recorded.
     """
 
     at: int = 0
@@ -102,7 +109,10 @@ class NoteRepository(Tagged, tag="note_repository", since=4):
 
 
 class FileSchedule(Frozen):
-    """A schedule in a file, in which `key` tells it from others. `id` and `name` are used if it is new."""
+    """A schedule declared in a repository's pipeline file.
+
+    `key` identifies it within the file. `id` and `name` are used only if the schedule is new.
+    """
 
     id: str
     name: str
@@ -112,9 +122,9 @@ class FileSchedule(Frozen):
 
 
 class FollowSchedules(Tagged, tag="follow_schedules", since=4):
-    """Set the schedules of a repository, which run `commit`, and delete its others, but for those of `broken` files.
+    """Synchronize a repository's schedules with the pipeline files at `commit`, which the schedules will run.
 
-    `since` is as for `PutSchedules`.
+    The repository's other schedules are deleted, except those from `broken` files. `since` works as in `PutSchedules`.
     """
 
     at: int = 0
@@ -132,9 +142,10 @@ class FollowSchedules(Tagged, tag="follow_schedules", since=4):
 
 
 class RecordStatus(Tagged, tag="record_status", since=4):
-    """Record a try to post the status of a run. It changes nothing if a newer run has taken its place.
+    """Record an attempt to post a run's commit status. Has no effect if a newer run has taken over that status.
 
-    `posted` is what the forge has now, None if the try failed for a `problem`. With `is_final` there is no further try.
+    `posted` is the status that the Git provider now has, or None if the attempt failed with `problem`. With `is_final`,
+    no further attempt is made.
     """
 
     at: int = 0
@@ -145,9 +156,10 @@ class RecordStatus(Tagged, tag="record_status", since=4):
 
 
 class IdentifyRepository(Tagged, tag="identify_repository", since=5):
-    """Note the forge's id of the repository at the address; "" if heads move although the forge does not tell it.
+    """Record the Git provider's id for the repository at the configured URL.
 
-    The first id is kept. Refused as `MoveHeads` is; the answer has the `standing`.
+    `forge_id` is "" if refs are changing but the provider does not report an id. The first recorded id is never
+    replaced. Rejected under the same conditions as `MoveHeads`. The result contains the repository's `standing`.
     """
 
     at: int = 0
@@ -157,7 +169,7 @@ class IdentifyRepository(Tagged, tag="identify_repository", since=5):
 
 
 class NotePushes(Tagged, tag="note_pushes", since=5):
-    """Note who moved refs, before or after the runs of these moves are made."""
+    """Record which accounts pushed to refs. This may arrive before or after the runs for those pushes are created."""
 
     at: int = 0
     repository_id: str

@@ -1,4 +1,4 @@
-"""Commands about the retention of ended runs and their output: limits, pins, drops, archives and removals."""
+"""Raft commands for the retention of finished runs and their logs: retention limits, pinning, archiving and deletion."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pistage.value import Tagged
 
 
 class PinRun(Tagged, tag="pin_run"):
-    """Exempt the output of a run from retention (`is_pinned`), or apply retention to it again."""
+    """Exempt a run's logs from retention (`is_pinned`), or remove the exemption."""
 
     at: int = 0
     run_id: str
@@ -16,7 +16,7 @@ class PinRun(Tagged, tag="pin_run"):
 
 
 class PutRetention(Tagged, tag="put_retention"):
-    """Set the retention of a pipeline; the `name` "*" is for all pipelines without one of their own."""
+    """Set a pipeline's retention policy. The `name` "*" sets the default for pipelines without their own policy."""
 
     at: int = 0
     project: str
@@ -25,7 +25,7 @@ class PutRetention(Tagged, tag="put_retention"):
 
 
 class DeleteRetention(Tagged, tag="delete_retention"):
-    """Reset a pipeline to the retention that applies to all."""
+    """Reset a pipeline to the default retention policy."""
 
     at: int = 0
     project: str
@@ -33,9 +33,9 @@ class DeleteRetention(Tagged, tag="delete_retention"):
 
 
 class DropOutput(Tagged, tag="drop_output"):
-    """Drop the output of runs on every master. Runs that are not over, are pinned, or are shown by a retry are skipped.
+    """Delete the logs of up to `retention.DROPS_MAX` runs on every master.
 
-    At most `retention.DROPS_MAX` runs.
+    Runs are skipped if they are unfinished or pinned, or if a retry still shows their logs.
     """
 
     at: int = 0
@@ -43,9 +43,9 @@ class DropOutput(Tagged, tag="drop_output"):
 
 
 class ArchiveOutput(Tagged, tag="archive_output"):
-    """Record that all output of these runs is in the archive at `url`; at most `retention.DROPS_MAX` runs.
+    """Record that all logs of these runs, at most `retention.DROPS_MAX`, are in the archive at `url`.
 
-    `place` is the location within the directory of each run. A run that is in an archive already stays there, since
+    `place` is the location within each run's directory. A run that is already archived stays in its archive, because
     files may refer to it.
     """
 
@@ -56,16 +56,16 @@ class ArchiveOutput(Tagged, tag="archive_output"):
 
 
 class ForgetArchive(Tagged, tag="forget_archive"):
-    """Record that no output of these runs is in an archive any more."""
+    """Record that the archive has no logs of these runs any more."""
 
     at: int = 0
     run_ids: tuple[str, ...]
 
 
 class RemoveRuns(Tagged, tag="remove_runs", since=2):
-    """Remove ended runs with their output. Their numbers are not used again.
+    """Delete finished runs and their logs. Run numbers are not reused.
 
-    At most `retention.REMOVALS_MAX` runs, each of which may be refused on its own; the answer has the reasons.
+    Takes at most `retention.REMOVALS_MAX` runs. Each can be rejected individually, and the result lists the reasons.
     """
 
     at: int = 0

@@ -1,4 +1,4 @@
-"""The command that decides whether tasks with `reuse` have to run."""
+"""The Raft command for result reuse, which decides whether tasks with `reuse` need to run."""
 
 from __future__ import annotations
 
@@ -10,11 +10,13 @@ from pistage.value import Frozen, Tagged, field
 
 
 class ReuseDecision(Frozen):
-    """A hit if it names the run that has the result, else a miss with its `reason`.
+    """The leader's decision on whether a task can reuse an earlier result.
 
-    Without a `key` the task neither leaves a result nor removes one. `files` is the digest that an agent must report
-    for a working tree. `inputs` explain later misses. Tasks with the same name and checkout have the same `files_key`,
-    by which a failure finds the results that it ends. With a `failure` the task fails without running.
+    It is a hit if `source_id` names the run that has the result, and otherwise a miss, explained by `reason`. Without a
+    `key`, the task neither stores nor invalidates a result. `files` is the digest that the agent must report for a
+    working tree. `inputs` are stored to explain later misses. Tasks with the same name and checkout share a
+    `files_key`, which a failure uses to find the results to invalidate. With a `failure`, the task fails without
+    running.
     """
 
     run_id: str
@@ -25,13 +27,16 @@ class ReuseDecision(Frozen):
     files: str = ""
     inputs: Mapping[str, str] = field(default_factory=dict)
     files_key: Annotated[str, Since(6)] = ""
-    patterns: Annotated[tuple[str, ...], Since(6)] = ()  # those of `reuse.paths` that select files in a working tree
+    patterns: Annotated[tuple[str, ...], Since(6)] = ()  # the `reuse.paths` patterns that match files in a working tree
     failure: Annotated[str, Since(6)] = ""
-    notes: Annotated[tuple[str, ...], Since(6)] = ()  # for the run, if the hit is taken
+    notes: Annotated[tuple[str, ...], Since(6)] = ()  # added to the run if the result is reused
 
 
 class DecideReuse(Tagged, tag="decide_reuse", since=5):
-    """End or queue the tasks whose keys are due. A hit whose result is gone by now is a miss."""
+    """Apply reuse decisions: finish the tasks that are hits and queue the misses.
+
+    A hit becomes a miss if its result was deleted in the meantime.
+    """
 
     at: int = 0
     decisions: tuple[ReuseDecision, ...]

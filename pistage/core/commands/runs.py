@@ -1,4 +1,4 @@
-"""Commands that submit, retry, cancel and reprioritise runs, and expire waiting tasks."""
+"""Raft commands that submit, retry, cancel and reprioritize runs, and that resolve and expire tasks."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from pistage.value import Frozen, Tagged
 
 
 class SubmitRun(Tagged, tag="submit_run"):
-    """Make a run. Repeating `request_key` gives the same answer, or is refused if `request_sha256` differs.
+    """Create a run.
 
-    `request_key` is the client's Idempotency-Key, or None for a submission that is not protected against repetition.
+    `request_key` is the client's Idempotency-Key, or None if the submission has none. Repeating a key returns the
+    original result, or is rejected if `request_sha256` differs.
     """
 
     at: int = 0
@@ -22,26 +23,26 @@ class SubmitRun(Tagged, tag="submit_run"):
     project: str
     owner: str
     plan: Plan
-    source: str  # the document as it was submitted
+    source: str  # the pipeline file as submitted
     request_key: str | None = None
     request_sha256: str = ""
     is_untrusted: Annotated[bool, Since(4)] = False
-    schedule: Annotated[str, Since(5)] = ""  # that is run by hand
-    repository_id: Annotated[str, Since(5)] = ""  # of a manual run: the one whose commit was read
+    schedule: Annotated[str, Since(5)] = ""  # the schedule that this run starts manually
+    repository_id: Annotated[str, Since(5)] = ""  # for a manual run, the repository that the commit was read from
 
 
 class NewRun(Frozen):
-    """A run of a batch: its id, and the index of its plan."""
+    """One run in a `SubmitRuns` batch: its id and the index of its plan."""
 
     run_id: str
     plan: int
 
 
 class SubmitRuns(Tagged, tag="submit_runs"):
-    """Make many runs of one document at once, in this order: all or none.
+    """Atomically create several runs of one pipeline file, in the given order.
 
-    Runs with the same parameters share a plan, so that the log holds it once and masters prepare it once. `request_key`
-    protects the whole batch, as in `SubmitRun`.
+    Runs with the same parameters share a plan, so that the Raft log stores it once and masters prepare it once.
+    `request_key` makes the whole batch idempotent, as in `SubmitRun`.
     """
 
     at: int = 0
@@ -49,7 +50,7 @@ class SubmitRuns(Tagged, tag="submit_runs"):
     owner: str
     plans: tuple[Plan, ...]
     runs: tuple[NewRun, ...]
-    source: str  # the document as it was submitted
+    source: str  # the pipeline file as submitted
     request_key: str | None = None
     request_sha256: str = ""
 
@@ -60,9 +61,10 @@ class SubmitRuns(Tagged, tag="submit_runs"):
 
 
 class CancelRun(Tagged, tag="cancel_run"):
-    """Cancel a run. Running tasks stay `running` until their agent has verified that their processes are gone.
+    """Cancel a run. Running tasks stay `running` until their agent has verified that their processes have exited.
 
-    Cleanup work continues for some time, unless `is_final`, which also applies to a run that is being cancelled.
+    Cleanup work gets a grace period unless `is_final` is set. `is_final` also takes effect on a run that is already
+    being cancelled.
     """
 
     at: int = 0
@@ -84,10 +86,11 @@ class CancelTask(Tagged, tag="cancel_task"):
 
 
 class RetryRun(Tagged, tag="retry_run"):
-    """Make a new run of the plan of an ended one. Tasks in `kept` are not run again: their results are taken over.
+    """Retry a finished run by creating a new run with the same plan.
 
-    Refused unless each task in `kept` has succeeded. `request_key` is as in `SubmitRun`. `hold_s` replaces that of
-    its tasks. With `rolls_back` it is a rollback of that environment, refused unless that run has deployed there.
+    Tasks in `kept` are not rerun; their results are carried over, and the command is rejected unless they all
+    succeeded. `request_key` works as in `SubmitRun`. `hold_s` overrides the tasks' own value. `rolls_back` makes the
+    run a rollback of that environment, and is rejected unless the original run deployed there.
     """
 
     at: int = 0
@@ -102,9 +105,9 @@ class RetryRun(Tagged, tag="retry_run"):
 
 
 class MarkDebugged(Tagged, tag="mark_debugged", since=4):
-    """Mark a run for good, before `owner` gets a shell beside a step of it. Refused unless the attempt runs.
+    """Permanently mark a run as debugged, before `owner` gets a debug shell in one of its steps.
 
-    `agent_id` and the beginning of the `command` are for the audit trail.
+    Rejected unless the attempt is running. `agent_id` and the start of `command` are recorded in the audit log.
     """
 
     at: int = 0
@@ -118,7 +121,7 @@ class MarkDebugged(Tagged, tag="mark_debugged", since=4):
 
 
 class SetRunPriority(Tagged, tag="set_run_priority"):
-    """Change the priority of a run that has not ended, which matters for its waiting tasks."""
+    """Change the priority of an unfinished run. This affects its waiting tasks."""
 
     at: int = 0
     run_id: str
@@ -127,7 +130,7 @@ class SetRunPriority(Tagged, tag="set_run_priority"):
 
 
 class ExpireTask(Tagged, tag="expire_task"):
-    """Fail a task whose queue timeout is over. Refused if it does not wait, or has time left."""
+    """Fail a task whose queue timeout has expired. Rejected if the task is not waiting or still has time left."""
 
     at: int = 0
     run_id: str
@@ -135,9 +138,12 @@ class ExpireTask(Tagged, tag="expire_task"):
 
 
 class Leg(Frozen):
-    """A leg of a matrix, a task of its own. `matrix` is the JSON of its values; the rest is as in `Resolution`."""
+    """A matrix job ("leg" in identifiers), which runs as a task of its own.
 
-    label: str  # its name is that of the matrix, a colon and this
+    `matrix` holds its matrix values as JSON; the other fields are as in `Resolution`.
+    """
+
+    label: str  # the job is named `<matrix task>:<label>`
     matrix: str
     values: tuple[str, ...] = ()
     constraints: tuple[Constraint, ...] = ()
@@ -146,10 +152,10 @@ class Leg(Frozen):
 
 
 class Resolution(Frozen):
-    """What became known of a task when all that it needs had ended.
+    """The evaluated runtime expressions of a task whose dependencies have all finished.
 
-    `values` has one for each of the `late` of its plan, in that order; `constraints` are those of its agent among them.
-    Or else there is a reason to skip it, or why it fails. A matrix has `legs` instead.
+    `values` has one entry for each item of `late` in the task's plan, in the same order, and `constraints` holds the
+    agent constraints among them. Alternatively, `skip_reason` or `failure` is set. A matrix task has `legs` instead.
     """
 
     run_id: str
@@ -162,7 +168,10 @@ class Resolution(Frozen):
 
 
 class ResolveTasks(Tagged, tag="resolve_tasks", since=2):
-    """Resolve tasks whose late values are due, so that they can be placed. Those that are not due stay as they are."""
+    """Store the evaluated runtime expressions of tasks, so that they can be scheduled.
+
+    Tasks that are not awaiting evaluation are left unchanged.
+    """
 
     at: int = 0
     resolutions: tuple[Resolution, ...]

@@ -1,4 +1,6 @@
-"""Commands that set, pause and delete schedules, and decide their times."""
+"""Raft commands that create, pause and delete cron schedules, process their occurrences ("fires"), and control
+backfills.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ from pistage.value import Frozen, Tagged
 
 
 class NewSchedule(Frozen):
-    """A schedule of a definition. `id` is used if there is no schedule of that name yet."""
+    """A schedule declared for a pipeline. `id` is used only if no schedule with this name exists yet."""
 
     id: str
     name: str
@@ -22,10 +24,10 @@ class NewSchedule(Frozen):
 
 
 class PutSchedules(Tagged, tag="put_schedules"):
-    """Set the schedules of a definition, and delete its other ones.
+    """Replace all schedules of a pipeline.
 
-    They run `source`, or, if that is empty, the newest version of `action` at the time. Times before `since`, by the
-    clock of the leader, are skipped.
+    The schedules run the pipeline file `source` or, if that is empty, the latest version of `action` at the time of
+    each run. Occurrences before `since`, on the leader's clock, are skipped.
     """
 
     at: int = 0
@@ -40,7 +42,7 @@ class PutSchedules(Tagged, tag="put_schedules"):
 
 
 class DeleteSchedule(Tagged, tag="delete_schedule"):
-    """Delete a schedule. Its runs stay."""
+    """Delete a schedule. Its runs are retained."""
 
     at: int = 0
     project: str
@@ -48,7 +50,7 @@ class DeleteSchedule(Tagged, tag="delete_schedule"):
 
 
 class EnableSchedule(Tagged, tag="enable_schedule"):
-    """Pause a schedule, or resume it from `since` on; times during the pause are skipped."""
+    """Pause a schedule, or resume it from `since`. Occurrences during the pause are skipped."""
 
     at: int = 0
     since: int
@@ -58,14 +60,17 @@ class EnableSchedule(Tagged, tag="enable_schedule"):
 
 
 class Fire(Frozen):
-    """Decides one time of a schedule, or several missed ones up to `until`.
+    """The leader's decision on one occurrence of a schedule, or on several missed occurrences up to `until`.
 
-    `nominal` is the time, milliseconds UTC. Only the leader computes it, since masters may have different rules for a
-    time zone. With a `plan`, an index into those of the command, a run is made, unless the schedule's `overlap`
-    prevents it. Without one, `reason` says why there is no run. Refused unless `fence` is that of the schedule's last
-    change, and its times are decided up to exactly `after`: otherwise times in between would be skipped silently.
+    `nominal` is the scheduled time in milliseconds UTC. Only the leader computes it, because masters may have different
+    time zone data. `plan` is an index into the command's plans. If it is set, a run is created unless the schedule's
+    `overlap` policy prevents it. Otherwise `reason` explains why there is no run.
 
-    For a `backfill`, given by its id, `after` is its cursor. Without a plan it has no time left, or stops for `reason`.
+    Rejected unless `fence` matches the schedule's latest change and the schedule has been processed up to exactly
+    `after`. This prevents occurrences from being skipped silently.
+
+    If `backfill` holds the id of a backfill, `after` is its cursor. No plan then means that the backfill has no
+    occurrences left, or stops because of `reason`.
     """
 
     schedule_id: str
@@ -75,25 +80,29 @@ class Fire(Frozen):
     plan: int | None = None
     run_id: str = ""
     until: int | None = None
-    count: int | None = 1  # None: more than were counted
-    outcome: Literal["missed", "failed"] = "missed"  # if there is no plan
-    is_covered: Annotated[bool, Since(6)] = False  # it has no plan because another run has its date
+    count: int | None = 1  # None if there were too many to count
+    outcome: Literal["missed", "failed"] = "missed"  # used if there is no plan
+    is_covered: Annotated[bool, Since(6)] = False  # there is no plan because another run covers this logical date
     reason: str = ""
-    pipeline: Annotated[str, Since(5)] = ""  # this and its `notify` are for the notices of times that were missed
+    # `pipeline` and `notify` are used for notifications about missed occurrences.
+    pipeline: Annotated[str, Since(5)] = ""
     notify: Annotated[tuple[Notify, ...], Since(5)] = ()
-    scheduled: Annotated[ScheduledTime | None, Since(5)] = None  # for a plan that serves several times
+    scheduled: Annotated[ScheduledTime | None, Since(5)] = None  # set if several occurrences share one plan
     backfill: Annotated[str, Since(5)] = ""
 
 
 class FirePlan(Frozen):
-    """A plan for some of the fires, and its document; "" if that is the schedule's own."""
+    """A plan used by some occurrences in a `FireSchedules` command.
+
+    `source` is its pipeline file, or "" for the schedule's own file.
+    """
 
     plan: Plan
     source: str = ""
 
 
 class FireSchedules(Tagged, tag="fire_schedules"):
-    """Decide times of schedules. Each may be refused on its own, for example if it was decided before."""
+    """Process occurrences of schedules. Each can be rejected individually, for example if it was already processed."""
 
     at: int = 0
     plans: tuple[FirePlan, ...]
@@ -106,7 +115,10 @@ class FireSchedules(Tagged, tag="fire_schedules"):
 
 
 class StartBackfill(Tagged, tag="start_backfill", since=5):
-    """Start a backfill. Refused unless `fence` is that of its schedule's last change, and the previous one is over."""
+    """Start a backfill.
+
+    Rejected unless `fence` matches the schedule's latest change and its previous backfill has finished.
+    """
 
     at: int = 0
     backfill: Backfill

@@ -1,4 +1,7 @@
-"""Commands about secrets. The leader seals values before it proposes, so that no log and no state has them in clear."""
+"""Raft commands for secrets.
+
+The leader encrypts values before it proposes a command, so neither the Raft log nor the state contains plaintext.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +14,10 @@ from pistage.value import Frozen, Tagged
 
 
 class PutSecret(Tagged, tag="put_secret", since=2):
-    """Set a secret. Refused unless its version is the next one, and `new_key` or a known key seals it.
+    """Create or update a secret.
 
-    One that `is_renewal` ends the suspensions of its bindings.
+    Rejected unless its version is the next one and it is encrypted with `new_key` or a stored data key. `is_renewal`
+    reactivates the secret's suspended bindings.
     """
 
     at: int = 0
@@ -34,7 +38,7 @@ class DeleteSecret(Tagged, tag="delete_secret", since=2):
 
 
 class SealAnew(Tagged, tag="seal_anew", since=2):
-    """Replace the seals of these secrets. One that was changed meanwhile keeps its own."""
+    """Replace the ciphertexts of secrets after re-encryption. A secret that changed in the meantime is left as it is."""
 
     at: int = 0
     secrets: tuple[SealedSecret, ...]
@@ -42,9 +46,10 @@ class SealAnew(Tagged, tag="seal_anew", since=2):
 
 
 class KeepGiven(Tagged, tag="keep_given", since=3):
-    """Keep secret values that were given to a run or stood in a definition. Their names begin with SECRET_GIVEN.
+    """Store secret values that were passed to a run or written inline in a pipeline file.
 
-    The name follows from the value, so one that is known already is only needed for longer.
+    Their names start with SECRET_GIVEN and are derived from the value, so storing a value again only extends its
+    lifetime.
     """
 
     at: int = 0
@@ -54,7 +59,7 @@ class KeepGiven(Tagged, tag="keep_given", since=3):
 
 
 class ForgetGiven(Tagged, tag="forget_given", since=3):
-    """Forget such values by project and name, unless they were given again after `since`."""
+    """Delete secret values stored by `KeepGiven`, by project and name, unless they were supplied again after `since`."""
 
     at: int = 0
     names: tuple[tuple[str, str], ...]
@@ -62,7 +67,7 @@ class ForgetGiven(Tagged, tag="forget_given", since=3):
 
 
 class TextOf(StrEnum):
-    """What has a stored text that may have been written with a secret in it."""
+    """The kinds of records whose stored source text may contain a plaintext secret."""
 
     RUN = "run"
     TASK = "task"
@@ -73,7 +78,10 @@ class TextOf(StrEnum):
 
 
 class StoredText(Frozen):
-    """A new text for one of them, found by its `key`, which nothing has any more once the text has changed."""
+    """The redacted replacement for one record's source text.
+
+    `key` identifies the record, and stops matching once its text has changed.
+    """
 
     of: TextOf
     key: tuple[str, ...]
@@ -81,14 +89,14 @@ class StoredText(Frozen):
 
 
 class ReplaceTexts(Tagged, tag="replace_texts", since=3):
-    """Replace stored texts that were written with secrets in them."""
+    """Replace stored source text that contains plaintext secrets with a redacted version."""
 
     at: int = 0
     texts: tuple[StoredText, ...]
 
 
 class ForgetLog(Tagged, tag="forget_log", since=3):
-    """Have every master remove the entries before this one from its log, since some have secrets in clear."""
+    """Make every master delete all earlier entries from its Raft log, because some contain plaintext secrets."""
 
     at: int = 0
 

@@ -1,4 +1,4 @@
-"""The command of single sign-on."""
+"""The Raft command that records a single sign-on (SSO) login."""
 
 from __future__ import annotations
 
@@ -11,12 +11,16 @@ from pistage.value import Tagged
 
 
 class SyncSsoUser(Tagged, tag="sync_sso_user", since=4):
-    """Record what the provider said at a login, in place of what groups gave before. Adds the user if needed."""
+    """Record the groups and roles that the identity provider reported at login, replacing the previous ones.
+
+    Creates the user if needed.
+    """
 
     at: int = 0
-    subject: str  # with its issuer
-    name: str  # for a new user; refused if it is taken or reserved, but numbered before version 5
+    subject: str  # issuer and subject
+    # Name for a new user. A taken or reserved name is rejected; before command version 5 it gets a numeric suffix.
+    name: str
     groups: tuple[str, ...]
     roles: Mapping[str, Role]  # by project
     is_operator: bool
-    logins: Annotated[tuple[str, ...], Since(5)] = ()  # what the provider calls the user
+    logins: Annotated[tuple[str, ...], Since(5)] = ()  # the user's login names at the provider

@@ -1,4 +1,4 @@
-"""Commands about webhooks and their deliveries, and about definitions that run after others."""
+"""Raft commands for webhooks, their deliveries, and `after` triggers, which run a pipeline after other pipelines."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from pistage.value import Frozen, Hidden, Tagged
 
 
 class PutWebhook(Tagged, tag="put_webhook"):
-    """Create or change a webhook. Its deliveries make runs of `source`, or, if that is empty, of `action`.
+    """Create or update a webhook. Its deliveries run the pipeline file `source` or, if that is empty, `action`.
 
-    Without a `secret`, an existing webhook keeps its own, and a new one gets `secret_if_new`. The answer says `is_new`.
-    Instead of both there is `sealed`, if every master can open it.
+    Without a `secret`, an existing webhook retains its secret and a new one gets `secret_if_new`. If every master can
+    decrypt it, the encrypted `sealed` is used instead of these two fields. The result contains `is_new`.
     """
 
     at: int = 0
@@ -30,11 +30,11 @@ class PutWebhook(Tagged, tag="put_webhook"):
     action: str | None = None
     sealed: Annotated[SealedSecret | None, Since(2)] = None
     new_key: DataKey | None = None
-    known_by: Annotated[tuple[str, ...], Since(5)] = ()  # who has seen the new secret, besides the owner
+    known_by: Annotated[tuple[str, ...], Since(5)] = ()  # users other than the owner who have seen the new secret
 
 
 class DeleteWebhook(Tagged, tag="delete_webhook"):
-    """Delete a webhook and its secret. Its runs stay."""
+    """Delete a webhook and its secret. Its runs are retained."""
 
     at: int = 0
     project: str
@@ -42,10 +42,13 @@ class DeleteWebhook(Tagged, tag="delete_webhook"):
 
 
 class DeliverWebhook(Tagged, tag="deliver_webhook"):
-    """Make the run of a delivery. If an earlier delivery had one of `keys`, the answer is its run instead.
+    """Create the run for a webhook delivery.
 
-    Refused unless `fence` is that of the webhook's last change. `source` is the document, if it is not the webhook's
-    own. An untrusted run belongs with those of the same `pull_request`, and without one with no other.
+    If an earlier delivery had one of `keys`, return that delivery's run instead.
+
+    Rejected unless `fence` matches the webhook's latest change. `source` is the pipeline file, if it differs from the
+    webhook's own. An untrusted run is grouped with the runs of the same `pull_request`, or isolated from all others if
+    that is None.
     """
 
     at: int = 0
@@ -60,7 +63,7 @@ class DeliverWebhook(Tagged, tag="deliver_webhook"):
 
 
 class PutAfter(Tagged, tag="put_after"):
-    """Run a definition, whose document is `source`, after runs that match `rule` have ended."""
+    """Set an `after` trigger, which runs the pipeline file `source` whenever a run that matches `rule` finishes."""
 
     at: int = 0
     id: str
@@ -72,7 +75,7 @@ class PutAfter(Tagged, tag="put_after"):
 
 
 class DeleteAfter(Tagged, tag="delete_after"):
-    """Stop running a definition after others. Its runs stay."""
+    """Delete the `after` trigger of a pipeline. Its runs are retained."""
 
     at: int = 0
     project: str
@@ -80,16 +83,17 @@ class DeleteAfter(Tagged, tag="delete_after"):
 
 
 class AfterFire(Frozen):
-    """A run to make after the end of `after_run`."""
+    """A downstream run to create because the run `after_run` has finished."""
 
     after_run: str
     run_id: str
 
 
 class FireAfters(Tagged, tag="fire_afters"):
-    """Make due runs of one definition. Without a `plan` none is made, and `reason` says why.
+    """Create the pending runs of one `after` trigger. Without a `plan`, no runs are created and `reason` explains why.
 
-    Runs that were decided before are refused, and so are all if `fence` is not that of the definition's last change.
+    Entries that were already processed are rejected. All are rejected if `fence` does not match the trigger's latest
+    change.
     """
 
     at: int = 0

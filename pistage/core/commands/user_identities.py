@@ -1,4 +1,4 @@
-"""Commands about who a user is: their accounts elsewhere, their groups, and their name."""
+"""Raft commands for user identities: linked external accounts, single sign-on groups and renames."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ from pistage.value import Tagged
 
 
 class LinkAccount(Tagged, tag="link_account", since=5):
-    """Link an account to a user, by its id, its login, or both."""
+    """Link an external account to a user, by account id, login name, or both."""
 
     at: int = 0
     user: str
-    provider: str  # the URL of a forge, or the issuer of single sign-on
+    provider: str  # URL of a Git provider, or the single sign-on issuer
     account_id: str = ""
     login: str = ""
-    is_sso: bool = False  # the user logs in with it, in place of an earlier one
+    is_sso: bool = False  # the user logs in with this account, which replaces any earlier one
 
 
 class UnlinkAccount(Tagged, tag="unlink_account", since=5):
-    """Remove the links of a user at a provider: those with this id or login, or all if neither is given."""
+    """Remove a user's linked accounts at a provider: those with this id or login, or all of them if neither is given."""
 
     at: int = 0
     user: str
@@ -27,13 +27,13 @@ class UnlinkAccount(Tagged, tag="unlink_account", since=5):
 
 
 class LapseGroups(Tagged, tag="lapse_groups", since=5):
-    """End the roles that groups give in strict projects, for some users whose last login is too long ago."""
+    """Expire group-based roles in strict projects for a batch of users whose last login was too long ago."""
 
     at: int = 0
 
 
 class RenameUser(Tagged, tag="rename_user", since=5):
-    """Give a user another name. All that they hold follows, and the old name is given to nobody else."""
+    """Rename a user. Their roles, tokens and other property move to the new name, and the old name stays reserved."""
 
     at: int = 0
     name: str

@@ -1,10 +1,10 @@
-"""The version of each command, which masters must know to apply it.
+"""Command versions, which let masters of different releases share a cluster during a rolling upgrade.
 
-A master must stop at a command that it does not know. So a leader proposes no command that is newer than the cluster's
-version, which is raised once every master knows the next one.
+A master must stop at a command that it does not support. The leader therefore proposes no command that is newer than
+the cluster's command version, which is raised once every master supports the next one.
 
-A new command declares `since=` with the number of `NEWEST`; raise that first if the last release has it already. A new
-field must change nothing while it has its default, and declares `Annotated[…, Since(number)]`.
+A new command declares `since=` with the value of `NEWEST`; increase `NEWEST` first if the latest release already has
+that value. A new field must have no effect at its default value, and declares `Annotated[…, Since(number)]`.
 """
 
 from __future__ import annotations
@@ -14,64 +14,66 @@ from typing import Final, get_args
 from pistage.core.commands import Command
 from pistage.core.field_versions import versions_in
 
-#: The version of the first release. A cluster stays at it as long as one of its masters does.
+#: The command version of the first release. A cluster stays at this version as long as any of its masters does.
 FIRST: Final = 1
 #: The newest version.
 NEWEST: Final = 6
 #: From this version on, tasks can wait for approvals.
 APPROVALS_SINCE: Final = 4
-#: From this version on, runs of different strangers and caches of registered actions are kept apart.
+#: From this version on, runs of different external contributors are isolated, as are the caches of registered actions.
 STRANGERS_SINCE: Final = 4
-#: From this version on, the tickets in addresses of files name a credential.
+#: From this version on, the tickets in file URLs are bound to a credential.
 BOUND_TICKETS_SINCE: Final = 4
-#: From this version on, agents can ask for a lease of their own, refuse traits, and say what attempts wait for.
+#: From this version on, agents can request their own lease duration, reject task traits, and report why attempts wait.
 OFFERS_SINCE: Final = 4
-#: From this version on, runs can be of commits.
+#: From this version on, runs can be created for Git commits.
 REPOSITORIES_SINCE: Final = 4
-#: From this version on, repositories have the ids of their forges, and runs the pushes that caused them.
+#: From this version on, repositories record their Git provider's id, and runs record the pushes that triggered them.
 PUSHES_SINCE: Final = 5
-#: From this version on, actions of editors need to be accepted, and an approval fixes the inputs of its task.
+#: From this version on, actions registered by editors must be accepted, and an approval freezes its task's inputs.
 GUARDED_CODE_SINCE: Final = 5
-#: From this version on, the last result of tasks is kept, and each ref has its own claim on a commit's status.
+#: From this version on, each task's latest result is stored, and each ref contributes separately to a commit status.
 RESULTS_SINCE: Final = 5
-#: From this version on, untrusted runs have an allow-list and are counted apart, and projects have shares of limits.
+#: From this version on, untrusted runs have an allow-list and are counted separately, and each project has a share of
+#: the cluster's limits.
 ALLOW_LISTS_SINCE: Final = 5
-#: From this version on, masters keep the logs of services.
+#: From this version on, masters store the logs of services.
 SERVICE_LOGS_SINCE: Final = 5
-#: From this version on, users have linked accounts, and single sign-on numbers no names.
+#: From this version on, users have linked accounts, and single sign-on adds no numeric suffixes to user names.
 PERSONS_SINCE: Final = 5
-#: From this version on, all that depends on a user's role stops with it.
+#: From this version on, everything that depends on a user's role stops when the user loses that role.
 DEPARTURES_SINCE: Final = 5
-#: From this version on, rows of the audit trail have settings before and after, and each agent that joins has one.
+#: From this version on, the audit log records settings before and after a change, and each agent that joins.
 DECISIONS_SINCE: Final = 5
 #: From this version on, plans have captions.
 CAPTIONS_SINCE: Final = 5
 #: From this version on, the time in which a run only waits for approvals is counted.
 IDLE_TIME_SINCE: Final = 5
-#: From this version on, the files of a repository can be started by hand.
+#: From this version on, a repository's pipeline files can be run manually.
 MANUAL_RUNS_SINCE: Final = 5
-#: From this version on, receivers have formats, and are told of fixed pipelines and missed times.
+#: From this version on, notification channels have formats, and are notified of fixed pipelines and missed schedules.
 CHATS_SINCE: Final = 5
-#: From this version on, runs have logical dates, and the result of each scheduled time is kept.
+#: From this version on, runs have logical dates, and the result of each schedule occurrence is stored.
 DATES_SINCE: Final = 5
-#: From this version on, the state has the time of the last backup, and when each attempt got its place.
+#: From this version on, the state records the time of the last backup, and when each attempt was placed.
 METRICS_SINCE: Final = 5
-#: From this version on, attempts that have not begun can move, and agents are retired.
+#: From this version on, attempts that have not started can move to another agent, and agents can be retired.
 RETURNS_SINCE: Final = 5
-#: From this version on, any failed attempt ends the results for the same files, and stale patterns fail their task.
+#: From this version on, any failed attempt invalidates reusable results for the same files, and stale path patterns
+#: fail their task.
 FAILED_ATTEMPTS_SINCE: Final = 6
 #: From this version on, attempts record the digests of their images.
 DIGESTS_SINCE: Final = 6
-#: From this version on, results of scheduled times have intervals, include followers, and outlive their schedule.
+#: From this version on, schedule results have intervals, include downstream runs, and outlive their schedule.
 INTERVALS_SINCE: Final = 6
 #: From this version on, plans have warnings, and a local run without any executed step fails.
 WARNINGS_SINCE: Final = 6
 #: From this version on, a deployment fails if one of its matrix jobs does, even with `may_fail`.
 PARTIAL_DEPLOYMENTS_SINCE: Final = 6
-#: The version in which a kind of command was added, if it is not the first.
+#: The version that introduced each command type, for types added after the first version.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 
 
 def version_of(command: Command) -> int:
-    """The version that a master must know to apply the command."""
+    """Return the lowest command version that a master must support to apply the command."""
     return max(versions_in(command))

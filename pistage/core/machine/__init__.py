@@ -1,11 +1,13 @@
-"""The replicated state machine. Only `apply(db, index, command)` writes its tables.
+"""The replicated state machine, which applies Raft commands to the SQLite state database.
 
-It is deterministic: the same commands in the same order give the same tables on every master, since everything that
-depends on time or random numbers is in the command. A command that cannot be carried out is answered with an error and
-changes nothing. Any other exception is a bug, and the process must stop without committing.
+Only `apply(db, index, command)` writes the tables of `schema.sql`. It dispatches each command to the module for its
+subject, which collects side effects in a `Transaction` (see `outcome`). The same commands in the same order produce the
+same tables on every master, because all times and random values are part of the command. An invalid command returns an
+error and changes nothing. Any other exception is a bug, and the process must exit without committing.
 
-Masters compare a digest of all answers, including the messages of errors, and some reasons are stored in the tables. So
-the texts in this package must stay the same for as long as masters of both versions may run in one cluster.
+Masters compare a digest of all results, including error messages (but not hints), and some reasons are stored in the
+tables. These strings must therefore not change while masters of two releases can share a cluster. See
+docs/internals/decisions/0003-log-state-and-output.md.
 """
 
 from pistage.core.machine.apply import apply

@@ -1,4 +1,4 @@
-"""Registered actions. Every version is kept; a name refers to the newest one."""
+"""Stores registered actions. Every version is retained, and an action's name refers to its latest version."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _ACCEPT = "UPDATE action SET is_accepted = 1 WHERE project = ? AND name = ? AND 
 
 
 def put(tx: Transaction, command: c.PutAction) -> dict[str, object]:
-    """Register an action, and say whether strangers may use it."""
+    """Register an action, and record whether untrusted runs may use it."""
     key, is_open = (command.project, command.name), command.allows_untrusted
     if is_open is None:
         is_open = bool(tx.db.execute(_IS_OPEN, key).fetchone()[0]) or not has_allow_list(tx.db)
@@ -42,7 +42,10 @@ def _put_version(tx: Transaction, command: c.PutAction) -> dict[str, object]:
 
 
 def accept(tx: Transaction, command: c.AcceptAction) -> dict[str, object]:
-    """Accept the newest version of an action. The hash names the text that was read: numbers of versions can recur."""
+    """Accept the latest version of an action.
+
+    The reviewed text is identified by its hash, because version numbers can be reused.
+    """
     newest = tx.db.execute(_NEWEST, (command.project, command.name)).fetchone()
     if newest is None:
         raise _not_registered(command.name)

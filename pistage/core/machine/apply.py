@@ -1,4 +1,4 @@
-"""Applies commands to the state: dispatches each to its module, in a savepoint of its own."""
+"""The entry point of the state machine: applies each Raft command in its own savepoint by dispatching it to its module."""
 
 from __future__ import annotations
 
@@ -45,10 +45,10 @@ from pistage.errors import Code, PistageError
 
 
 def apply(db: sqlite3.Connection, index: int, command: c.Command, audited: c.AuditEntry | None = None) -> Outcome:
-    """Apply one command inside the caller's transaction, and with it write its row of the audit trail, if it has one.
+    """Apply one command inside the caller's transaction, and write its audit log entry, if any.
 
-    A refusal (PistageError) is part of the outcome. On any other exception, which is a bug, the caller must end the
-    process without committing.
+    A rejection (PistageError) is returned in the outcome. Any other exception is a bug, and the caller must then exit
+    the process without committing.
     """
     tx = Transaction(db, index, command.at)
     db.execute("SAVEPOINT command")
@@ -61,12 +61,13 @@ def apply(db: sqlite3.Connection, index: int, command: c.Command, audited: c.Aud
         if audited is not None:
             audit.record_change(tx, command, value, audited, before)
     except (PistageError, OverflowError) as error:
-        # OverflowError: a number too large for SQLite must not stop every master, now and at each start.
+        # OverflowError: a number too large for SQLite must not crash every master, both now and at every restart.
         refusal = error if isinstance(error, PistageError) else PistageError(Code.INVALID, "a number is too large")
         db.execute("ROLLBACK TO command")
         db.execute("RELEASE command")
         return Outcome(error=refusal, index=index)
-    # Not in a `finally`: a full disk may have rolled back the transaction, and its error must stay the one raised.
+    # Not in a `finally` block: a full disk may have rolled back the transaction, and RELEASE would then mask that
+    # error.
     db.execute("RELEASE command")
     return Outcome(
         value=value,

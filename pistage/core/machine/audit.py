@@ -1,4 +1,4 @@
-"""Writes and removes the rows of the audit trail."""
+"""Writes and deletes audit log entries in the replicated state."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from pistage.core.machine.offboarding import LOST, names_of
 from pistage.core.machine.outcome import Transaction
 from pistage.value import replace
 
-_ROW_BITS: Final = 20  # an id is the index in the log and a counter, as that of an event
-#: Commands that recognise a repeated request, and answer it with `is_new` false.
+_ROW_BITS: Final = 20  # like an event id, a row id combines the Raft log index and a counter
+#: Idempotent commands, which detect a repeated request and return `is_new` as false.
 _DONE_ONCE: Final = (
     c.SubmitRun,
     c.SubmitRuns,
@@ -38,7 +38,7 @@ _FORGET: Final = "DELETE FROM audit WHERE id IN (SELECT id FROM audit WHERE at <
 
 
 def carry_out(tx: Transaction, command: c.AuditCommand) -> dict[str, object]:
-    """Add or remove rows."""
+    """Add or delete audit log entries."""
     if isinstance(command, c.ForgetAudit):
         return {"removed": tx.db.execute(_FORGET, (command.before, command.rows_max)).rowcount}
     for number, entry in enumerate(command.entries):
@@ -47,7 +47,10 @@ def carry_out(tx: Transaction, command: c.AuditCommand) -> dict[str, object]:
 
 
 def settings_before(tx: Transaction, command: c.Command) -> Settings | None:
-    """Call this before a command with a row is carried out. None if the row is to show no settings."""
+    """Return the settings that an audited command may change, or None if its audit entry shows no settings.
+
+    Call this before applying the command.
+    """
     is_shown = type(command) in audited_settings.ROWS_OF and command_version(tx.db) >= versions.DECISIONS_SINCE
     return audited_settings.settings_of(tx.db, command) if is_shown else None
 
@@ -59,23 +62,30 @@ def record_change(
     entry: c.AuditEntry,
     before: Settings | None = None,
 ) -> None:
-    """Write the row of a command that was carried out and answered `value`. A repeated request has its row."""
+    """Write the audit log entry for a command that was applied with the result `value`.
+
+    A repeated request gets no second entry.
+    """
     if isinstance(command, _DONE_ONCE) and not value["is_new"]:
         return
     if before is not None:
         changes = dict(audited_settings.changes_between(before, audited_settings.settings_of(tx.db, command)))
         if isinstance(command, c.RegisterAgent) and not changes:
-            return  # it has only connected again
+            return  # the agent only reconnected
         if lost := cast("list[list[Any]]", value.get(LOST)):
             changes["dependents"] = names_of(lost)
         entry = replace(entry, details={**entry.details, **changes})
-    if isinstance(found := value.get("audited"), dict):  # what only the state knows
+    if isinstance(found := value.get("audited"), dict):  # details that only the state machine knows
         entry = replace(entry, details={**entry.details, **found})
-    _put(tx, entry, entry.user or str(value.get("owner", "")), 0)  # only the state knows whose link logs in
+    # For a login link, only the state machine knows the user.
+    _put(tx, entry, entry.user or str(value.get("owner", "")), 0)
 
 
 def record_decisions(tx: Transaction) -> None:
-    """Write the rows of what the cluster has decided by itself. The first id is left to the command's own row."""
+    """Write audit log entries for the changes that the cluster made on its own.
+
+    The first row id is reserved for the command's own entry.
+    """
     if tx.decisions and command_version(tx.db) >= versions.DECISIONS_SINCE:
         for number, entry in enumerate(tx.decisions, 1):
             _put(tx, entry, "", number)
@@ -87,5 +97,6 @@ def _put(tx: Transaction, entry: c.AuditEntry, user: str, number: int) -> None:
     named = (user, entry.project, entry.action, entry.credential, entry.address, entry.target)
     details = dict(entry.details)
     if entry.replaces and (earlier := tx.db.execute("SELECT details FROM audit WHERE id = ?", (row_id,)).fetchone()):
-        details = audited_settings.merged(json.loads(earlier[0]), details)  # only the state knows its earlier changes
+        # Only the stored row has the request's earlier changes.
+        details = audited_settings.merged(json.loads(earlier[0]), details)
     tx.db.execute(_PUT, (*counted, *named, codec.canonical_json(details)))

@@ -1,7 +1,8 @@
-"""The settings that decide who gets what. The audit trail has each that a request changes, before and after.
+"""Reads the access-related settings whose old and new values the audit log records for each change.
 
-They are read from the tables, so a row says what was decided rather than what was asked. Only what is listed here gets
-into a row, so no secret value does. A test fails for a command, a column or a field that nobody has classified.
+The settings are read from the tables, so an entry shows what actually changed, not what was requested. Only the
+settings listed here are recorded, which keeps secret values out of the audit log. A test fails if a command, column or
+field has not been classified.
 """
 
 from __future__ import annotations
@@ -17,11 +18,11 @@ from typing import Any, Final
 from pistage.core import commands as c
 from pistage.core.notices import redacted_url
 
-#: The value of each setting, by its name in a row.
+#: Setting values, keyed by their names in an audit log entry.
 Settings = dict[str, Any]
 BEFORE, AFTER = "before.", "after."
 
-#: The settings of each table: columns, and as `column.field` the fields of their JSON.
+#: The audited settings of each table: column names, or `column.field` for a field of a JSON column.
 SHOWN: Final = {
     "user": "name kind is_operator is_operator_by_group subject groups",
     "linked_account": "account_id login",
@@ -47,7 +48,7 @@ SHOWN: Final = {
     "agent_invitation": "agents_max ends_at name labels projects once",
     "agent_credential": "granted_name labels once revoked_at",
 }
-#: For tables of which one command changes several rows: the SQL that tells these apart.
+#: For tables where one command can change several rows: an SQL expression that labels each row.
 _LABELS: Final = {
     "linked_account": "provider || ' ' || IIF(login = '', account_id, login)",
     "member": "project || IIF(is_by_group, ' by group', '')",
@@ -99,7 +100,7 @@ _CHARS_MAX: Final = 2_000
 
 
 def settings_of(db: sqlite3.Connection, command: c.Command) -> Settings:
-    """The settings that a command may change, as they are now."""
+    """Return the current values of the settings that a command may change."""
     found: Settings = {}
     for rows in ROWS_OF.get(type(command), ()):
         table = rows.partition(" ")[0]
@@ -113,7 +114,10 @@ def settings_of(db: sqlite3.Connection, command: c.Command) -> Settings:
 
 
 def changes_between(before: Settings, after: Settings) -> Iterator[tuple[str, str | int | bool]]:
-    """The details of a row. Of something that is added or removed, empty settings are left out."""
+    """Yield the old and new value of each changed setting, as audit log details.
+
+    Empty settings of an added or removed object are omitted.
+    """
     for name in sorted(before.keys() | after.keys()):
         sides = [(side, one[name]) for side, one in ((BEFORE, before), (AFTER, after)) if name in one]
         if before.get(name) != after.get(name) and (len(sides) > 1 or not _is_empty(sides[0][1])):
@@ -121,14 +125,14 @@ def changes_between(before: Settings, after: Settings) -> Iterator[tuple[str, st
 
 
 def merged(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str, Any]:
-    """The changes of two commands of one request: from the first value of each setting to its last."""
+    """Merge the changes made by two commands of one request, keeping each setting's first old value and last new value."""
     kept = {name: value for name, value in earlier.items() if name.startswith((BEFORE, AFTER))}
     known = {BEFORE + name.partition(".")[2] for name in kept}
     return kept | {name: value for name, value in later.items() if name not in known}
 
 
 def detail_of(value: Any) -> str | int | bool:
-    """A value as a row has it: a number, or a printable text of bounded length."""
+    """Convert a value to an audit log detail: a number, or a printable string of bounded length."""
     if isinstance(value, int):
         return value
     if isinstance(value, list) and value and all(isinstance(one, str) for one in value):
@@ -140,7 +144,7 @@ def detail_of(value: Any) -> str | int | bool:
 def _read(table: str, column: str, field: str, value: Any) -> Any:
     if not field:
         return bool(value) if column.startswith(_FLAGS) else value
-    with suppress(ValueError, AttributeError):  # a damaged row must not stop every master
+    with suppress(ValueError, AttributeError):  # a corrupt row must not crash every master
         value = json.loads(value).get(field)
         return redacted_url(value) if (table, field) == ("receiver", "url") else value
     return None

@@ -1,4 +1,4 @@
-"""What a command changes besides runs and agents, for those who watch the cluster."""
+"""Lists the objects, other than runs and agents, that a command changes, for clients that watch the cluster."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pistage.value import Frozen, replace
 
 
 class Subject(Frozen, kw_only=False):
-    """A thing that was changed, or removed (`is_gone`). `project` is "" for what belongs to the whole cluster."""
+    """An object that a command changed or removed (`is_gone`). `project` is "" for cluster-wide objects."""
 
     kind: str
     project: str = ""
@@ -17,7 +17,10 @@ class Subject(Frozen, kw_only=False):
 
 
 def subjects_of(command: c.Command) -> tuple[Subject, ...]:  # noqa: PLR0911, PLR0912 - one arm a kind
-    """The things that a command names. Runs, agents and fired schedules are in other parts of its outcome."""
+    """Return the objects that a command changes.
+
+    Runs, agents and triggered schedules are reported in other fields of the `Outcome`.
+    """
     match command:
         case c.PutAction() | c.AcceptAction() | c.DeleteAction():
             return (Subject("action", command.project, command.name, isinstance(command, c.DeleteAction)),)

@@ -1,4 +1,7 @@
-"""Notes the run by which each ref has a part in a commit's status, in the transaction that makes the run."""
+"""Tracks which run determines each ref's contribution to a commit status.
+
+The run is recorded in the transaction that creates it.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +19,10 @@ from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.repositories import approval_gates
 from pistage.core.repositories.statuses import context_of, rank_of, source_ref_of
 
-#: Whether the ref of a row is still at its commit, as an expression of SQL.
+#: SQL expression: whether the ref of a `commit_status` row still points to that row's commit.
 IS_AT_HEAD: Final = """EXISTS (SELECT 1 FROM head WHERE (head.repository_id, head.ref, head.commit_id)
   = (commit_status.repository_id, commit_status.ref, commit_status.commit_id))"""
-#: The rows of `CheckedTask` for a run. A matrix stands for its legs.
+#: Selects the `CheckedTask` fields of a run's tasks. A matrix task represents all of its jobs.
 CHECKED_TASKS: Final = """
 SELECT task.name, task.state, task.reason, task.needs, task.may_fail,
   task.is_skip_planned = 1 AND task.reason GLOB 'no changed file *',
@@ -33,12 +36,12 @@ SELECT task.name, task.state, task.reason, task.needs, task.may_fail,
 FROM task LEFT JOIN deployment USING (run_id, position) LEFT JOIN approval USING (run_id, position)
 WHERE task.run_id = ? AND task.leg_of IS NULL ORDER BY task.position
 """
-#: Whether the tasks of a row of `run` need to be read, as an expression of SQL.
+#: SQL expression: whether a `run` row is a trusted run with deployments, whose status depends on its tasks.
 HAS_DEPLOYMENTS: Final = "(run.is_untrusted IS NULL AND EXISTS (SELECT 1 FROM deployment WHERE run_id = run.id))"
 _AT_FORGE: Final = """
 SELECT repository.id FROM run JOIN repository ON repository.id = repository_id WHERE run.id = ? AND forge != ''
 """
-# A retry has the facts of the run that it repeats: it proves nothing about a base that the pull request got later.
+# A retry has the Git context of the original run, so it proves nothing if the pull request's base has changed since.
 _CLAIM: Final = """
 INSERT INTO commit_status (repository_id, commit_id, context, ref, event, base, source_ref, run_id, rank, is_final,
                            posted, problem)
@@ -84,7 +87,9 @@ _TRY_AGAIN: Final = f"UPDATE commit_status SET is_final = 0 WHERE repository_id 
 
 
 def claim(tx: Transaction, project: str, run_id: str, git: GitFacts | None, *, is_retry: bool = False) -> None:
-    """Let a new run speak for its ref in the status of its commit, in place of an older run of that ref and file."""
+    """Make a new run determine its ref's contribution to the commit status, replacing an older run of the same ref and
+    pipeline file.
+    """
     if git is None:
         return
     tx.subjects.append(Subject("repository", project, git.repository))
@@ -97,24 +102,29 @@ def claim(tx: Transaction, project: str, run_id: str, git: GitFacts | None, *, i
     row |= {"source_ref": source_ref_of(git), "run_id": run_id, "rank": rank_of(git), "is_retry": is_retry}
     if not _is_by_ref(tx):
         _claim_alone(tx, row)
-    elif git.event is not GitEvent.SCHEDULE:  # GitHub takes only 1,000 statuses of one name for a commit
+    elif git.event is not GitEvent.SCHEDULE:  # GitHub accepts only 1,000 statuses per commit and name
         tx.db.execute(_FOLLOWS_REMOVED, row)
         tx.db.execute(_CLAIM, row)
 
 
 def note_rollback(tx: Transaction, run_id: str) -> None:
-    """A rollback skips other environments with their tests, which proves nothing of a commit that has never passed."""
+    """Prevent a rollback from making the status of a commit pass if the commit never passed before.
+
+    A rollback skips the other environments and their tests, so its success proves nothing.
+    """
     tx.db.execute(_NEVER_PASSED, (run_id,))
 
 
 def note_cancelled(tx: Transaction, run_id: str) -> None:
-    """A run has ended as cancelled. Note if its check has passed, so that lists need not read its tasks."""
+    """Mark a cancelled run as `is_undeployed` if its commit check passed anyway, so that run lists need not read its
+    tasks.
+    """
     if (found := _checked_tasks(tx, run_id)) and approval_gates.check_without_gates(*found) == (State.SUCCEEDED, ""):
         tx.db.execute("UPDATE run SET is_undeployed = 1 WHERE id = ?", (run_id,))
 
 
 def record(tx: Transaction, command: c.RecordStatus) -> dict[str, object]:
-    """Record a try."""
+    """Record an attempt to post a commit status."""
     problem = command.problem[: limits.REASON_CHARS_MAX]
     if (shown := tx.db.execute(_WITH_OTHER_PROBLEM, (command.run_id, problem)).fetchone()) is not None:
         tx.subjects.append(Subject("repository", *shown))
@@ -123,19 +133,28 @@ def record(tx: Transaction, command: c.RecordStatus) -> dict[str, object]:
 
 
 def note_departure(tx: Transaction, repository_id: str, ref: str, commit: str) -> None:
-    """A ref has left a commit. If its run there was cancelled, the runs of other refs decide the status."""
+    """Update commit statuses after a ref has moved away from a commit.
+
+    If the ref's run for that commit was cancelled, the runs of other refs determine the status.
+    """
     if _is_by_ref(tx):
         tx.db.execute(f"DELETE FROM commit_status WHERE {_LEFT} AND NOT {_HAS_RUN}", (repository_id, commit, ref))
         tx.db.execute(_POST_AGAIN, (repository_id, commit, ref))
 
 
 def forget_run(tx: Transaction, run_id: str) -> None:
-    """A run is about to be removed. That does not take back the failure of a head."""
+    """Delete the commit status records of a run that is about to be deleted.
+
+    A failure is retained while its ref still points to the commit.
+    """
     tx.db.execute(_FORGET_RUN, {"run_id": run_id, "forgets_failures": not _is_by_ref(tx)})
 
 
 def try_again(tx: Transaction, repository_id: str) -> bool:
-    """Post the statuses of heads that were given up, since the credentials have changed. Whether there are any."""
+    """Retry the abandoned commit statuses of current refs after the credentials have changed.
+
+    Return whether there were any.
+    """
     return _is_by_ref(tx) and tx.db.execute(_TRY_AGAIN, (repository_id,)).rowcount > 0
 
 
@@ -148,7 +167,7 @@ def _inherit_failures(tx: Transaction, run_id: str) -> None:
 
 
 def _checked_tasks(tx: Transaction, run_id: str) -> tuple[list[approval_gates.CheckedTask], set[str]] | None:
-    """The tasks of a run and its `failed_before`; None if it has no deployments."""
+    """Return a run's tasks and its `failed_before` set, or None if the run has no deployments."""
     if (row := tx.db.execute(_WITH_DEPLOYMENTS, (run_id,)).fetchone()) is None:
         return None
     return [approval_gates.CheckedTask(*one) for one in tx.db.execute(CHECKED_TASKS, (run_id,))], set(
@@ -161,7 +180,7 @@ def _is_by_ref(tx: Transaction) -> bool:
 
 
 def _claim_alone(tx: Transaction, row: dict[str, object]) -> None:
-    """As masters of command version 4 do it: a status has one run, which is the newest of the highest rank."""
+    """Claim a commit status as command version 4 does: a status has a single run, the newest one of the highest rank."""
     tx.db.execute(f"DELETE FROM commit_status WHERE {_OF_STATUS} AND rank <= :rank", row)
     if tx.db.execute(f"SELECT 1 FROM commit_status WHERE {_OF_STATUS}", row).fetchone() is None:
         tx.db.execute(_CLAIM, row)

@@ -1,6 +1,7 @@
-"""Keeps a row for each task with `deploys`, from the creation of its run, and holds the task back until it may begin.
+"""Tracks deployments, and blocks each deploying task until it may start.
 
-`repositories.environments` applies the leader's verdicts to them. A row that has begun outlives its run, as history.
+Every task with `deploys` gets a `deployment` row when its run is created. `repositories.environments` applies the
+leader's verdicts to these rows. A deployment that has started outlives its run, as history.
 """
 
 from __future__ import annotations
@@ -19,25 +20,27 @@ from pistage.core.plans.plan import Plan
 from pistage.core.repositories.environments import DeploymentState
 from pistage.errors import Code, PistageError
 
-#: The states of a deployment whose task waits for nothing but its environment and approvals, for SQL.
+#: SQL list of the states in which a deployment waits only for its environment or for approvals.
 WAITING: Final = "('due', 'confirming', 'asking', 'queued')"
-#: The number of the last deployment that has begun in the environment of `deployment`; NULL if there is none.
+#: SQL expression: the number of the latest started deployment in the environment of `deployment`, or NULL if none.
 LAST_BEGUN: Final = """
 (SELECT MAX(last.begun) FROM deployment AS last
  WHERE last.project = deployment.project AND last.environment = deployment.environment)
 """
-#: Whether `task` has deployed, itself or in the run that it was kept from, and another deployment has begun since.
+#: SQL expression: whether `task` has deployed, in this run or the run it was carried over from, and another deployment
+#: has started since.
 IS_REPLACED: Final = f"""
 EXISTS (SELECT 1 FROM deployment WHERE deployment.position = COALESCE(task.leg_of, task.position)
         AND task.kept_position IS NULL
         AND deployment.run_id = COALESCE(task.kept_from, task.run_id) AND deployment.begun < {LAST_BEGUN})
 """
-# A preview is not rolled back once its branch is gone.
+# A preview deployment cannot be rolled back once its branch is deleted.
 _IS_KEPT: Final = """
 deployment.is_kept AND (deployment.is_protected OR deployment.repository_id IS NULL OR EXISTS (
   SELECT 1 FROM head WHERE head.repository_id = deployment.repository_id AND head.ref = deployment.ref))
 """
-#: Whether a rollback may need `run`: it has one of the last successes of an environment, or tasks that one has kept.
+#: SQL expression: whether a rollback may need `run`, because it has one of an environment's latest successful
+#: deployments, or tasks that such a run carried over.
 IS_RELEASE: Final = f"""
 (EXISTS (SELECT 1 FROM deployment WHERE deployment.run_id = run.id AND {_IS_KEPT})
  OR EXISTS (SELECT 1 FROM task JOIN deployment USING (run_id) WHERE task.kept_from = run.id AND {_IS_KEPT}))
@@ -63,7 +66,7 @@ SELECT pipeline || '#' || number FROM deployment
 WHERE project = (SELECT project FROM run WHERE id = ?) AND environment = ? AND is_rollback
 AND (state IN {WAITING} OR state IN ('planned', 'running')) ORDER BY id LIMIT 1
 """
-# A refusal has cleared it.
+# Restores `may_fail` from the plan, because rejecting a deployment clears it.
 _MAY_FAIL_AGAIN: Final = """
 UPDATE task SET may_fail = IIF(json_valid(spec), NULLIF(json_extract(spec, '$.may_fail'), 0), NULL)
 WHERE run_id = ? AND position = ?
@@ -88,7 +91,7 @@ _FAILED_JOB: Final = """
 SELECT name FROM task WHERE run_id = ? AND leg_of = ? AND state IN ('failed', 'lost') ORDER BY position LIMIT 1
 """
 _HAS_RUN: Final = "SELECT 1 FROM task WHERE run_id = ?1 AND ?2 IN (position, leg_of) AND attempts > 0"
-# Not for the holder in a backup, which may have run since.
+# Does not apply to a lock holder restored from a backup, which may have run since the backup was taken.
 _TAKE_BACK: Final = """
 UPDATE environment SET fence = ?, is_known = (is_known = 1) WHERE project = ? AND name = ? AND is_known
 """
@@ -116,7 +119,7 @@ _AFTER_RESTORE: Final = (
 
 
 def note_run(tx: Transaction, run_id: str, plan: Plan) -> None:
-    """Add the deployments of a new run, which are younger than all others."""
+    """Add the deployments of a new run, ordered after all existing deployments."""
     for position, task in enumerate(plan.tasks):
         if task.deploys is not None and task.skip_reason is None:
             about = {"run_id": run_id, "position": position, "task": task.name, "environment": task.deploys}
@@ -125,15 +128,17 @@ def note_run(tx: Transaction, run_id: str, plan: Plan) -> None:
 
 
 def note_pusher(tx: Transaction, run_id: str, login: str) -> None:
-    """Name the login at the forge as the starter, unless a user has started or retried the run."""
+    """Record a Git provider login as the initiator of a run's deployments, unless a user started or retried the run."""
     if login:
         tx.db.execute(_PUSHED_BY, (run_id, login))
 
 
 def note_retry(tx: Transaction, command: c.RetryRun) -> tuple[TaskKey | None, list[TaskKey]]:
-    """Add the deployments of a retry, with the age of those that they repeat. A rollback is younger than all others.
+    """Add the deployments of a retry, ordered like the deployments that they repeat.
 
-    Returns the task that rolls back, if one does, and the other deployments that are not kept.
+    A rollback is ordered after all others.
+
+    Return the task that performs the rollback, if any, and the other deploying tasks that are not carried over.
     """
     rows = [dict(zip(_COPIED, row, strict=True)) for row in tx.db.execute(_OF_RUN, (command.retry_of,)).fetchall()]
     target = command.rolls_back or next((row["environment"] for row in rows if row["is_rollback"]), "")
@@ -164,7 +169,10 @@ def _refuse_unless_rollback(tx: Transaction, command: c.RetryRun, states: dict[s
 
 
 def hold_back(tx: Transaction, key: TaskKey) -> bool:
-    """Whether a task that could be queued is a deployment without its lock; asks the leader the first time."""
+    """Return whether a ready task must wait because it is a deployment that lacks its environment's lock.
+
+    The first call requests a verdict from the leader.
+    """
     row = tx.db.execute(_STATE, key.id).fetchone()
     if row is not None and row[0] == DeploymentState.PLANNED:
         _ask_leader(tx, key)
@@ -172,9 +180,12 @@ def hold_back(tx: Transaction, key: TaskKey) -> bool:
 
 
 def note_approval(tx: Transaction, key: TaskKey) -> bool:
-    """Whether a task that was just approved is a deployment: then the leader decides how it goes on.
+    """Record the approval of a deploying task, and request a new verdict from the leader.
 
-    An admin's approval of a doubtful order makes room for the task's own, and gets the task no secret.
+    Return False if the task is not a deployment.
+
+    If an admin confirmed an uncertain deployment order, that approval is deleted. It gives the task no access to
+    secrets, and the task's own approval can follow.
     """
     if (row := tx.db.execute(_STATE, key.id).fetchone()) is None:
         return False
@@ -192,16 +203,16 @@ def _ask_leader(tx: Transaction, key: TaskKey) -> None:
 
 
 def say(tx: Transaction, key: TaskKey, reason: str) -> None:
-    """Set the reason of a task that waits."""
+    """Set the reason that is shown for a waiting task."""
     tx.db.execute("UPDATE task SET reason = ? WHERE run_id = ? AND position = ?", (reason, *key.id))
     tx.runs[key.run_id] = None
 
 
 def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reason: str) -> None:
-    """End the deployment of a task, if it has one that has not ended. That releases its lock.
+    """Finish a task's deployment, if it has an unfinished one, and release the environment's lock.
 
-    A holder that never ran has changed nothing, so it leaves the history, and verdicts that relied on it are void.
-    A matrix that succeeds only because of `may_fail` is a failed deployment.
+    A lock holder that never ran has changed nothing, so it is removed from the history and verdicts that relied on it
+    become invalid. A matrix that succeeds only because of `may_fail` counts as a failed deployment.
     """
     for project, environment, begun in tx.db.execute(_END, (state, reason, tx.at, *key.id)).fetchall():
         is_judged_by_jobs = state is State.SUCCEEDED and command_version(tx.db) >= versions.PARTIAL_DEPLOYMENTS_SINCE
@@ -218,20 +229,25 @@ def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reas
 
 
 def forget_run(tx: Transaction, run_id: str) -> None:
-    """Remove the deployments of a run that is removed, unless they are recent history."""
+    """Delete the deployments of a deleted run, except those in an environment's recent history."""
     tx.db.execute(_FORGET, (run_id,))
     tx.db.execute("UPDATE deployment SET is_kept = 0 WHERE run_id = ?", (run_id,))
 
 
 def refuse_to_abandon(tx: Transaction, agent: str, attempt_ids: list[str]) -> None:
-    """PistageError `conflict` if one of these attempts deploys: it may go on until the lease of its agent ends."""
+    """Raise PistageError `conflict` if one of the attempts is a deployment, which could continue until its agent's
+    lease expires.
+    """
     if (row := tx.db.execute(_ON_AGENT, (json.dumps(attempt_ids),)).fetchone()) is not None:
         hint = "cancel that task, or stop the agent and wait until it is lost; then remove the agent"
         raise PistageError(Code.CONFLICT, f"agent {agent} may still be deploying to {row[0]!r}", hint=hint)
 
 
 def distrust_history(tx: Transaction) -> list[str]:
-    """After a restore no environment is known, and what waits asks again. Returns the runs that hold locks."""
+    """Mark the state of all environments as unknown after a restore, and make waiting deployments request new verdicts.
+
+    Return the runs that hold environment locks.
+    """
     meta.put(tx.db, {meta.WAS_RESTORED: "1", meta.RESTORED_AT: str(tx.at + 1)})
     for statement in _AFTER_RESTORE:
         tx.db.execute(statement)

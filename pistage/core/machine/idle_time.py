@@ -1,4 +1,4 @@
-"""Counts the time in which a run does nothing but wait for approvals. Durations leave that time out."""
+"""Measures a run's idle time, during which it only waits for approvals. Reported durations exclude this time."""
 
 from __future__ import annotations
 
@@ -25,22 +25,22 @@ AND NOT EXISTS (SELECT 1 FROM task WHERE state IN ('queued', 'running') AND run_
 
 
 def is_idle(db: sqlite3.Connection, run_id: str, states: Collection[State]) -> bool:
-    """Whether a run whose tasks are in `states` has an open approval, and no task that is queued or running."""
+    """Return whether a run whose tasks are in `states` has a pending approval and no queued or running task."""
     if State.PENDING not in states or State.QUEUED in states or State.RUNNING in states:
         return False
     return db.execute(_IS_ASKING, (run_id,)).fetchone() is not None
 
 
 def begin(tx: Transaction, run_id: str) -> None:
-    """Start the clock."""
+    """Start measuring a run's idle time."""
     tx.db.execute("UPDATE run SET idle_since = ? WHERE id = ?", (tx.at, run_id))
 
 
 def end(tx: Transaction, run_id: str, since: int) -> None:
-    """Stop the clock, and add its time to the run."""
+    """Stop measuring a run's idle time, and add the elapsed time to its total."""
     tx.db.execute(_END, {"run_id": run_id, "ms": max(0, tx.at - since)})
 
 
 def begin_all(db: sqlite3.Connection) -> None:
-    """Start the clocks of the runs that became idle while the cluster had older masters, which have no such clock."""
+    """Start measuring idle time for runs that became idle under older masters, which did not measure it."""
     db.execute(_BEGIN_ALL)

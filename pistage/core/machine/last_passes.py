@@ -1,7 +1,7 @@
-"""Records where each task with `paths` or `reuse` last passed, so that the leader can detect a stale pattern.
+"""Records the last successful run of each task with `paths` or `reuse`, so that the leader can detect stale patterns.
 
-A pattern is stale if it selected files then and selects none now. A row outlives its run: neither retention nor a
-series of failures may hide a directory that has moved.
+A pattern is stale if it matched files in that run and matches none now. The record outlives its run, so that neither
+retention nor a series of failures can hide a directory that has moved.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Final
 
 from pistage.core.machine.outcome import TaskKey, Transaction
 
-#: In place of a ref: the latest pass of a trusted run on any ref. It outlives a pull request that is closed.
+#: A pseudo-ref for the latest success of a trusted run on any ref. Its record outlives a closed pull request.
 ANY_REF: Final = "*"
 # A matrix job counts for its task. `{key}` and `{task}` are SQL expressions.
 _RECORD: Final = """
@@ -87,15 +87,15 @@ UPDATE task_key SET files = 'incomplete' WHERE (run_id, position) IN (
 
 
 def record(tx: Transaction, task: TaskKey) -> None:
-    """Record that a task of a commit or a working tree has passed, by running or by a hit."""
+    """Record that a task of a commit or working tree has passed, either by running or by reusing a result."""
     if sum(tx.db.execute(statement, task.id).rowcount for statement in (_FOR_PATHS, _FOR_REUSE)):
         tx.db.execute(_FOR_ANY_REF, task.id)
 
 
 def replace_earlier_results(db: sqlite3.Connection) -> None:
-    """Create records from the results of earlier releases, then delete their results for `reuse`.
+    """Create last-pass records from the task results of earlier releases, then delete their reusable results.
 
-    Those may hide a failed attempt, and lack the `files_key` by which a later failure would find them.
+    Those results may hide a failed attempt, and lack the `files_key` that a later failure needs to invalidate them.
     """
     for statement in (*_ADOPT, "DELETE FROM task_result WHERE key != ''", _UNFINISHED_LEAVE_NO_RESULT):
         db.execute(statement)

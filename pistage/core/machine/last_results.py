@@ -1,6 +1,7 @@
-"""Keeps whether each pipeline is failing, by ref, kind of event and schedule, to tell when a run has fixed it.
+"""Tracks whether each pipeline is failing, per ref, event type and schedule, to detect when a run fixes it.
 
-The newest run counts, not the last to end. A retry is as old as the run that it repeats, since it has the same commit.
+The most recently created run counts, not the last one to finish. A retry is ordered like the run that it repeats,
+because it has the same commit.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from typing import Final
 
 from pistage.core import codec
 
-# A success counts only if something ran, and nobody had a shell in it.
+# A success counts only if at least one task succeeded and no debug shell was opened in the run.
 _RESULT: Final = """
 SELECT project, name, repository_id, git_event, git_ref,
   NULLIF(IIF(json_valid(plan), json_extract(plan, '$.scheduled.schedule_id'), ''), ''),
@@ -24,7 +25,7 @@ _PUT: Final = "INSERT OR REPLACE INTO last_result (lane, run_id, first_number, i
 
 
 def note_result(db: sqlite3.Connection, run_id: str) -> bool:
-    """Record how a run has ended just now. Returns whether it has fixed its pipeline."""
+    """Record the result of a run that has just finished. Return whether the run fixed a failing pipeline."""
     if (row := db.execute(_RESULT, (run_id,)).fetchone()) is None:
         return False
     *key, is_failure, retry_of, number = row
@@ -39,7 +40,9 @@ def note_result(db: sqlite3.Connection, run_id: str) -> bool:
 
 
 def _first_number(db: sqlite3.Connection, run_id: str, last_id: str, last_number: int) -> int:
-    """The number of the first run in the chain of retries that leads to this one; 0 if that run was removed."""
+    """Return the number of the original run in the chain of retries that leads to `run_id`, or 0 if that run was
+    deleted.
+    """
     while run_id != last_id:
         if (row := db.execute("SELECT retry_of, number FROM run WHERE id = ?", (run_id,)).fetchone()) is None:
             return 0

@@ -1,4 +1,4 @@
-"""The cluster's id, the addresses of its masters, and the version of commands that all of them know."""
+"""Stores the cluster id, the addresses of the masters, and the command version that all masters support."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from pistage.errors import Code, PistageError
 def carry_out(
     tx: Transaction, command: c.FoundCluster | c.RegisterMaster | c.RaiseVersion | c.ConfirmRestore | c.RecordBackup
 ) -> dict[str, object]:
-    """Apply any of these commands."""
+    """Apply a command that concerns the masters or the cluster as a whole."""
     match command:
         case c.FoundCluster():
             return found(tx, command)
@@ -38,7 +38,7 @@ def carry_out(
 
 
 def found(tx: Transaction, command: c.FoundCluster) -> dict[str, object]:
-    """Give the cluster its id; it cannot be changed."""
+    """Set the cluster id, which cannot be changed afterwards."""
     known = meta.get(tx.db, "cluster_id")
     if known is not None and known != command.cluster_id:
         raise PistageError(Code.CONFLICT, f"this cluster has the id {known} already")
@@ -47,7 +47,7 @@ def found(tx: Transaction, command: c.FoundCluster) -> dict[str, object]:
 
 
 def register(tx: Transaction, command: c.RegisterMaster) -> dict[str, object]:
-    """Record the URL of a master, and the version of commands that it knows."""
+    """Record a master's URL and the command version that it supports."""
     tx.db.execute(
         "INSERT INTO master (id, url, version, command_version, at) VALUES (?, ?, ?, ?, ?)"
         " ON CONFLICT (id) DO UPDATE SET url = excluded.url, version = excluded.version,"
@@ -64,17 +64,22 @@ def forget_all_but(db: sqlite3.Connection, members: Collection[str]) -> None:
 
 
 def command_version(db: sqlite3.Connection) -> int:
-    """The newest version of commands that may be proposed."""
+    """Return the highest command version that the leader may propose."""
     return int(meta.get(db, "command_version") or 1)
 
 
 def has_allow_list(db: sqlite3.Connection) -> bool:
-    """Whether all masters confine untrusted runs, count them apart, and keep projects to their shares."""
+    """Return whether all masters restrict untrusted runs, count them separately, and enforce each project's share of
+    limits.
+    """
     return command_version(db) >= versions.ALLOW_LISTS_SINCE
 
 
 def raise_version(tx: Transaction, command: c.RaiseVersion) -> dict[str, object]:
-    """Let newer commands come; a lower version than the one in force changes nothing."""
+    """Raise the cluster's command version, and run the data migrations for the new versions.
+
+    A lower version has no effect.
+    """
     before = command_version(tx.db)
     version = max(command.command_version, before)
     if before < versions.RESULTS_SINCE <= version:

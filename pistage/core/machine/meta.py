@@ -1,4 +1,4 @@
-"""Metadata of the state: its position in the Raft log, its masters and the version of its commands."""
+"""Key-value metadata of the replicated state, such as its Raft log position, cluster membership and command version."""
 
 from __future__ import annotations
 
@@ -8,37 +8,38 @@ from typing import Final
 
 from pistage.value import Frozen
 
-#: Keys that a restore sets: see `restores`.
+#: Keys that are set by a restore; see `restores`.
 RESTORE: Final = "restore"
 COUNTED_FROM: Final = "counted_from"
 RESTORED_AT: Final = "restored_at"  # deployments from before this time may be lost
-WAS_RESTORED: Final = "was_restored"  # environments that the state lacks may have had deployments
-#: When the last complete backup ended.
+WAS_RESTORED: Final = "was_restored"  # environments missing from the state may have had deployments
+#: The time at which the last complete backup finished.
 BACKUP_AT: Final = "backup_at"
-#: The id of the event up to which traces are exported.
+#: The id of the last event whose traces have been exported.
 TRACED_UNTIL: Final = "traced_until"
 
 
 class Position(Frozen):
-    """The position of this state in the Raft log. `digest` is a hash chain over all commands and their results.
+    """The position in the Raft log up to which commands have been applied to this state.
 
-    `membership` is opaque here: the Raft code writes it, and reads it from snapshots.
+    `digest` is a hash chain over all commands and their results. `membership` is opaque to the state machine: the Raft
+    code writes it, and reads it from snapshots.
     """
 
     index: int = 0
     term: int = 0
     digest: bytes = b""
-    at: int = 0  # the latest time of a command, milliseconds UTC
+    at: int = 0  # latest command timestamp, in milliseconds UTC
     membership: str = ""
 
 
 def applied_index(db: sqlite3.Connection) -> int:
-    """The index of the last applied entry; 0 if there is none."""
+    """Return the index of the last applied Raft log entry, or 0 if there is none."""
     return int(get(db, "applied_index") or 0)
 
 
 def position(db: sqlite3.Connection) -> Position:
-    """The position of this state in the Raft log."""
+    """Return the Raft log position up to which commands have been applied."""
     return Position(
         index=applied_index(db),
         term=int(get(db, "applied_term") or 0),
@@ -49,7 +50,7 @@ def position(db: sqlite3.Connection) -> Position:
 
 
 def set_position(db: sqlite3.Connection, position: Position) -> None:
-    """Store the position. Call this in the transaction that applies the entries up to it."""
+    """Store the Raft log position. Call this in the transaction that applies the entries up to that position."""
     put(
         db,
         {
@@ -63,18 +64,18 @@ def set_position(db: sqlite3.Connection, position: Position) -> None:
 
 
 def counted_from(db: sqlite3.Connection) -> int:
-    """The number above which runs and versions are counted: 0 unless the state was restored."""
+    """Return the base from which run numbers and versions are counted. It is 0 unless the state was restored."""
     return int(get(db, COUNTED_FROM) or 0)
 
 
 def get(db: sqlite3.Connection, key: str) -> str | None:
-    """The value of a key; None if it was never set."""
+    """Return the value of a metadata key, or None if it is not set."""
     row = db.execute("SELECT value FROM meta WHERE key = ?", (key,)).fetchone()
     return None if row is None else str(row[0])
 
 
 def put(db: sqlite3.Connection, values: Mapping[str, str]) -> None:
-    """Set the values of keys."""
+    """Insert or update metadata values."""
     db.executemany(
         "INSERT INTO meta (key, value) VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = excluded.value",
         list(values.items()),

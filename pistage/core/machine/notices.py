@@ -1,4 +1,7 @@
-"""Creates notices in the transaction that causes them, so that none is lost, and records their tries."""
+"""Stores notifications ("notices"), notification channels ("receivers") and delivery attempts.
+
+A notification is created in the same transaction as the event that causes it, so none can be lost.
+"""
 
 from __future__ import annotations
 
@@ -40,8 +43,8 @@ ON CONFLICT (project, name) DO UPDATE SET owner = excluded.owner, at = excluded.
 """
 _RECEIVERS = "SELECT name, spec FROM receiver WHERE project = ? ORDER BY name"
 _MAKER = "SELECT owner FROM receiver WHERE project = ? AND name = ?"
-# A damaged row must neither keep a run from ending nor stop every master. The file of a fork has no say
-# before its approval.
+# A corrupt row must neither prevent a run from finishing nor crash every master. The `notify` settings of a fork's
+# pipeline file are ignored until the run is approved.
 _ENDED = f"""
 SELECT project, name, owner, repository_id, state, {SHORT_NAME},
   CASE WHEN json_valid(plan) AND NOT {IS_UNAPPROVED} THEN json_extract(plan, '$.notify') END
@@ -58,7 +61,8 @@ _SCHEDULE = "SELECT project, owner, repository_id FROM schedule WHERE id = ?"
 _RUN_SINCE = "SELECT 1 FROM run WHERE schedule_id = ? AND nominal > ? LIMIT 1"
 _LAST_MISSED = "SELECT created_at, missed FROM delivery WHERE run_id = ? ORDER BY position DESC LIMIT 1"
 _EXTEND_MISSED = "UPDATE delivery SET missed = ? WHERE run_id = ? AND created_at = ?"
-# The last row stays: the next position follows from it, and receivers know a notice by that.
+# The last row is retained: the next position is derived from it, and recipients identify a notification by its
+# position.
 _FORGET_MISSED = """
 DELETE FROM delivery WHERE run_id = ?1 AND state != 'waiting'
 AND position < (SELECT MAX(position) FROM delivery WHERE run_id = ?1)
@@ -67,7 +71,7 @@ _OLDEST = """
 SELECT run_id, position FROM delivery WHERE state = 'waiting'
 ORDER BY created_at DESC, run_id DESC, position DESC LIMIT -1 OFFSET ?
 """
-# The project that has most gives way, and in it the notices of untrusted runs.
+# Drop notifications from the project that has the most, starting with those of untrusted runs.
 _OLDEST_OF_FULLEST = """
 SELECT run_id, position FROM delivery LEFT JOIN run ON run.id = run_id WHERE delivery.state = 'waiting'
 ORDER BY ROW_NUMBER() OVER (
@@ -87,7 +91,7 @@ _REMOVED: Final = "its receiver was removed"
 
 
 def carry_out(tx: Transaction, command: c.NoticeCommand) -> dict[str, object]:
-    """Apply any of these commands."""
+    """Apply a command for notification channels, delivery attempts or trace export."""
     match command:
         case c.PutReceiver():
             return put(tx, command)
@@ -103,7 +107,7 @@ def carry_out(tx: Transaction, command: c.NoticeCommand) -> dict[str, object]:
 
 
 def put(tx: Transaction, command: c.PutReceiver) -> dict[str, object]:
-    """Create or replace a receiver. Waiting notices go to the new one."""
+    """Create or replace a notification channel. Pending notifications use the new settings."""
     known = {name for name, _ in tx.db.execute(_RECEIVERS, (command.project,))}
     if command.name not in known and len(known) >= limits.RECEIVERS_MAX:
         raise PistageError(
@@ -122,7 +126,7 @@ def put(tx: Transaction, command: c.PutReceiver) -> dict[str, object]:
 
 
 def delete(tx: Transaction, command: c.DeleteReceiver) -> dict[str, object]:
-    """Delete a receiver, and give up its waiting notices."""
+    """Delete a notification channel and abandon its pending notifications."""
     key = (command.project, command.name)
     if not tx.db.execute("DELETE FROM receiver WHERE project = ? AND name = ?", key).rowcount:
         raise PistageError(Code.NOT_FOUND, f"no receiver {command.name!r}", hint="see pistage notice ls")
@@ -132,13 +136,13 @@ def delete(tx: Transaction, command: c.DeleteReceiver) -> dict[str, object]:
 
 
 def give_up_waiting(tx: Transaction, project: str, receiver: str, reason: str) -> None:
-    """Give up the notices that wait for a receiver."""
+    """Abandon all pending notifications of a channel."""
     for run_id, position in tx.db.execute(_WAITING_FOR, (project, receiver)).fetchall():
         _give_up(tx, run_id, position, reason)
 
 
 def record(tx: Transaction, command: c.RecordTry) -> dict[str, object]:
-    """Record a try to deliver a notice."""
+    """Record an attempt to deliver a notification."""
     ended_at = None if command.verdict is NoticeState.WAITING else tx.at
     reason = command.reason[: limits.REASON_CHARS_MAX]
     said = (command.verdict, command.number, command.due_at, ended_at, command.status, reason)
@@ -150,7 +154,7 @@ def record(tx: Transaction, command: c.RecordTry) -> dict[str, object]:
 
 
 class _Due(Frozen, kw_only=False):
-    """A notice to create. `problem` says why it can never be delivered."""
+    """A notification to create. `problem`, if set, is the reason why it can never be delivered."""
 
     receiver: str | None
     notify: int | None
@@ -158,7 +162,7 @@ class _Due(Frozen, kw_only=False):
 
 
 class _Subject(Frozen):
-    """The run or the schedule that notices are about. `occasions` are the words of `on` that apply."""
+    """The run or schedule that a notification is about. `occasions` holds the `on` values that apply."""
 
     id: str
     project: str
@@ -173,7 +177,7 @@ class _Subject(Frozen):
 
 
 def run_ended(tx: Transaction, run_id: str) -> None:
-    """Create the notices about the end of a run. Call this once, in the transaction that ends it."""
+    """Create the notifications for a finished run. Call this once, in the transaction that finishes the run."""
     if tx.db.execute(_IS_PARTIAL, (run_id,)).fetchone():
         return
     is_fixed = command_version(tx.db) >= versions.CHATS_SINCE and last_results.note_result(tx.db, run_id)
@@ -182,17 +186,19 @@ def run_ended(tx: Transaction, run_id: str) -> None:
 
 
 def approval_asked(tx: Transaction, key: TaskKey) -> None:
-    """Create the notices about a task that begins to wait for its approval."""
+    """Create the notifications for a task that has started waiting for approval."""
     _create(tx, replace(_run(tx, key.run_id), occasions=frozenset({ON_APPROVAL}), approval=key.position))
 
 
 def times_missed(tx: Transaction, schedule_id: str, missed: MissedTimes) -> None:
-    """Create the notices about times of a schedule that made no run, unless these go on with a burst that has some."""
+    """Create notifications for missed occurrences of a schedule, unless they continue a series that was already
+    reported.
+    """
     if command_version(tx.db) < versions.CHATS_SINCE:
         return
     told_at, text = tx.db.execute(_LAST_MISSED, (schedule_id,)).fetchone() or (0, "")
     told: MissedTimes | None = codec.from_json_or_none(MissedTimes, text)
-    if told is not None and told_at == tx.at:  # of the same command, so not sent yet
+    if told is not None and told_at == tx.at:  # created by the same command, so not sent yet
         both = replace(told, last=missed.last, count=told.count and missed.count and told.count + missed.count)
         tx.db.execute(_EXTEND_MISSED, (codec.to_json(MissedTimes, both), schedule_id, told_at))
         return
@@ -208,7 +214,7 @@ def times_missed(tx: Transaction, schedule_id: str, missed: MissedTimes) -> None
 
 
 def forget_schedule(tx: Transaction, schedule_id: str) -> None:
-    """Delete the notices about a schedule."""
+    """Delete the notifications about a schedule."""
     keys = tx.db.execute("DELETE FROM delivery WHERE run_id = ? RETURNING run_id, position", (schedule_id,)).fetchall()
     tx.deliveries.extend(sorted(keys))
 
@@ -244,7 +250,10 @@ def _create(tx: Transaction, about: _Subject) -> None:
 
 
 def _is_meant(tx: Transaction, about: _Subject) -> bool:
-    """Whether a receiver that names its pipeline is about it. A schedule of a repository is of the default branch."""
+    """Return whether channels that filter by this pipeline name apply to the run or schedule.
+
+    A repository's schedule counts as being on the default branch.
+    """
     if about.missed is None:
         return is_meant_by_name(tx.db, about.id)
     named = repository_named_in(tx.db, about.project, about.pipeline)
@@ -252,7 +261,10 @@ def _is_meant(tx: Transaction, about: _Subject) -> bool:
 
 
 def _due(pipeline: str, about: _Subject, receivers: dict[str, Receiver]) -> Iterator[_Due]:
-    """Notices that the definition asks for, then those for other receivers. No receiver gets two for both reasons."""
+    """Yield the notifications that the pipeline file requests, then those for other subscribed channels.
+
+    A channel that the file already notifies is not notified again.
+    """
     told: set[str] = set()
     for number, notify in enumerate(about.notifies):
         receiver = receivers.get(notify.to)
@@ -271,7 +283,9 @@ def _due(pipeline: str, about: _Subject, receivers: dict[str, Receiver]) -> Iter
 
 
 def _stop_reason(tx: Transaction, about: _Subject, receiver: str | None) -> str:
-    """Why a notice may not be sent: its address is the choice of somebody who has lost their role."""
+    """Return the reason to block a notification whose address was set by a user who has lost their role, or "" if it
+    may be sent.
+    """
     if receiver is not None:
         (maker,) = tx.db.execute(_MAKER, (about.project, receiver)).fetchone()
         reason = owners.stop_reason(tx, about.project, maker, owners.DependentKind.RECEIVER, receiver)

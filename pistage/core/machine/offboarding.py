@@ -1,6 +1,6 @@
-"""Ends what depends on a role that a user loses, or hands it to an heir.
+"""User offboarding: when a user loses a role, stops everything that depends on it or transfers it to a successor.
 
-Triggers and receivers need no change to stop: each use checks the role of their makers.
+Triggers and notification channels stop without a state change, because each use checks the role of their creator.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from pistage.core.machine.triggers import schedules
 from pistage.errors import Code, PistageError
 from pistage.value import astuple
 
-#: The key in an answer for the fields of each `Dependent` that was stopped or handed over.
+#: The key in a command's result that lists the fields of each `Dependent` that was stopped or transferred.
 LOST: Final = "lost"
 _FOR_OTHERS: Final = """
 SELECT id, user, COALESCE(project, ''), owner FROM token WHERE owner != user AND ends_at > ? ORDER BY id
@@ -38,7 +38,10 @@ FROM run WHERE id = ?
 def around(
     tx: Transaction, command: c.Command, carry_out: Callable[[Transaction, c.Command], dict[str, object]]
 ) -> dict[str, object]:
-    """Carry out any command. If that lowers the role of a user, deal with all that depends on it."""
+    """Apply a command with `carry_out`.
+
+    If it lowers a user's role, stop or transfer everything that depends on that role.
+    """
     _refuse_for_leaver(tx, command)
     if isinstance(command, c.RaiseVersion) and (
         command_version(tx.db) < versions.DEPARTURES_SINCE <= command.command_version
@@ -69,12 +72,14 @@ def around(
 
 
 def names_of(lost: Iterable[Sequence[Any]]) -> str | int | bool:
-    """The fields of each `Dependent`, as a detail of the audit trail."""
+    """Format a list of `Dependent` field tuples as an audit log detail."""
     return detail_of([" ".join(filter(None, one[:3])) for one in lost])
 
 
 def _revoke_left_behind(tx: Transaction) -> None:
-    """Revoke the tokens for others whose makers lost their role while masters did not revoke them."""
+    """Revoke tokens created for other users by someone who lost their role under older masters, which did not revoke
+    them.
+    """
     for token_id, user, project, maker in tx.db.execute(_FOR_OTHERS, (tx.at,)).fetchall():
         if not owners.has_role(tx, maker, project, Role.ADMIN):
             rows.remove_tokens(tx, "id = ?", (token_id,))
@@ -91,7 +96,10 @@ def _note_lapse(tx: Transaction, before: Account, after: Account, lost: list[Dep
 
 
 def _refuse_for_leaver(tx: Transaction, command: c.Command) -> None:
-    """Refuse what was on its way when its sender lost their role, and a runner's retry of a leaver's definition."""
+    """Reject a command whose sender lost their role while it was in flight.
+
+    Also reject a retry by a non-editor if the run's submitter has lost their role.
+    """
     match command:
         case c.SubmitRun() | c.SubmitRuns():
             sender, is_refused = command.owner, _lacks(tx, command.owner, command.project, Role.RUNNER)
@@ -119,7 +127,7 @@ def _lacks(tx: Transaction, owner: str, project: str, role: Role) -> bool:
 
 
 def _accounts_changed_by(tx: Transaction, command: c.Command) -> list[Account]:
-    """The users whose roles the command may lower."""
+    """Return the accounts whose roles the command may lower."""
     match command:
         case c.RemoveUser(name=name) | c.SetOperator(name=name) | c.PutMember(user=name) | c.RemoveMember(user=name):
             names = [name]
@@ -149,7 +157,7 @@ def _refuse_unfit(tx: Transaction, heir: str, leaver: str, lost: list[Dependent]
 
 
 def _end(tx: Transaction, one: Dependent, reason: str) -> None:
-    if one.kind is DependentKind.RUN:  # what cleans up is the user's code, too
+    if one.kind is DependentKind.RUN:  # skip cleanup steps, which are also the user's code
         cancellation.cancel(tx, c.CancelRun(run_id=one.id, owner="cluster", reason=reason, is_final=True))
     elif one.kind is DependentKind.TOKEN:
         rows.remove_tokens(tx, "id = ?", (one.id,))
@@ -170,6 +178,6 @@ def _hand_over(tx: Transaction, one: Dependent, heir: str, reason: str) -> None:
             tx.db.execute("UPDATE after_rule SET owner = ? WHERE id = ?", (heir, one.id))
             tx.subjects.append(Subject("after", one.project, one.name))
         case DependentKind.RUN:
-            pass  # a trigger made it, which is handed over
+            pass  # the run continues, because the trigger that created it is transferred
         case _:
-            _end(tx, one, reason)  # only a new credential revives it, and the leader makes that
+            _end(tx, one, reason)  # it works again only with a new credential, which the leader creates

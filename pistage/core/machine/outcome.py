@@ -1,4 +1,4 @@
-"""The outcome of a command: an answer for the proposer, and effects for the leader to carry out."""
+"""The outcome of applying a command: a result for the proposer, and side effects for the leader to perform."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ _EVENT_BITS = 20
 
 
 class SendAssignment(Frozen):
-    """Tell the agent of its new attempt."""
+    """Effect: send a newly assigned attempt to its agent."""
 
     attempt_id: str
     agent_id: str
 
 
 class CancelAttempt(Frozen):
-    """Tell the agent to stop the attempt. Its cleanup steps may run until `cleanup_until`, if that is set."""
+    """Effect: instruct an agent to stop an attempt. Cleanup steps may run until `cleanup_until`, if that is set."""
 
     attempt_id: str
     agent_id: str
@@ -37,7 +37,7 @@ class CancelAttempt(Frozen):
 
 
 class SendHoldOutcome(Frozen):
-    """Tell the agent how a hold of its attempt is to end, and who said so."""
+    """Effect: send an agent the decision on a step that is paused for debugging, and the user who made it."""
 
     attempt_id: str
     agent_id: str
@@ -47,21 +47,24 @@ class SendHoldOutcome(Frozen):
 
 
 class ReleaseRun(Frozen):
-    """The run ended: these agents may remove the networks, volumes and containers that they made for it."""
+    """Effect: notify agents that a run has finished, so that they can remove its networks, volumes and containers."""
 
     run_id: str
     agent_ids: tuple[str, ...]
 
 
 class SeekPlace(Frozen):
-    """An agent has no place for an attempt: look for another agent that has."""
+    """Effect: search for another agent, because an attempt's current agent has no capacity for it."""
 
 
 Effect = SendAssignment | CancelAttempt | SendHoldOutcome | ReleaseRun | SeekPlace
 
 
 class AccessChange(Frozen, kw_only=False):
-    """What a user, a credential or a project is from now on; None if it is gone. `key` is its name or its digest."""
+    """An update to the masters' in-memory copy of a user, credential or project.
+
+    `key` is the object's name or digest. `value` is its new state, or None if it was removed.
+    """
 
     kind: Literal["account", "token", "session", "project", "revoked_token"]
     key: str
@@ -69,7 +72,10 @@ class AccessChange(Frozen, kw_only=False):
 
 
 class AttemptTiming(Frozen, kw_only=False):
-    """How long an attempt waited for its place, or held it. `demand` is the JSON of its task's Demand."""
+    """A metrics sample: how long an attempt waited for capacity, or occupied it.
+
+    `demand` is the task's `Demand` as JSON.
+    """
 
     kind: Literal["wait", "duration"]
     elapsed_ms: int
@@ -79,31 +85,31 @@ class AttemptTiming(Frozen, kw_only=False):
 
 
 class Outcome(Frozen):
-    """The answer to a command. If `error` is set, nothing was changed.
+    """The result and side effects of applying a command. If `error` is set, the state is unchanged.
 
-    `effects` and `changes` may be lost with the leader: a new leader derives them from the state. `dropped` may be
-    lost, too: each master compares its files with the state at its start and from time to time.
+    It is safe to lose `effects` and `changes` when the leader fails, because a new leader derives them from the state.
+    Losing `dropped` is also safe: each master compares its files with the state at startup and periodically.
     """
 
     value: Mapping[str, object] = field(default_factory=dict)
     error: PistageError | None = None
     effects: tuple[Effect, ...] = ()
-    runs: tuple[str, ...] = ()  # runs that changed, for their followers
+    runs: tuple[str, ...] = ()  # changed runs, for clients that follow them
     changes: tuple[Change, ...] = ()  # for the scheduler
-    dropped: tuple[str, ...] = ()  # runs whose output every master must remove
+    dropped: tuple[str, ...] = ()  # runs whose logs every master must delete
     has_new_actions: bool = False  # actions were added or removed
-    has_due_tasks: bool = False  # late tasks wait for the leader to evaluate what was not known before
-    has_due_afters: bool = False  # definitions may have to run after a run that ended; the leader checks all of them
+    has_due_tasks: bool = False  # tasks are waiting for the leader to evaluate runtime expressions or decide on them
+    has_due_afters: bool = False  # a finished run may activate `after` triggers; the leader checks all of them
     schedules: tuple[str, ...] = ()  # schedules that changed, which the leader must read again
-    deliveries: tuple[tuple[str, int], ...] = ()  # new or changed notices: run and position
-    subjects: tuple[Subject, ...] = ()  # what else was changed, for those who watch the cluster
-    access: tuple[AccessChange, ...] = ()  # for the directory of each master
+    deliveries: tuple[tuple[str, int], ...] = ()  # new or changed notifications, as run id and position
+    subjects: tuple[Subject, ...] = ()  # other changed objects, for clients that watch the cluster
+    access: tuple[AccessChange, ...] = ()  # updates for each master's in-memory access directory
     timings: tuple[AttemptTiming, ...] = ()  # for the metrics
     index: int = 0
 
 
 class TaskKey(Frozen, kw_only=False):
-    """Identifies a task of a run: by its position in SQL, by its name for people."""
+    """Identifies a task of a run: by position in SQL, and by name in messages."""
 
     run_id: str
     position: int
@@ -118,7 +124,7 @@ class TaskKey(Frozen, kw_only=False):
 
 
 class Transaction:
-    """A command that is being applied: the database connection, and the outcome so far."""
+    """The context of a command while it is applied: the database connection and the side effects collected so far."""
 
     __slots__ = (
         "_events",
@@ -162,7 +168,7 @@ class Transaction:
         self._rows: list[tuple[int, str, int, str, str]] = []
 
     def decide(self, action: str, project: str, target: str, **details: str | int | bool) -> None:
-        """Add a row to the audit trail, for a right that ends although nobody asked for that."""
+        """Add an audit log entry for a permission that the cluster revokes on its own, without a request."""
         self.decisions.append(AuditEntry(action=action, project=project, target=target, details=details))
 
     def record(self, run_id: str, kind: str, **fields: object) -> None:
@@ -170,10 +176,10 @@ class Transaction:
         self.record_text(run_id, kind, codec.canonical_json(fields))
 
     def record_text(self, run_id: str, kind: str, fields: str) -> None:
-        """The same for fields that are JSON already."""
+        """Add an event to the history of a run, with fields that are already encoded as JSON."""
         self.runs[run_id] = None
         if self._events >= 1 << _EVENT_BITS:
-            return  # the tables are complete without it; a truncated history must not stop a master
+            return  # the tables are complete without events, so truncate the history instead of crashing
         self._rows.append(((self.index << _EVENT_BITS) | self._events, run_id, self.at, kind, fields))
         self._events += 1
 

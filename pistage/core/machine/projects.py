@@ -1,6 +1,6 @@
-"""Adds, changes and removes projects. Those of the masters' configuration need no row.
+"""Creates, updates and removes projects. Projects defined in the masters' configuration need no row.
 
-A removed project leaves nothing that a later one of its name would inherit.
+Removing a project leaves nothing behind that a later project with the same name could inherit.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from pistage.core.quotas import Quota
 from pistage.core.retention import REMOVALS_MAX
 from pistage.errors import Code, PistageError
 
-_REMOVAL_KNOWN_MS: Final = 3_600_000  # far longer than any request is on its way
+_REMOVAL_KNOWN_MS: Final = 3_600_000  # much longer than any request stays in flight
 _PUT: Final = """
 INSERT INTO project (name, is_public, uses_shared_agents, runs, cpus_milli, memory_bytes, gpus, stored_bytes, owner, at,
                      is_strict)
@@ -43,7 +43,7 @@ ON CONFLICT (name) DO UPDATE SET
   cpus_milli = excluded.cpus_milli, memory_bytes = excluded.memory_bytes, gpus = excluded.gpus,
   stored_bytes = excluded.stored_bytes, is_strict = excluded.is_strict
 """
-#: What only a purge removes, by its name for people, with the query that counts it.
+#: Project contents that only a purge deletes: the noun used in messages, and the query that counts them.
 _CONTENTS: Final = {
     "run": "SELECT COUNT(*) FROM run WHERE project = ?",
     "cache": "SELECT COUNT(*) FROM cache WHERE project = ?",
@@ -63,9 +63,10 @@ _CONTENTS: Final = {
     "token": "SELECT COUNT(*) FROM token WHERE project = ?",
 }
 _UNFINISHED: Final = "SELECT COUNT(*) FROM run WHERE project = ? AND state IN ('pending', 'queued', 'running')"
-#: The newest first: a retry shows tasks of the run before it.
+#: Newest first, because a retry refers to the tasks of an earlier run.
 _NEWEST_RUNS: Final = "SELECT id FROM run WHERE project = ? ORDER BY id DESC LIMIT ?"
-#: What goes with the project itself. The keys of requests begin with its name and "/", after which "0" sorts.
+#: Rows that are deleted with the project itself. Request keys start with the project name and "/", and "0" is the next
+#: character in sort order.
 _LEFTOVERS: Final = (
     "DELETE FROM cache WHERE project = ?",
     "DELETE FROM environment WHERE project = ?",
@@ -80,12 +81,12 @@ _NAMING: Final = "WHERE EXISTS (SELECT 1 FROM json_each(projects) WHERE value = 
 
 
 def carry_out(tx: Transaction, command: c.ProjectCommand) -> dict[str, object]:
-    """Apply any of these commands."""
+    """Create, update or remove a project."""
     return _put(tx, command) if isinstance(command, c.PutProject) else _remove(tx, command)
 
 
 def refuse_if_removed(tx: Transaction, command: c.Command) -> None:
-    """PistageError `not_found` for a command that was on its way when its project was removed."""
+    """Raise PistageError `not_found` if the command's project was removed while the command was in flight."""
     for name in _projects_in(command):
         known = (name, tx.at - _REMOVAL_KNOWN_MS)
         if tx.db.execute("SELECT 1 FROM removed_project WHERE name = ? AND at > ?", known).fetchone():
@@ -167,7 +168,9 @@ def _remove_people(tx: Transaction, project: str) -> None:
 
 
 def _remove_definitions(tx: Transaction, project: str) -> None:
-    """Remove triggers, receivers, actions and secrets, each as its own command does."""
+    """Delete a project's triggers, repositories, notification channels, actions and secrets, as their own delete
+    commands would.
+    """
     for schedule_id in _names(tx, "SELECT id FROM schedule", project):
         schedules.drop(tx, schedule_id)
     removed_schedules.prune(tx, project, 0)
@@ -194,7 +197,7 @@ def _remove_rest(tx: Transaction, name: str) -> None:
     for sql in _LEFTOVERS:
         tx.db.execute(sql, (name,))
     stored_bytes.forget(tx, name)
-    # An agent whose last project this was is not shared: it takes no work until an operator says whose.
+    # An agent that loses its last project does not become shared. It takes no work until an administrator reassigns it.
     for agent_id, projects in tx.db.execute(
         f"SELECT agent_id, projects FROM agent_projects {_NAMING}", (name,)
     ).fetchall():

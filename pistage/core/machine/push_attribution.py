@@ -1,4 +1,4 @@
-"""Finds the pushes behind a commit of a ref: all since the last commit there that got a run."""
+"""Attributes a commit to the accounts that pushed it, using all pushes to the ref since the last commit that had a run."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS, PullRequest
 from pistage.core.repositories.pushes import UNTOLD, Causes, ForgeAccount, RefSpan
 from pistage.value import replace
 
-_SPANS_MAX: Final = 20  # of pushes that nobody has told of; older ones become a gap
-_STEPS_MAX: Final = 500  # of one span
+_SPANS_MAX: Final = 20  # ref updates whose pushes are not yet reported; older ones are recorded as a gap
+_STEPS_MAX: Final = 500  # commits to follow within one span
 _FORGE_URL: Final = """
 SELECT json_extract(forge.spec, '$.url') FROM repository
 JOIN forge ON forge.project = repository.project AND forge.name = repository.forge WHERE id = ?
@@ -28,20 +28,24 @@ _AUTHORS: Final = "SELECT account FROM push WHERE repository_id = ? AND ref = ? 
 
 
 def of_commit(db: sqlite3.Connection, repository_id: str, ref: str, commit: str, at: int) -> Causes:
-    """Of a commit that a branch or tag has, or is about to move to."""
+    """Return the pushes responsible for a commit that a branch or tag points to, or is about to move to."""
     former, text = db.execute(_HEAD, (repository_id, ref)).fetchone() or ("", None)
     before: Causes | None = text and codec.from_json(Causes, text)
     if former == commit:
         return of_past_commit(db, repository_id, ref, commit)
-    since = UNTOLD if ref.startswith(TAGS) else former  # forges name a former tag by its object, not its commit
-    # What is known of the ref's first visit to a commit does not tell who brought it back.
+    # Git providers report a tag's previous value as the tag object, not the commit.
+    since = UNTOLD if ref.startswith(TAGS) else former
+    # The push that first moved the ref to this commit does not reveal who moved it back there.
     span = RefSpan(ref=ref, before=since, after=commit, is_repeat=_has_run(db, repository_id, ref, commit))
     own = _of_span(db, repository_id, span, at)
     return own if before is None or _has_run(db, repository_id, ref, former) else joined(own, traced(db, before))
 
 
 def of_past_commit(db: sqlite3.Connection, repository_id: str, ref: str, commit: str) -> Causes:
-    """Of a commit that a branch or tag has, or had. It keeps the time of its arrival; 0 if that is not known."""
+    """Return the pushes responsible for a current or past commit of a branch or tag.
+
+    The result retains the commit's original arrival time, or has 0 if that is unknown.
+    """
     head, text = db.execute(_HEAD, (repository_id, ref)).fetchone() or ("", None)
     if head != commit:
         (text,) = db.execute(_LAST_CAUSES, (repository_id, ref, commit)).fetchone() or (None,)
@@ -49,18 +53,21 @@ def of_past_commit(db: sqlite3.Connection, repository_id: str, ref: str, commit:
 
 
 def of_pull_request(db: sqlite3.Connection, repository_id: str, about: PullRequest, commit: str, at: int) -> Causes:
-    """Its author, and who pushed to its branch. That of a fork is in another repository."""
+    """Return the author of a pull request and the accounts that pushed to its branch.
+
+    A fork's branch is in another repository and is not included.
+    """
     own = of_last_push(db, repository_id, about.ref, commit, at)
     return own if about.is_fork else joined(own, of_commit(db, repository_id, BRANCHES + about.branch, commit, at))
 
 
 def of_last_push(db: sqlite3.Connection, repository_id: str, ref: str, commit: str, at: int) -> Causes:
-    """Of a commit whose arrival nobody has seen."""
+    """Return the last push of a commit, for use when the ref's previous commit is unknown."""
     return _of_span(db, repository_id, RefSpan(ref=ref, before=UNTOLD, after=commit), at)
 
 
 def joined(own: Causes, earlier: Causes) -> Causes:
-    """Both together. Of the `earlier` spans that are traced, the accounts are enough."""
+    """Merge two `Causes`. Spans of `earlier` that are fully traced are dropped, because only their accounts are needed."""
     spans = tuple(dict.fromkeys((*own.spans, *(span for span in earlier.spans if not span.is_traced))))
     has_gap = own.has_gap or earlier.has_gap or len(spans) > _SPANS_MAX
     accounts = tuple(sorted({*own.accounts, *earlier.accounts}))
@@ -69,7 +76,7 @@ def joined(own: Causes, earlier: Causes) -> Causes:
 
 
 def traced(db: sqlite3.Connection, causes: Causes) -> Causes:
-    """With all that the forge has told by now."""
+    """Return `causes` updated with all pushes that the Git provider has reported so far."""
     accounts, authors = set(causes.accounts), set(causes.authors)
     spans = tuple(
         replace(span, is_traced=_trace(db, causes.repository_id, span, accounts, authors) or span.is_traced)
@@ -79,7 +86,7 @@ def traced(db: sqlite3.Connection, causes: Causes) -> Causes:
 
 
 def _of_span(db: sqlite3.Connection, repository_id: str, span: RefSpan, at: int) -> Causes:
-    if (forge := db.execute(_FORGE_URL, (repository_id,)).fetchone()) is None:  # Git alone never tells
+    if (forge := db.execute(_FORGE_URL, (repository_id,)).fetchone()) is None:  # plain Git does not report who pushed
         return Causes(repository_id=repository_id, at=at, has_gap=True)
     return traced(db, Causes(repository_id=repository_id, forge_url=forge[0], at=at, spans=(span,)))
 
@@ -87,14 +94,17 @@ def _of_span(db: sqlite3.Connection, repository_id: str, span: RefSpan, at: int)
 def _trace(
     db: sqlite3.Connection, repository_id: str, span: RefSpan, accounts: set[ForgeAccount], authors: set[ForgeAccount]
 ) -> bool:
-    """Follow the pushes backwards, and add to both sets. Returns whether they lead to the beginning of the span."""
+    """Follow a span's pushes backwards, adding to `accounts` and `authors`.
+
+    Return whether the pushes lead back to the start of the span.
+    """
     is_pull_request, is_traced = span.ref.startswith(PULL_REQUESTS), False
     if is_pull_request:
         opened_by = db.execute(_AUTHORS, (repository_id, span.ref)).fetchall()
         accounts.update(codec.from_json(ForgeAccount, text) for (text,) in opened_by)
         is_traced = bool(opened_by)
     commits = [span.after]
-    for commit in commits:  # which grows
+    for commit in commits:  # the list grows during iteration
         for former, account, is_author in db.execute(_PUSHES, (repository_id, span.ref, commit)).fetchall():
             (authors if is_author and not is_pull_request else accounts).add(codec.from_json(ForgeAccount, account))
             if is_author or is_pull_request:

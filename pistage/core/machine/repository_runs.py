@@ -1,4 +1,7 @@
-"""Which repository a run belongs to. The facts of its plan say that, never its name, which anybody can claim."""
+"""Determines which repository a run belongs to.
+
+This uses the plan's Git context, never the run's name, which any user can choose.
+"""
 
 from __future__ import annotations
 
@@ -11,15 +14,16 @@ from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts
 from pistage.core.plans.plan import Plan
 from pistage.core.repositories.ref_rules import is_among
 
-#: The position of the task that stands for the approval of a fork's commit, in a run that `needs_approval`.
+#: The position of the task that represents the approval of a fork's commit, in a run with `needs_approval`.
 APPROVAL_POSITION: Final = 0
-#: Whether a run is of a fork's commit that nobody has approved, as an expression of SQL.
+#: SQL expression: whether `run` is for a fork's commit that has not been approved.
 IS_UNAPPROVED: Final = f"""(run.needs_approval IS NOT NULL AND NOT EXISTS (
   SELECT 1 FROM task WHERE run_id = run.id AND position = {APPROVAL_POSITION} AND state = 'succeeded'))"""
 _NAMED: Final = "SELECT id FROM repository WHERE project = ? AND name = ?"
-#: Whether a row of `run` was started for some of its tasks, as an expression of SQL. It says nothing of its pipeline.
+#: SQL expression: whether `run` was started for a subset of its tasks. Such a run does not reflect its pipeline's
+#: state.
 IS_PARTIAL: Final = "(IIF(json_valid(run.plan), json_extract(run.plan, '$.only[0]'), NULL) IS NOT NULL)"
-#: The name of a row of `run` without that of its working tree; NULL for other runs. Rules may name it by either.
+#: SQL expression: the name of `run` without its working tree's name, or NULL for other runs. Rules may use either name.
 SHORT_NAME: Final = (
     "(SELECT short_name FROM pipeline WHERE pipeline.project = run.project AND pipeline.name = run.name)"
 )
@@ -31,7 +35,7 @@ ORDER BY length(name) DESC LIMIT 1
 
 
 def repository_id_of(db: sqlite3.Connection, project: str, git: GitFacts | None) -> str | None:
-    """The repository of a new run with these facts. That of a working tree has none."""
+    """Return the repository id for a new run with this Git context. A run of a local working tree has none."""
     if git is None or git.event is GitEvent.LOCAL:
         return None
     row = db.execute(_NAMED, (project, git.repository)).fetchone()
@@ -39,17 +43,17 @@ def repository_id_of(db: sqlite3.Connection, project: str, git: GitFacts | None)
 
 
 def ref_of(plan: Plan, repository_id: str | None) -> str | None:
-    """The ref of a run with this plan; None unless it is of a repository."""
+    """Return the Git ref of a run with this plan, or None if the run belongs to no repository."""
     return None if plan.git is None or repository_id is None else plan.git.ref
 
 
 def is_meant_by_name(
     db: sqlite3.Connection, run_id: str, branches: Sequence[str] = (), tags: Sequence[str] = ()
 ) -> bool:
-    """Whether a rule that names the run's pipeline, and perhaps branches and tags, is about this run.
+    """Return whether a rule that names the run's pipeline, and optionally branches and tags, applies to this run.
 
-    A name that begins with that of a repository and a slash means its runs alone: of the default branch, unless the
-    rule says otherwise.
+    A name that starts with a repository name and a slash matches only that repository's runs. Unless the rule lists
+    branches or tags, it matches only the default branch.
     """
     project, name, repository_id, ref = db.execute(_RUN, (run_id,)).fetchone()
     named = repository_named_in(db, project, name)
@@ -59,6 +63,8 @@ def is_meant_by_name(
 
 
 def repository_named_in(db: sqlite3.Connection, project: str, name: str) -> tuple[str, str] | None:
-    """The id and the default branch of the repository with whose name that of a pipeline begins."""
+    """Return the id and default branch of the repository whose name is the longest prefix of the pipeline name, or
+    None.
+    """
     beginnings = [name[:at] for at, char in enumerate(name) if char == "/"]
     return db.execute(_LONGEST, (project, json.dumps(beginnings))).fetchone() if beginnings else None

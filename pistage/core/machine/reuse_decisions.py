@@ -1,4 +1,7 @@
-"""Applies hits and misses. A hit refers to the task that ran, as a task that a retry keeps does, and copies no file."""
+"""Applies the leader's result reuse decisions (hits and misses).
+
+A hit refers to the task that originally ran, like a task carried over by a retry, so no files are copied.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ SELECT :run_id, :position, '[]', outputs FROM task_values WHERE run_id = :source
 ON CONFLICT (run_id, position) DO UPDATE SET outputs = excluded.outputs
 """
 _NOTES: Final = "SELECT value FROM run, json_each(run.notes) WHERE run.id = ? AND instr(value, ?) = 1 ORDER BY key"
-# `keep` counts from each run that shows the artifact.
+# An artifact's `keep` period restarts with each run that reuses it.
 _KEEP_LONGER: Final = f"""
 UPDATE artifact SET kept_until = MIN(:at + keep_ms, {INSTANT_MAX})
 WHERE run_id = :source_id AND position = :source_position AND keep_ms IS NOT NULL
@@ -38,7 +41,10 @@ WHERE run_id = :source_id AND position = :source_position AND keep_ms IS NOT NUL
 
 
 def decide(tx: Transaction, command: c.DecideReuse) -> dict[str, object]:
-    """End each hit, and queue each miss. Tasks that were cancelled or decided meanwhile stay as they are."""
+    """Finish the tasks that are hits and queue the misses.
+
+    Tasks that were cancelled or decided in the meantime are left unchanged.
+    """
     changed: dict[str, None] = {}
     for one in command.decisions:
         if (row := tx.db.execute(_DUE, (one.run_id, one.position)).fetchone()) is None:
@@ -58,7 +64,10 @@ def decide(tx: Transaction, command: c.DecideReuse) -> dict[str, object]:
 
 
 def _take_result(tx: Transaction, task: TaskKey, decision: c.ReuseDecision) -> bool:
-    """Whether the result is still there, and this run may read it; then the task has succeeded."""
+    """Mark a task as succeeded by reusing an earlier result.
+
+    Return False if the result was deleted or this run may not read it.
+    """
     about = {"run_id": task.run_id, "position": task.position, "at": tx.at}
     for source_id, source_position, title in tx.db.execute(REUSABLE, (task.run_id, decision.key, tx.at)).fetchall():
         if source_id == decision.source_id:

@@ -1,4 +1,4 @@
-"""Stores sealed secrets, and the keys that seal them for as long as a secret needs them."""
+"""Stores encrypted secrets and their data keys. A data key is deleted once no secret uses it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ VALUES (?, ?, ?, ?, ?, ?, ?, ?)
 """
 _VALUE_INDEX: Final = "SELECT value_index FROM secret WHERE project = ? AND name = ?"
 _SET_VALUE_INDEX: Final = "UPDATE secret SET value_index = ? WHERE project = ? AND name = ?"
-#: Those that were given are as many as the runs that need them.
+#: Values passed to runs (SECRET_GIVEN) are not counted, because their number depends on the number of runs.
 _LIMIT: Final = SharedLimit(rows=f"secret WHERE name NOT GLOB '{SECRET_GIVEN}*'", things="secrets", verb="secret")
 _FORGET_GIVEN: Final = f"""
 DELETE FROM secret WHERE project = ? AND name = ? AND at <= ? AND name GLOB '{SECRET_GIVEN}*'
@@ -38,7 +38,7 @@ DELETE FROM data_key WHERE NOT EXISTS (SELECT 1 FROM secret WHERE secret.data_ke
 def carry_out(
     tx: Transaction, command: c.PutSecret | c.DeleteSecret | c.SealAnew | c.KeepGiven | c.ForgetGiven
 ) -> dict[str, object]:
-    """Apply any of these commands."""
+    """Apply a command that stores, re-encrypts or deletes secrets."""
     match command:
         case c.PutSecret():
             _set(tx, command)
@@ -68,7 +68,7 @@ def carry_out(
 
 
 def put(tx: Transaction, secret: SealedSecret, rule: SecretRule, owner: str, new_key: DataKey | None) -> None:
-    """Set a secret. PistageError `conflict` if it was changed since its value was sealed."""
+    """Store a secret. Raise PistageError `conflict` if the secret has changed since the value was encrypted."""
     _add_key(tx, new_key)
     _refuse_unknown_key(tx, secret)
     known = tx.db.execute(
@@ -84,7 +84,10 @@ def put(tx: Transaction, secret: SealedSecret, rule: SecretRule, owner: str, new
 
 
 def _set(tx: Transaction, command: c.PutSecret) -> None:
-    """Set a secret that steps may name, and note when its value was set: an approval is for that value."""
+    """Store a secret that steps can reference, and record the log index at which its value was set.
+
+    An approval covers only that value.
+    """
     key = (command.secret.project, command.secret.name)
     kept = tx.db.execute(_VALUE_INDEX, key).fetchone() if command.keeps_value else None
     put(tx, command.secret, command.rule, command.owner, command.new_key)
@@ -114,7 +117,10 @@ def delete_all(tx: Transaction, project: str) -> None:
 
 @contextmanager
 def overwriting(tx: Transaction) -> Iterator[None]:
-    """Overwrite what the block replaces or deletes: SQLite leaves it in the file otherwise, and copies have it, too."""
+    """Make SQLite overwrite the data that the `with` block replaces or deletes.
+
+    Otherwise that data remains in the database file and in its copies.
+    """
     (before,) = tx.db.execute("PRAGMA secure_delete").fetchone()
     tx.db.execute("PRAGMA secure_delete = ON")
     try:

@@ -1,4 +1,4 @@
-"""Checks the limits of the cluster on what projects store, and the share of each project."""
+"""Enforces cluster-wide limits on stored objects, and each project's share of those limits."""
 
 from __future__ import annotations
 
@@ -15,14 +15,21 @@ _OTHER_PROJECT: Final = "SELECT 1 FROM project WHERE name != ? LIMIT 1"
 
 
 class SharedLimit(Frozen):
-    """A limit on `rows`, which is SQL after FROM. People call them `things`, and remove them by the `verb`."""
+    """A cluster-wide limit on one kind of object.
+
+    `rows` is the SQL after FROM that selects the objects. For error messages, `things` is their plural noun and `verb`
+    is the CLI command that manages them.
+    """
 
     rows: str
     things: str
     verb: str
 
     def refuse_unless_room(self, tx: Transaction, project: str, *, most: int, more: int = 1) -> None:
-        """PistageError `conflict` unless the project may add `more`. The only project of a cluster may have all."""
+        """Raise PistageError `conflict` unless the project may add `more` objects.
+
+        A cluster's only project may use the entire limit.
+        """
         counts = f"SELECT COUNT(*), COUNT(*) FILTER (WHERE project = ?) FROM {self.rows}"
         total, own = tx.db.execute(counts, (project,)).fetchone()
         hint = f"remove some with pistage {self.verb} rm"

@@ -1,4 +1,4 @@
-"""Replaces texts that were stored with secrets in them, and says from where on the log has none."""
+"""Redacts plaintext secrets from stored pipeline sources, and records the index from which the Raft log has none."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pistage.core.machine import meta
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.secrets import overwriting
 
-#: Where each text stands: the table, the column, and a key that changes whenever the text does.
+#: Where each kind of source is stored: the table, the column, and key columns that change whenever the source does.
 TEXTS: Final = {
     TextOf.RUN: ("run", "source", ("id",)),
     TextOf.TASK: ("task", "spec", ("run_id", "position", "memory_bytes")),
@@ -26,7 +26,7 @@ _FORGOTTEN: Final = "log_forgotten_to"
 
 
 def carry_out(tx: Transaction, command: c.ReplaceTexts | c.ForgetLog) -> dict[str, object]:
-    """Apply either of these commands."""
+    """Replace stored sources, or record that earlier Raft log entries must be deleted."""
     match command:
         case c.ReplaceTexts():
             with overwriting(tx):
@@ -40,7 +40,7 @@ def carry_out(tx: Transaction, command: c.ReplaceTexts | c.ForgetLog) -> dict[st
 
 
 def log_forgotten_to(db: sqlite3.Connection) -> int:
-    """The index before which no entry of the log may be kept."""
+    """Return the index before which all Raft log entries must be deleted."""
     return int(meta.get(db, _FORGOTTEN) or 0)
 
 
@@ -52,4 +52,4 @@ def _replace(tx: Transaction, stored: c.StoredText) -> None:
         sha256 = hashlib.sha256(stored.text.encode()).hexdigest()
         tx.db.execute(f"UPDATE {table} SET sha256 = ? WHERE {where}", (sha256, *stored.key))
     if changed and stored.of is TextOf.SCHEDULE:
-        tx.schedules.append(stored.key[0])  # the leader has plans of it
+        tx.schedules.append(stored.key[0])  # the leader has cached plans for this schedule

@@ -1,11 +1,14 @@
-"""Gives a repository its own names for statuses if another one has the same address, as in a second project."""
+"""Gives a repository distinct commit status names if another repository has the same URL, for example in a second
+project.
+"""
 
 from __future__ import annotations
 
 import sqlite3
 from typing import Final
 
-# Forges ignore the case of letters in a path. Not lower(): with ICU it folds more, and masters would differ.
+# Git providers treat paths as case-insensitive. Avoid lower(): with ICU it folds more characters, so masters could
+# diverge.
 _OTHERS: Final = """
 SELECT other.status_scope FROM repository AS own JOIN repository AS other ON other.id != own.id AND other.forge != ''
 WHERE own.id = ? AND json_extract(other.spec, '$.url') = json_extract(own.spec, '$.url') COLLATE NOCASE
@@ -20,7 +23,10 @@ WHERE number > 1 ORDER BY created_at, id
 
 
 def assign(db: sqlite3.Connection, repository_id: str) -> None:
-    """Give a repository at a new address a scope that is free; its own if that is, since forges require the names."""
+    """Assign an unused status scope to a repository that has a new URL.
+
+    Its current scope is preferred, because the Git provider may require statuses by name.
+    """
     project, name, own = db.execute(
         "SELECT project, name, status_scope FROM repository WHERE id = ?", (repository_id,)
     ).fetchone()
@@ -30,6 +36,9 @@ def assign(db: sqlite3.Connection, repository_id: str) -> None:
 
 
 def assign_all(db: sqlite3.Connection) -> None:
-    """For repositories that were added before scopes were: of those with one address, the first keeps its names."""
+    """Assign status scopes to repositories that were added before scopes existed.
+
+    Of those that share a URL, the oldest retains its status names.
+    """
     for (repository_id,) in db.execute(_LATER_ONES).fetchall():
         assign(db, repository_id)

@@ -1,6 +1,7 @@
-"""Suspends the bindings of secrets to a branch or a repository whose name may stand for another one by now.
+"""Suspends the bindings of a bound secret when a branch or repository name may have been reused.
 
-Only a name is bound to one branch. A pattern is for whichever branches fit it, new ones too, and is never suspended.
+Only an exact branch name binds a secret to one particular branch. A pattern applies to all matching branches, including
+new ones, so it is never suspended.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ _RENEW: Final = "UPDATE suspension SET renewed_at = ? WHERE project = ? AND secr
 
 
 def suspend(tx: Transaction, repository_id: str, ref: str, reason: str) -> None:
-    """Suspend the bindings to a branch, or with "" those to all of the repository."""
+    """Suspend the secret bindings to a branch, or to the whole repository if `ref` is ""."""
     if not ref or ref.startswith(BRANCHES):
         given = {"id": repository_id, "branch": ref.removeprefix(BRANCHES), "reason": reason}
         before = set(tx.db.execute(_SUSPENDED, given))
@@ -38,5 +39,8 @@ def suspend(tx: Transaction, repository_id: str, ref: str, reason: str) -> None:
 
 
 def renew(tx: Transaction, project: str, secret: str) -> None:
-    """End the suspensions of a secret. Their rows stay, so that no retry gives it to a commit from before."""
+    """Reactivate the suspended bindings of a secret.
+
+    The suspension rows are retained, so that a retry cannot expose the secret to an earlier commit.
+    """
     tx.db.execute(_RENEW, (tx.at, project, secret))

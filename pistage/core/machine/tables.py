@@ -1,4 +1,4 @@
-"""Creates the tables of the state from `schema.sql`, or migrates those of an earlier release."""
+"""Creates the state database's tables from `schema.sql`, or migrates the schema of an earlier release."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _OLDEST: Final = 7  # earlier versions were never released
 def create_tables(db: sqlite3.Connection) -> None:
     """Create the tables in an empty database, or migrate existing ones. Call this inside a transaction.
 
-    PistageError `storage` if this program cannot read the tables.
+    Raise PistageError `storage` if this release does not support the schema version.
     """
     if db.execute("SELECT 1 FROM sqlite_master WHERE name = 'meta'").fetchone():
         for version in range(_known(db) + 1, SCHEMA + 1):
@@ -49,6 +49,6 @@ def _run(db: sqlite3.Connection, name: str) -> None:
     statement = ""
     for part in files("pistage.core.machine").joinpath(name).read_text(encoding="utf-8").split(";\n"):
         statement += f"{part};\n"
-        if sqlite3.complete_statement(statement):  # a trigger has several parts
+        if sqlite3.complete_statement(statement):  # a CREATE TRIGGER statement contains semicolons
             db.execute(statement)
             statement = ""

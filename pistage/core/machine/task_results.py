@@ -1,7 +1,8 @@
-"""Records the runs of tasks that later runs may rely on: for `paths` the last one, for `reuse` a success by its key.
+"""Records task results that later runs can rely on: the latest run of each task for `paths`, and successes by key for
+`reuse`.
 
-A row only names the run, so it sees a later debug shell, and is gone once the run is removed. A row for `paths` is
-written when its run is made, and has a result as soon as the task has one, also by a hit.
+A row only refers to its run, so a later debug shell in that run invalidates it, and it is deleted with the run. A row
+for `paths` is written when the run is created, and counts as a result once the task finishes, including by reuse.
 """
 
 from __future__ import annotations
@@ -38,15 +39,15 @@ WHERE (task_result.repository_id, ref, file) = (:repository_id, :ref, :file) AND
 AND :retry_of NOT IN (run.id, COALESCE(retry_of, ''))
 """
 _POSITIONS: Final = "SELECT name, position FROM task WHERE run_id = ? AND leg_of IS NULL"
-#: Whether the run `reader` may read `result`, which the run `source` has left: on its own ref or the default branch.
-#: The source is older, or two runs could keep each other from retention for ever.
+#: SQL expression: whether the run `reader` may use `result`, which the run `source` stored on the reader's ref or on
+#: the default branch. The source must be older, or two runs could block each other's deletion forever.
 IS_READABLE: Final = f"""
 result.key != '' AND source.debugged IS NULL AND source.project = reader.project AND source.id < reader.id
 AND result.repository_id = COALESCE(reader.repository_id, '')
 AND result.ref IN (IIF(reader.repository_id IS NULL, '', reader.git_ref),
                    (SELECT '{BRANCHES}' || default_branch FROM repository WHERE id = reader.repository_id))
 """
-#: Run, position and title of the results that a run (?1) may reuse for a key (?2) at a time (?3), the newest first.
+#: Selects the run, position and title of the results that run ?1 may reuse for key ?2 at time ?3, newest first.
 REUSABLE: Final = f"""
 SELECT result.run_id, result.position, source.name || '#' || source.number
 FROM run AS reader CROSS JOIN task_result AS result INDEXED BY task_result_by_key
@@ -54,9 +55,9 @@ CROSS JOIN run AS source ON source.id = result.run_id
 WHERE reader.id = ?1 AND result.key = ?2 AND result.until > ?3 AND {IS_READABLE}
 ORDER BY result.until DESC, result.ref
 """
-#: Whether a step of `task` has failed, although the task has passed.
+#: SQL expression: whether a step of `task` failed, even if the task itself passed.
 HAS_FAILED_STEP: Final = "EXISTS (SELECT 1 FROM step WHERE attempt_id = task.attempt_id AND step.state = 'failed')"
-# A hold may have brought edits, and a shell comes with a mark, which is checked again at each hit.
+# Files may have been edited while a step was paused. A debug shell marks the run, and each hit checks that mark again.
 _KEYED: Final = f"""
 SELECT task_key.key, task_key.files, COALESCE(run.repository_id, ''), IIF(run.repository_id IS NULL, '', run.git_ref),
   run.name, run.debugged IS NULL AND NOT EXISTS (SELECT 1 FROM hold WHERE run_id = ?1 AND hold.task = task.name)
@@ -76,7 +77,7 @@ VALUES (?, ?, ?, ?, ?, ?, ?7, ?8, '', '[]', (SELECT files_key FROM task_key WHER
 _EXPIRED: Final = """
 DELETE FROM task_result WHERE (repository_id, ref, file, task) = (?, ?, ?, ?) AND key != '' AND until <= ?
 """
-# Misses are explained by the newest result alone, and the inputs of a working tree are large.
+# Only the newest result is needed to explain misses, and the inputs of a working tree are large.
 _SUPERSEDED: Final = """
 UPDATE task_key SET inputs = '{}' WHERE (run_id, position) = (
   SELECT run_id, position FROM task_result AS result INDEXED BY task_result_by_age CROSS JOIN run ON run.id = run_id
@@ -98,7 +99,7 @@ WHERE key != '' AND file = ?2 AND repository_id = ?3 AND task = ?4
 AND (SELECT project FROM run WHERE id = run_id) = ?1
 """
 _LEFT_BY: Final = "DELETE FROM task_result WHERE run_id = ? AND position = COALESCE(?, position) AND key != ''"
-# No agent confirms this digest, so a task that still runs leaves no result.
+# No agent ever reports this digest, so a task that is still running will store no result.
 _INCOMPLETE: Final = "UPDATE task_key SET files = 'incomplete' WHERE run_id = ? AND position = ?"
 _MADE_ON: Final = """
 DELETE FROM task_result WHERE key != '' AND ? = (
@@ -108,10 +109,10 @@ DELETE FROM task_result WHERE key != '' AND ? = (
 
 
 def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None = None) -> None:
-    """Make a new run the last one of the tasks that it does not skip. Nothing is kept for a ref that is gone.
+    """Record a new run as the latest run of each task that it does not skip. Nothing is recorded for a deleted ref.
 
-    The retry of an older run leaves no result to rely on: it must not hide a later failure, and may have undone a
-    later deployment. Nor does a manual run, whose inputs no push has.
+    Later runs cannot rely on the retry of an older run: it must not hide a later failure, and it may have undone a
+    later deployment. They cannot rely on a manual run either, because its inputs differ from those of a push.
     """
     if plan.git is None or not plan.fingerprints or (head := tx.db.execute(_WITH_HEAD, (run_id,)).fetchone()) is None:
         return
@@ -129,16 +130,20 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
 
 
 def note_skips(tx: Transaction, ref: str, commit: str, skipped: Iterable[Fingerprint]) -> None:
-    """Give a ref the results that it relies on. So they outlast those of the default branch, and diffs stay small."""
+    """Copy to a ref the results that its skipped tasks rely on.
+
+    The copies survive when the default branch moves on, and they keep diffs small.
+    """
     tx.db.executemany(_RELIES, [{"ref": ref, "commit": commit} | _values_of(one) for one in skipped])
 
 
 def note_attempt(tx: Transaction, task: TaskKey, state: State, observed: ObservedInputs | None) -> None:
-    """Handle the end of an attempt of a task with `reuse`, also if the task is retried.
+    """Invalidate reusable results if an attempt of a task with `reuse` failed, even if the task will be retried.
 
-    A failed attempt or step ends the task's results for the same files on every ref, whatever their other inputs, and
-    the task leaves no result. So does a success without `observed` inputs, as after a step's own retry. If the files
-    are unknown, a failed step ends all results of the task. An untrusted run changes nothing.
+    A failed attempt or step invalidates the task's results for the same files on every ref, regardless of their other
+    inputs, and the task stores no result. A success without `observed` inputs, such as after a step-level retry, has
+    the same effect. If the files are unknown, a failed step invalidates all results of the task. An untrusted run
+    changes nothing.
     """
     if command_version(tx.db) < versions.FAILED_ATTEMPTS_SINCE:
         return
@@ -154,15 +159,16 @@ def note_attempt(tx: Transaction, task: TaskKey, state: State, observed: Observe
 
 
 def note_pass(tx: Transaction, task: TaskKey) -> None:
-    """Record that a task has passed, by running or by a hit."""
+    """Record that a task has passed, either by running or by reusing a result."""
     if command_version(tx.db) >= versions.FAILED_ATTEMPTS_SINCE:
         last_passes.record(tx, task)
 
 
 def note_end(tx: Transaction, task: TaskKey, state: State, observed: ObservedInputs | None) -> None:
-    """A task with `reuse` has run. A success leaves a result on its ref, and a failure removes those of all refs.
+    """Update reusable results after a task with `reuse` has run.
 
-    A failed step is a failure even if it `may_fail`. An untrusted run does neither.
+    A success stores a result for the run's ref. A failure deletes the results with the same key on all refs; a failed
+    step counts as a failure even with `may_fail`. An untrusted run changes nothing.
     """
     if (row := tx.db.execute(_KEYED, task.id).fetchone()) is None:
         return
@@ -181,28 +187,28 @@ def note_end(tx: Transaction, task: TaskKey, state: State, observed: ObservedInp
 
 
 def forget_key(tx: Transaction, key: str, ref: str) -> int:
-    """Remove the result with this key from one ref. Returns how many there were."""
+    """Delete the results with this reuse key from one ref, and return how many were deleted."""
     return tx.db.execute(f"{_WITH_KEY} AND ref = ?", (key, ref)).rowcount
 
 
 def forget_incomplete(tx: Transaction, run_id: str, position: int | None = None) -> None:
-    """A run, or one of its tasks, has lost logs or artifacts, so `reuse` cannot have its results any more."""
+    """Invalidate the reusable results of a run, or of one of its tasks, after it has lost logs or artifacts."""
     tx.db.execute(_LEFT_BY, (run_id, position))
     tx.db.execute(_INCOMPLETE, (run_id, position))
 
 
 def forget_agent(tx: Transaction, agent_id: str) -> None:
-    """An agent is revoked, so what has passed there proves nothing for `reuse`."""
+    """Invalidate the reusable results that a revoked agent produced, because they can no longer be trusted."""
     tx.db.execute(_MADE_ON, (agent_id,))
 
 
 def forget_reusable(tx: Transaction, repository_id: str, ref: str) -> None:
-    """A ref was deleted. Even if its name is in use again, `reuse` cannot have its results."""
+    """Invalidate the reusable results of a deleted ref, even if a new ref has the same name."""
     tx.db.execute("DELETE FROM task_result WHERE repository_id = ? AND ref = ? AND key != ''", (repository_id, ref))
 
 
 def forget_ref(tx: Transaction, repository_id: str, ref: str) -> None:
-    """Forget the results of a ref that is gone."""
+    """Delete all task results and last-pass records of a deleted ref."""
     tx.db.execute("DELETE FROM task_result WHERE repository_id = ? AND ref = ?", (repository_id, ref))
     tx.db.execute("DELETE FROM last_pass WHERE repository_id = ? AND ref = ?", (repository_id, ref))
 

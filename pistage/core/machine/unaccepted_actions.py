@@ -1,7 +1,7 @@
-"""Which actions that no admin has accepted can change what a task runs or reads.
+"""Finds the registered actions that no admin has accepted and that can influence what a task runs or reads.
 
-An action reaches the whole task that uses it, and each task that gets artifacts or outputs of a task that it reaches.
-It can also declare any volume or network of the run, so it reaches every task that has one.
+An action influences the whole task that uses it and, transitively, every task that receives that task's artifacts or
+outputs. It can also declare any volume or network of the run, so it influences every task that uses one.
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-# Of the versions with one text the newest counts, so nobody but an admin goes back to a text that was replaced.
+# Among versions with the same text, the latest one counts, so only an admin can revert to a replaced text.
 _PINS: Final = """
 FROM json_each(IIF(json_valid(run.plan), run.plan, '{}'), '$.pins') AS pin
 WHERE NOT json_extract(pin.value, '$.is_predefined') AND NOT COALESCE((
   SELECT is_accepted FROM action WHERE action.project = run.project AND action.name = json_extract(pin.value, '$.name')
   AND action.sha256 = json_extract(pin.value, '$.sha256') ORDER BY action.version DESC LIMIT 1), 0)
 """
-#: The JSON for `reaching`, NULL if all actions of the run are accepted; for queries of `run`.
+#: SQL expression for queries on `run`: the JSON input for `reaching`, or NULL if all of the run's actions are accepted.
 UNACCEPTED: Final = f"""
 IIF(EXISTS (SELECT 1 {_PINS}), json_array(
   json((SELECT json_group_object(json_extract(pin.value, '$.name'), json_extract(pin.value, '$.sha256')) {_PINS})),
@@ -27,9 +27,10 @@ IIF(EXISTS (SELECT 1 {_PINS}), json_array(
 
 
 def reaching(unaccepted: str | None, task: str, *, is_isolated: bool = False) -> dict[str, str]:
-    """The SHA-256 of each such action, by name, for a task or a matrix of a run.
+    """Return the unaccepted actions that can influence a task or matrix, as a mapping from name to SHA-256.
 
-    With `is_isolated`, for an action in it that shares nothing with its caller: other tasks give it only parameters.
+    With `is_isolated`, the result is for an action within the task that shares nothing with its caller, so other tasks
+    can only pass it parameters.
     """
     if unaccepted is None:
         return {}
@@ -39,13 +40,13 @@ def reaching(unaccepted: str | None, task: str, *, is_isolated: bool = False) ->
         return dict(sorted(pins.items()))
     actions = {name: set(_actions_in(one["body"])) for name, one in tasks.items()}
     near = set().union(*(actions[name] for name in sources))
-    if near:  # no step names an action that consists of `dep` alone, so that may be around any other
+    if near:  # no step refers to an action that contains only `dep`, so such an action may wrap any other
         near |= pins.keys() - set().union(*actions.values())
     return {name: pins[name] for name in sorted(near & pins.keys())}
 
 
 def _with_sources(tasks: Mapping[str, Any], name: str) -> set[str]:
-    """The task, and all whose artifacts or outputs may get into it."""
+    """Return the task's name and the names of all tasks whose artifacts or outputs can reach it."""
     found, waiting = {name}, [name]
     while waiting:
         if (task := tasks.get(waiting.pop())) is not None:

@@ -1,4 +1,4 @@
-"""Users, the roles that are given to them by hand, and their tokens."""
+"""Stores user accounts, service accounts, their manually assigned project roles, and their API tokens."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import AccessChange, Transaction
 from pistage.errors import Code, PistageError
 
-#: Who adds the users of single sign-on, and gives the roles of their groups. No user can have this name.
+#: The `owner` recorded for single sign-on users and their group-based roles. It is not a valid user name.
 SSO_OWNER: Final = "single sign-on"
 _ADD_USER: Final = """
 INSERT INTO user (name, kind, is_operator, is_operator_by_group, groups, owner, at, password, request_key)
@@ -35,7 +35,7 @@ VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, NULLIF(?, '[]'))
 
 
 def carry_out(tx: Transaction, command: c.AccountCommand) -> dict[str, object]:
-    """Apply any of these commands."""
+    """Apply a command for users, project roles or API tokens."""
     match command:
         case c.AddUser():
             return {"is_new": add_user(tx, command)}
@@ -72,7 +72,7 @@ def carry_out(tx: Transaction, command: c.AccountCommand) -> dict[str, object]:
 
 
 def known_account(tx: Transaction, name: str) -> Account:
-    """The user with this name. PistageError `not_found` if there is none."""
+    """Return the account of the named user, or raise PistageError `not_found`."""
     account = rows.account_of(tx.db, name)
     if account is None:
         raise no_user(name)
@@ -80,20 +80,20 @@ def known_account(tx: Transaction, name: str) -> Account:
 
 
 def no_user(name: str) -> PistageError:
-    """The error for a name that no user has."""
+    """Return the error for an unknown user name."""
     return PistageError(Code.NOT_FOUND, f"no user {name[:70]!r}", hint="an operator adds one: pistage user add NAME")
 
 
 def add_user(tx: Transaction, command: c.AddUser) -> bool:
-    """Add a user; False if the same request has done so before.
+    """Add a user, and return False if the same request already added them.
 
-    PistageError `invalid` for a bad name, `conflict` for one that is taken or for too many users.
+    Raise PistageError `invalid` for an invalid name, or `conflict` if the name is taken or there are too many users.
     """
     refuse_bad_user_name(command.name)
     if tx.db.execute(
         "SELECT 1 FROM user WHERE (name, request_key) = (?, ?)", (command.name, command.request_key)
     ).fetchone():
-        return False  # the first answer was lost
+        return False  # a retry after the first response was lost
     claim_name(tx, command.name)
     if tx.db.execute("SELECT COUNT(*) FROM user").fetchone()[0] >= limits.USERS_MAX:
         raise PistageError(Code.CONFLICT, f"there are {limits.USERS_MAX:,} users already", hint="remove some")
@@ -107,20 +107,25 @@ def add_user(tx: Transaction, command: c.AddUser) -> bool:
 
 
 def claim_name(tx: Transaction, name: str) -> None:
-    """Clear a name for a user who gets it. PistageError `conflict` if another has it, or was renamed from it."""
+    """Prepare a user name for its new holder by removing what a previous holder left behind.
+
+    Raise PistageError `conflict` if another user has the name or was renamed from it.
+    """
     if rows.account_of(tx.db, name) is not None:
         hint = "choose another name; `pistage user invite` and `pistage user set` are for a user who exists"
         raise PistageError(Code.CONFLICT, f"there is a user {name!r} already; nothing was changed", hint=hint)
     if row := tx.db.execute("SELECT user FROM former_user WHERE name = ? AND user IS NOT NULL", (name,)).fetchone():
         message = f"{name!r} was the name of {row[0] or 'a removed user'} before a rename, and is given to nobody else"
         raise PistageError(Code.CONFLICT, message, hint="choose another name: definitions may still name this one")
-    _remove_logins(tx, name)  # one may have been made while an earlier user of this name was removed
+    _remove_logins(tx, name)  # a session may have been created while an earlier user with this name was being removed
     if command_version(tx.db) >= versions.DEPARTURES_SINCE:
         owners.disown(tx, name)
 
 
 def end_invitations_unless_operator(tx: Transaction, name: str) -> None:
-    """End the invitations of people and of agents that an owner has made, unless that is a user and an operator."""
+    """Revoke the user invitations and join tokens that `name` created, unless `name` is a user with cluster
+    administrator rights.
+    """
     account = rows.account_of(tx.db, name)
     if account is None or not account.is_operator:
         tx.db.execute("DELETE FROM login_link WHERE inviter = ?", (name,))
@@ -128,7 +133,10 @@ def end_invitations_unless_operator(tx: Transaction, name: str) -> None:
 
 
 def set_subject(tx: Transaction, name: str, subject: str) -> None:
-    """Let a user log in by single sign-on. PistageError `conflict` if the subject is another user's."""
+    """Set the single sign-on subject that a user logs in with.
+
+    Raise PistageError `conflict` if it belongs to another user.
+    """
     if other := tx.db.execute("SELECT name FROM user WHERE subject = ? AND name != ?", (subject, name)).fetchone():
         message = f"this subject is the user {other[0]!r} already"
         raise PistageError(Code.CONFLICT, message, hint=f"to give a role: pistage member add {other[0]} --role ROLE")
@@ -138,7 +146,7 @@ def set_subject(tx: Transaction, name: str, subject: str) -> None:
 def set_groups(
     tx: Transaction, name: str, *, groups: Sequence[str], roles: Mapping[str, Role], is_operator: bool
 ) -> None:
-    """Replace a user's groups of single sign-on, and what these give."""
+    """Replace a user's single sign-on groups and the roles that they grant."""
     tx.db.execute(_SET_GROUPS, (json.dumps(groups), is_operator, name))
     tx.db.execute("DELETE FROM member WHERE user = ? AND is_by_group = 1", (name,))
     tx.db.executemany(_PUT_BY_GROUP, [(name, *given, SSO_OWNER, tx.at) for given in sorted(roles.items())])

@@ -1,6 +1,6 @@
-"""In strict projects, what groups of single sign-on give lapses some days after the user's last login.
+"""Expires roles granted by single sign-on groups in strict projects, some days after the user's last login.
 
-The provider tells of groups only at a login, so nobody learns here when a person has left one.
+The identity provider reports groups only at login, so the cluster cannot otherwise detect that a user has left a group.
 """
 
 from __future__ import annotations
@@ -13,15 +13,16 @@ from pistage.core.machine.access import rows
 from pistage.core.machine.outcome import Transaction
 from pistage.value import replace
 
-_AT_ONCE: Final = 500  # users in one command, which blocks every master
-#: The strict projects: that of ?1, or all for NULL.
+_AT_ONCE: Final = 500  # users per command, limited because applying a command blocks every master
+#: Selects the project ?1 if it is strict, or all strict projects if ?1 is NULL.
 _STRICT: Final = "SELECT name FROM project WHERE is_strict AND (?1 IS NULL OR name = ?1)"
-#: Whether a user has a role in a strict project by a group. An operator is an admin of every project.
+#: SQL expression: whether a user has a group-based role in a strict project. A cluster administrator is an admin of
+#: every project.
 _RELIES: Final = f"""(
   (is_operator_by_group AND EXISTS ({_STRICT}))
   OR EXISTS (SELECT 1 FROM member WHERE member.user = user.name AND is_by_group AND project IN ({_STRICT}))
 )"""
-#: Some users whose roles are to lapse at the time ?2; ?1 is None.
+#: Selects a batch of users whose group-based roles have expired at time ?2. Pass None for ?1.
 DUE: Final = f"""
 SELECT name FROM user WHERE EXISTS ({_STRICT}) AND {rows.GROUPS_UNTIL} <= ?2 AND {_RELIES}
 ORDER BY name LIMIT {_AT_ONCE}
@@ -36,12 +37,15 @@ AND NOT (SELECT is_operator FROM user WHERE name = ?1)
 
 
 def due(tx: Transaction) -> list[str]:
-    """The users whose roles `lapse` ends."""
+    """Return the users whose group-based roles the next call of `lapse` will remove."""
     return [name for (name,) in tx.db.execute(DUE, (None, tx.at))]
 
 
 def lapse(tx: Transaction) -> list[str]:
-    """End the roles that are due, and the tokens for strict projects that have no role left. Returns their users."""
+    """Remove expired group-based roles, and revoke tokens for strict projects in which the user has no role left.
+
+    Return the affected users.
+    """
     names = due(tx)
     for name in names:
         tx.db.execute(_END_ROLES, (None, name))
@@ -52,13 +56,18 @@ def lapse(tx: Transaction) -> list[str]:
 
 
 def token_end(db: sqlite3.Connection, user: str, project: str | None, wanted: int) -> int:
-    """When a new token ends: no later than a role that it has from a group in a strict project."""
+    """Return the expiry time for a new token: `wanted`, or the expiry of the user's group-based role in a strict
+    project if that is earlier.
+    """
     row = db.execute(_TOKEN_END, (project, user)).fetchone()
     return wanted if row is None else min(wanted, int(row[0]))
 
 
 def as_approver(account: Account | None, *, is_strict: bool, at: int) -> Account | None:
-    """The account with the groups that count for `group:` of an approval, in a project and at a time."""
+    """Return the account to check against `group:` approvers.
+
+    In a strict project, groups that have expired by `at` are removed.
+    """
     if account is not None and is_strict and (account.groups_until or 0) <= at:
         return replace(account, groups=())
     return account

@@ -1,4 +1,6 @@
-"""The accounts that users have at forges and at the provider of single sign-on, and who may be behind an account."""
+"""Links users to their accounts at Git providers and the single sign-on provider, and finds the users behind an
+account.
+"""
 
 from __future__ import annotations
 
@@ -36,11 +38,14 @@ DELETE FROM linked_account WHERE user = ? AND provider = ? AND ? IN ('', account
 
 
 def users_of(db: sqlite3.Connection, *, forge_url: str, account_id: str | int | None, login: str) -> frozenset[str]:
-    """The names of all users who may be this account of a forge. Its id or its login may be unknown, and empty.
+    """Return the names of all users who might own this Git provider account.
 
-    These are the users who are linked to the id, also by single sign-on at that forge, and those who have the login as
-    a name, an earlier name or a linked login: in any case of letters, before the @ of an address, or with the number
-    that releases up to 0.3 gave it. The answer errs towards more, so use it to exclude people, never to grant a right.
+    The id or the login may be empty if unknown.
+
+    This includes users linked to the id, also through single sign-on at that provider, and users whose name, former
+    name or linked login matches the login. Matching ignores case, the domain of an email address, and the numeric
+    suffix that releases up to 0.3 added. The result may include too many users, so use it only to exclude users, never
+    to grant access.
     """
     place, known_id = provider_of(forge_url).partition("://")[2], str(account_id or "")
     asked = {"place": place, "id": known_id, "subject": f"{place} {known_id}".lower(), "login": login.lower()}
@@ -48,19 +53,25 @@ def users_of(db: sqlite3.Connection, *, forge_url: str, account_id: str | int | 
 
 
 def has_other_account(db: sqlite3.Connection, user: str, *, forge_url: str, account_id: str, login: str) -> bool:
-    """Whether a user is linked to other ids of this forge alone. Then an equal name does not make it theirs."""
+    """Return whether a user is linked only to other account ids at this Git provider.
+
+    If so, a matching name does not mean that the account is theirs.
+    """
     place = provider_of(forge_url).partition("://")[2]
     asked = {"user": user, "place": place, "id": account_id, "login": login.lower()}
     return bool(db.execute(_HAS_OTHER, asked).fetchone()[0])
 
 
 def provider_of(url: str) -> str:
-    """The URL of a forge or an issuer, as the table has it."""
+    """Normalize the URL of a Git provider or single sign-on issuer to the form stored in `linked_account`."""
     return url.lower().rstrip("/")
 
 
 def link(tx: Transaction, command: c.LinkAccount) -> None:
-    """Link an account. Several users may share one at a forge, but not one of single sign-on."""
+    """Link an external account to a user.
+
+    Several users may share a Git provider account, but not a single sign-on account.
+    """
     account = accounts.known_account(tx, command.user)
     if command.is_sso:
         if account.kind is UserKind.SERVICE:
@@ -70,7 +81,10 @@ def link(tx: Transaction, command: c.LinkAccount) -> None:
 
 
 def note(tx: Transaction, user: str, provider: str, account_id: str, login: str) -> None:
-    """Add a link unless it exists. At the limit it refuses: if old links went, new logins could push one out."""
+    """Add a linked account unless it exists.
+
+    At the per-user limit, raise an error instead of evicting old links, which new logins could otherwise push out.
+    """
     tx.db.execute(_LINK, (user, provider_of(provider), account_id, login.lower(), tx.at))
     count = tx.db.execute("SELECT COUNT(*) FROM linked_account WHERE user = ?", (user,)).fetchone()[0]
     if count > limits.USER_LINKS_MAX:
@@ -79,7 +93,10 @@ def note(tx: Transaction, user: str, provider: str, account_id: str, login: str)
 
 
 def unlink(tx: Transaction, command: c.UnlinkAccount) -> None:
-    """Remove links. With that of single sign-on go the user's sessions, and all that their groups gave."""
+    """Remove linked accounts.
+
+    Unlinking the single sign-on account also ends the user's sessions and removes their group-based roles.
+    """
     name, provider = accounts.known_account(tx, command.user).name, provider_of(command.provider)
     count = tx.db.execute(_UNLINK, (name, provider, command.account_id, command.login.lower())).rowcount
     (subject,) = tx.db.execute("SELECT subject FROM user WHERE name = ?", (name,)).fetchone()

@@ -1,4 +1,4 @@
-"""Where the state names users, and what depends on the role of the user who made it."""
+"""Lists the columns that contain user names, and finds the objects that depend on their creator's role."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from pistage.core.machine.outcome import Transaction
 from pistage.core.plans.secrets import SecretRule
 from pistage.value import Frozen, replace
 
-#: The columns, as `table.column`, that say whose account a row is a part of. Such rows go with their user.
+#: The columns (`table.column`) that name the user whose account a row belongs to. These rows are deleted with the user.
 OF_ACCOUNT: Final = (
     *("user.name", "member.user", "token.user", "login.owner", "login_link.owner"),
     *("linked_account.user", "former_user.user"),
 )
-#: The columns that name who made something that stops with their role. `DEPENDENTS` finds these rows.
+#: The columns that name the creator of an object that stops when the creator loses their role. See `DEPENDENTS`.
 OF_DEPENDENT: Final = (
     *("repository.owner", "schedule.owner", "webhook.owner", "after_rule.owner", "receiver.owner"),
     *("token.owner", "agent_invitation.owner", "login_link.inviter"),
 )
-#: The same for JSON lists of who else has seen a credential.
+#: Like `OF_DEPENDENT`, for JSON lists of the other users who have seen a credential.
 OF_CREDENTIAL: Final = ("token.known_by", "webhook.known_by")
-#: The columns that name who made something that belongs to a project or to the cluster, and stays.
+#: The columns that name the creator of an object that belongs to a project or the cluster, and outlives the user.
 OF_SETTING: Final = (
     "user.owner",
     "member.owner",
@@ -37,19 +37,19 @@ OF_SETTING: Final = (
     "forge.owner",
     "backfill.owner",
 )
-#: The columns that say who did something. `run.earlier_owners` is a JSON list.
+#: The columns that record who performed an action. `run.earlier_owners` is a JSON list.
 OF_HISTORY: Final = (
     *("run.owner", "run.earlier_owners", "approval.decided_by", "approval.first_approver"),
     *("hold.decided_by", "audit.user", "deployment.started_by", "deployment.approved_by"),
 )
 
-#: The role of an operator, above those of projects.
+#: The cluster administrator role, which ranks above all project roles.
 OPERATOR: Final = "operator"
 _RANKS: Final[dict[str | None, int]] = {name: rank for rank, name in enumerate((None, *Role, OPERATOR))}
 
 
 class DependentKind(StrEnum):
-    """What acts for a user, or has a credential that they have seen."""
+    """The kinds of objects that act on a user's behalf, or that have a credential the user has seen."""
 
     REPOSITORY = auto()
     SCHEDULE = auto()
@@ -69,10 +69,11 @@ _TAKEOVERS: Final = {
     DependentKind.AFTER: "an editor takes it over: pistage run FILE, with the definition of {}",
     DependentKind.RECEIVER: "an editor takes it over: pistage notice add {} URL",
 }
-#: Whether the user ?1 has seen the credential in a row of the table {0}.
+#: SQL expression: whether user ?1 has seen the credential in a row of the table {0}.
 HAS_SEEN: Final = "(?1 = {0}.owner OR ?1 IN (SELECT value FROM json_each({0}.known_by)))"
-#: The fields of each `Dependent` of the user ?1 at the time ?2. The schedules of a repository are a part of that.
-#: A receiver is not handed over: its URL may be the leaver's own, and only a person can give another.
+#: Selects the fields of each `Dependent` of user ?1 at time ?2. A repository's schedules count as part of the
+#: repository. A notification channel is not transferable: its URL may belong to the departing user, and only a human
+#: can replace it.
 DEPENDENTS: Final = f"""
 SELECT 'repository', project, name, id, 'editor', 1 FROM repository WHERE owner = ?1
 UNION ALL SELECT 'schedule', project, name, id, 'editor', 1 FROM schedule WHERE owner = ?1 AND repository_id IS NULL
@@ -94,7 +95,10 @@ _DEMANDING: Final = "SELECT project, name, rule FROM secret WHERE INSTR(rule, ?)
 
 
 class Dependent(Frozen, kw_only=False):
-    """A thing that stops when its maker loses the role that it `needs`. `project` is "" for the whole cluster."""
+    """An object that stops working when its creator loses the role named by `needs`.
+
+    `project` is "" for cluster-wide objects.
+    """
 
     kind: DependentKind
     project: str
@@ -105,16 +109,19 @@ class Dependent(Frozen, kw_only=False):
 
     @staticmethod
     def of(row: Sequence[Any]) -> Dependent:
-        """From its fields in their order."""
+        """Create a `Dependent` from a row of the `DEPENDENTS` query."""
         return Dependent(DependentKind(row[0]), row[1], row[2], row[3], row[4], bool(row[5]))
 
     def is_allowed_to(self, account: Account) -> bool:
-        """Whether this user has the role that it needs."""
+        """Return whether the account has the role that this object requires."""
         return _rank_of(account, self.project) >= _RANKS[self.needs]
 
 
 def lost_among(found: Iterable[Sequence[Any]], before: Account, after: Account | None) -> list[Dependent]:
-    """The rows of `DEPENDENTS` that stop if an account changes in this way. None is a user who is removed."""
+    """Return the `DEPENDENTS` rows that stop working when an account changes from `before` to `after`.
+
+    `after` is None for a removed user.
+    """
     return [
         one
         for one in map(Dependent.of, found)
@@ -124,20 +131,23 @@ def lost_among(found: Iterable[Sequence[Any]], before: Account, after: Account |
 
 
 def stop_text(kind: DependentKind, name: str, maker: str, *, is_removed: bool) -> str:
-    """Why something has stopped, and the command that takes it over."""
+    """Return a message that explains why an object has stopped, and names the CLI command that takes it over."""
     why = "was removed" if is_removed else "is no editor of the project any more"
     return f"it was set up by {maker}, who {why}; {_TAKEOVERS[kind].format(shlex.quote(name))}"
 
 
 def stop_reason(tx: Transaction, project: str, maker: str, kind: DependentKind, name: str) -> str:
-    """Why a trigger or a receiver may not act for its maker; "" if it may."""
+    """Return the reason why a trigger or notification channel may not act on its creator's behalf, or "" if it may."""
     if has_role(tx, maker, project, Role.EDITOR):
         return ""
     return stop_text(kind, name, maker, is_removed=rows.account_of(tx.db, maker) is None)
 
 
 def has_role(tx: Transaction, owner: str, project: str, role: Role) -> bool:
-    """Whether an owner has this role, or a higher one. One that never was a user has all."""
+    """Return whether `owner` has this role or a higher one.
+
+    An owner name that never belonged to a user account has every role.
+    """
     if not rows.is_name_of_user(tx.db, owner):
         return True
     account = rows.account_of(tx.db, owner)
@@ -145,20 +155,23 @@ def has_role(tx: Transaction, owner: str, project: str, role: Role) -> bool:
 
 
 def disown(tx: Transaction, name: str) -> None:
-    """Call this before the name of a removed user is given to another, who must inherit nothing.
+    """Detach a removed user's objects from their name, so that a new user with that name inherits nothing.
 
-    What the former user made, and each secret that demands their approval, gets a name that no user can have.
+    Call this before reusing the name. The former user's objects, and secrets that require their approval, get a name
+    that no user can have.
     """
     if not tx.db.execute("SELECT 1 FROM former_user WHERE name = ?", (name,)).fetchone():
         return
     former = f"{name} (former)"
     tx.db.execute("INSERT OR IGNORE INTO former_user (name) VALUES (?)", (former,))
-    rows.remove_tokens(tx, HAS_SEEN.format("token"), (name,))  # older masters did not revoke these
+    rows.remove_tokens(tx, HAS_SEEN.format("token"), (name,))  # older masters did not revoke these tokens
     move(tx, name, former)
 
 
 def move(tx: Transaction, name: str, new: str, also: Sequence[str] = ()) -> None:
-    """Replace a name in all that its user made or has seen, in `approved_by` of secrets, and in the columns `also`."""
+    """Replace a user name in every object that the user created or has seen, in the `approved_by` lists of secrets, and
+    in the columns `also`.
+    """
     for table, column in (one.split(".") for one in (*OF_DEPENDENT, *OF_SETTING, *also)):
         tx.db.execute(f"UPDATE {table} SET {column} = ? WHERE {column} = ?", (new, name))
     for table, column in (one.split(".") for one in OF_CREDENTIAL):

@@ -1,6 +1,7 @@
-"""Renames users. What a user holds moves to the new name; history and definitions keep the old one.
+"""Renames users. A user's roles and objects move to the new name, while history and pipeline files retain the old one.
 
-So the old name stays theirs for good: they answer to it in approvals, and nobody else can get it.
+The old name therefore stays reserved permanently: it still matches the user in approver lists, and no other user can
+take it.
 """
 
 from __future__ import annotations
@@ -17,16 +18,20 @@ from pistage.value import replace
 
 _APPROVERS: Final = "SELECT run_id, position, approver FROM approval WHERE decided_by = ? ORDER BY run_id, position"
 _TOKENS: Final = f"SELECT digest FROM token WHERE user = ?1 OR {owners.HAS_SEEN.format('token')} ORDER BY digest"
-#: Approvals still decide who gets a secret, so they are no mere history.
+#: Approvals are renamed too, unlike other history, because they still control access to secrets.
 _OF_APPROVAL: Final = tuple(one for one in owners.OF_HISTORY if one.startswith("approval."))
 
 
 def rename(tx: Transaction, command: c.RenameUser) -> None:
-    """Rename a user. PistageError `not_found`, `invalid` for a bad name, or `conflict` for one that is taken."""
+    """Rename a user.
+
+    Raise PistageError `not_found` for an unknown user, `invalid` for an invalid name, or `conflict` if the name is
+    taken.
+    """
     old, new = command.name, command.new_name
     refuse_bad_user_name(new)
     if old in rows.former_names(tx.db, new):
-        return  # the first answer was lost
+        return  # a retry after the first response was lost
     account = accounts.known_account(tx, old)
     tx.db.execute("DELETE FROM former_user WHERE name = ? AND user = ?", (new, old))
     accounts.claim_name(tx, new)

@@ -1,5 +1,8 @@
-"""Reads who may do what from the tables. Masters hold all of it in memory, so a command announces each row that it
-changes or removes, after it has done so."""
+"""Reads access control data (users, tokens, sessions and projects) from the state.
+
+Masters cache all of this data in memory. After a command changes or deletes a row, it must therefore call an
+`announce_*` function, which updates those caches.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +16,13 @@ from pistage.core.access import Account, Project, Role, Session, Token, UserKind
 from pistage.core.machine import meta
 from pistage.core.machine.outcome import AccessChange, Transaction
 
-#: The key in `meta` of the digest of the cluster's token that was revoked.
+#: The `meta` key for the digest of the revoked cluster token.
 REVOKED_TOKEN: Final = "revoked_token"
-#: The same for the token with which no new agent may join.
+#: The `meta` key for the digest of the cluster token that new agents may not join with.
 CLOSED_TOKEN: Final = "closed_token"
 IS_NAME_OF_USER: Final = "SELECT 1 FROM user WHERE name = ?1 UNION ALL SELECT 1 FROM former_user WHERE name = ?1"
-#: When the groups of a row of `user` lapse. Of a login before version 5, only the roles that it gave tell the time.
+#: SQL expression: when the groups of a `user` row expire. For a login before command version 5, the login time is
+#: derived from the roles that it granted.
 GROUPS_UNTIL: Final = f"""IIF(subject IS NULL, NULL, {limits.GROUPS_AGE_MS} + COALESCE(
   groups_at, (SELECT MAX(member.at) FROM member WHERE member.user = user.name AND is_by_group), user.at
 ))"""
@@ -29,7 +33,7 @@ _PROJECTS: Final = "SELECT name, is_public, is_strict FROM project"
 
 
 def everything(db: sqlite3.Connection) -> Iterator[AccessChange]:
-    """The changes that lead from nothing to this state."""
+    """Yield the changes that fill an empty cache with all access control data in the state."""
     for row in db.execute(_USERS):
         yield AccessChange("account", row[0], _account(db, row))
     for row in db.execute(_TOKENS):
@@ -42,51 +46,51 @@ def everything(db: sqlite3.Connection) -> Iterator[AccessChange]:
 
 
 def account_of(db: sqlite3.Connection, name: str) -> Account | None:
-    """The user with this name, if there is one."""
+    """Return the account of the named user, or None if there is none."""
     row = db.execute(f"{_USERS} WHERE name = ?", (name,)).fetchone()
     return None if row is None else _account(db, row)
 
 
 def is_name_of_user(db: sqlite3.Connection, name: str) -> bool:
-    """Whether a user has this name, or had it."""
+    """Return whether this is the current or former name of a user."""
     return db.execute(IS_NAME_OF_USER, (name,)).fetchone() is not None
 
 
 def former_names(db: sqlite3.Connection, name: str) -> tuple[str, ...]:
-    """The names from which a user was renamed."""
+    """Return the names that a user had before being renamed."""
     return tuple(one for (one,) in db.execute("SELECT name FROM former_user WHERE user = ? ORDER BY name", (name,)))
 
 
 def makers_of(owner: str, known_by: str | None) -> list[str]:
-    """Everybody on whose role a row with these two columns depends."""
+    """Return the users whose roles a credential depends on, given its `owner` and `known_by` columns."""
     return [owner, *json.loads(known_by or "[]")]
 
 
 def announce_account(tx: Transaction, name: str) -> None:
-    """Announce a change of a user, or of their roles."""
+    """Update the masters' cached copy of a user and their roles."""
     tx.access.append(AccessChange("account", name, account_of(tx.db, name)))
 
 
 def announce_token(tx: Transaction, digest: str) -> None:
-    """Announce a change of a token."""
+    """Update the masters' cached copy of an API token."""
     row = tx.db.execute(f"{_TOKENS} WHERE digest = ?", (digest,)).fetchone()
     tx.access.append(AccessChange("token", digest, None if row is None else _token(row)))
 
 
 def announce_session(tx: Transaction, digest: str) -> None:
-    """Announce a change of a browser's login."""
+    """Update the masters' cached copy of a browser session."""
     row = tx.db.execute(f"{_SESSIONS} WHERE digest = ?", (digest,)).fetchone()
     tx.access.append(AccessChange("session", digest, None if row is None else _session(row)))
 
 
 def announce_project(tx: Transaction, name: str) -> None:
-    """Announce a change of a project."""
+    """Update the masters' cached copy of a project."""
     row = tx.db.execute(f"{_PROJECTS} WHERE name = ?", (name,)).fetchone()
     tx.access.append(AccessChange("project", name, None if row is None else _project(row)))
 
 
 def remove_tokens(tx: Transaction, where: str, parameters: Sequence[object]) -> int:
-    """Remove and announce the tokens that meet an SQL condition; returns how many."""
+    """Delete the tokens that match an SQL condition, also from the masters' caches. Return how many were deleted."""
     found = tx.db.execute(f"SELECT digest FROM token WHERE {where} ORDER BY digest", parameters).fetchall()
     tx.db.executemany("DELETE FROM token WHERE digest = ?", found)
     tx.access += [AccessChange("token", digest) for (digest,) in found]
@@ -94,7 +98,7 @@ def remove_tokens(tx: Transaction, where: str, parameters: Sequence[object]) -> 
 
 
 def remove_sessions(tx: Transaction, where: str, parameters: Sequence[object]) -> None:
-    """Remove and announce the logins that meet an SQL condition."""
+    """Delete the browser sessions that match an SQL condition, also from the masters' caches."""
     found = tx.db.execute(f"SELECT digest FROM login WHERE {where} ORDER BY digest", parameters).fetchall()
     tx.db.executemany("DELETE FROM login WHERE digest = ?", found)
     tx.access += [AccessChange("session", digest) for (digest,) in found]

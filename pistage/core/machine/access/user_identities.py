@@ -1,4 +1,4 @@
-"""Applies the commands about who a user is."""
+"""Applies the commands for user identities: single sign-on logins, linked accounts, group expiry and renames."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pistage.errors import Code, PistageError
 
 
 def carry_out(tx: Transaction, command: c.PersonCommand | c.SyncSsoUser) -> dict[str, object]:
-    """Apply any of these commands."""
+    """Apply a command that changes a user's identity or groups."""
     match command:
         case c.SyncSsoUser():
             return sync(tx, command)
@@ -34,7 +34,7 @@ def carry_out(tx: Transaction, command: c.PersonCommand | c.SyncSsoUser) -> dict
 
 
 def sync(tx: Transaction, command: c.SyncSsoUser) -> dict[str, object]:
-    """Apply the command; the answer has the user's `name`."""
+    """Record a single sign-on login, creating the user if needed. The result contains the user's `name`."""
     row = tx.db.execute("SELECT name FROM user WHERE subject = ?", (command.subject,)).fetchone()
     name = _add(tx, command) if row is None else str(row[0])
     if command_version(tx.db) >= versions.PERSONS_SINCE:
@@ -57,6 +57,6 @@ def _add(tx: Transaction, command: c.SyncSsoUser) -> str:
 
 
 def _numbered(tx: Transaction, name: str) -> str:
-    """The name that masters of version 4 give for the same command."""
+    """Return an unused user name by adding a numeric suffix if needed, as masters of command version 4 do."""
     names = (name if number == 1 else f"{name}-{number}" for number in count(1))
     return next(one for one in names if one not in RESERVED_NAMES and not rows.is_name_of_user(tx.db, one))

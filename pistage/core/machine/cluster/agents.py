@@ -1,4 +1,4 @@
-"""Registers, drains, loses and removes agents, and gives them to projects."""
+"""Registers, drains and removes agents, declares them lost, and assigns them to projects."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def register(tx: Transaction, command: c.RegisterAgent) -> dict[str, object]:
     """Register an agent as up. A new incarnation, or an agent that was lost, gets the next epoch."""
     info = command.info
     known = tx.db.execute("SELECT incarnation, epoch, state FROM agent WHERE id = ?", (info.id,)).fetchone()
-    # Higher than that of any removed agent: this may be one of them, and old assignments to it must not be valid.
+    # Start above the epoch of every removed agent: this may be one of them, and its old assignments must stay invalid.
     epoch = known[1] if known else int(meta.get(tx.db, _EPOCHS_GONE) or 0) + 1
     if known is not None and (known[0] != info.incarnation or known[2] != "up"):
         epoch += 1
@@ -49,7 +49,7 @@ def register(tx: Transaction, command: c.RegisterAgent) -> dict[str, object]:
 
 
 def lose(tx: Transaction, command: c.LoseAgent) -> dict[str, object]:
-    """Declare an agent lost, and end its attempts as lost. Refused if the agent has come back since."""
+    """Declare an agent lost, and mark its attempts as lost. Rejected if the agent has reconnected with a later epoch."""
     changed = tx.db.execute(
         "UPDATE agent SET state = 'lost', reason = ?, at = ? WHERE id = ? AND epoch = ? AND state = 'up'",
         (command.reason, command.at, command.agent_id, command.epoch),
@@ -70,7 +70,7 @@ def _lose_attempts(tx: Transaction, agent_id: str, reason: str) -> list[str]:
 
 
 def _fail_tasks_on_lost_volumes(tx: Transaction, agent_id: str, reason: str) -> None:
-    """Fail waiting tasks whose volumes, with the work of earlier tasks in them, are lost with the agent."""
+    """Fail the waiting tasks that need volumes on a lost agent, if those volumes held the work of earlier tasks."""
     waiting = tx.db.execute(_ON_LOST_VOLUMES, (agent_id,)).fetchall()
     for run_id, position, name, state in waiting:
         why = f"the volumes that it shares are lost with their agent: {reason}"
@@ -94,7 +94,7 @@ ORDER BY task.run_id, task.position
 
 
 def pause_losses(tx: Transaction, command: c.PauseLosses) -> dict[str, object]:
-    """Let no agent be declared lost before `until`. Later leaders read this from the state."""
+    """Suspend the detection of lost agents until `until`. This is stored so that later leaders also respect it."""
     meta.put(tx.db, {"losses_paused_until": str(command.until)})
     return {}
 
@@ -114,7 +114,7 @@ def set_drain(tx: Transaction, command: c.SetAgentDrain) -> dict[str, object]:
 
 
 def assign(tx: Transaction, command: c.AssignAgent) -> dict[str, object]:
-    """Give an agent to projects, or share it."""
+    """Assign an agent to projects, or make it a shared agent."""
     if tx.db.execute("SELECT 1 FROM agent WHERE id = ?", (command.agent_id,)).fetchone() is None:
         raise _unknown(command.agent_id)
     give(tx, command.agent_id, command.projects)
@@ -122,7 +122,10 @@ def assign(tx: Transaction, command: c.AssignAgent) -> dict[str, object]:
 
 
 def give(tx: Transaction, agent_id: str, projects: Iterable[str] | None) -> None:
-    """Set the projects of an agent, which need not be registered. None shares it; with no projects it takes no work."""
+    """Set the projects of an agent, which need not be registered yet.
+
+    None makes the agent shared; with an empty list it takes no work.
+    """
     if projects is None:
         changed = tx.db.execute("DELETE FROM agent_projects WHERE agent_id = ?", (agent_id,))
     else:
@@ -133,7 +136,7 @@ def give(tx: Transaction, agent_id: str, projects: Iterable[str] | None) -> None
 
 
 def remove(tx: Transaction, command: c.RemoveAgent) -> dict[str, object]:
-    """Remove an agent. Its attempts stay in their runs, and if it comes back it has the same projects."""
+    """Remove an agent. Its attempts remain in their runs, and it has the same projects if it registers again."""
     row = tx.db.execute("SELECT name, epoch FROM agent WHERE id = ?", (command.agent_id,)).fetchone()
     if row is None:
         raise _unknown(command.agent_id)
@@ -158,7 +161,7 @@ def remove(tx: Transaction, command: c.RemoveAgent) -> dict[str, object]:
     return {"lost": live}
 
 
-#: Agents as the scheduler knows them.
+#: Selects the agent data that the scheduler needs.
 AGENTS = f"""
 SELECT info, epoch, state, is_draining, drain_until, reason, projects, {one_task_agents.ONCE}
 FROM agent LEFT JOIN agent_projects ON agent_projects.agent_id = agent.id
@@ -166,7 +169,7 @@ FROM agent LEFT JOIN agent_projects ON agent_projects.agent_id = agent.id
 
 
 def agent_in(row: Sequence[Any]) -> AgentChanged:
-    """The agent in a row of `AGENTS`; PistageError `internal` if the row is damaged."""
+    """Convert a row of the `AGENTS` query to an `AgentChanged`. Raise PistageError `internal` if the row is corrupt."""
     info, epoch, state, is_draining, drain_until, reason, projects, once = row
     return AgentChanged(
         info=_info_in(info),
@@ -190,7 +193,7 @@ def _announce(tx: Transaction, agent_id: str) -> None:
     row = tx.db.execute(f"{AGENTS} WHERE id = ?", (agent_id,)).fetchone()
     try:
         tx.changes.append(agent_in(row))
-    except PistageError:  # an agent with a damaged row gets no work, and must not affect others
+    except PistageError:  # an agent with a corrupt row gets no work, and must not affect other agents
         tx.changes.append(AgentRemoved(agent_id))
 
 

@@ -9,7 +9,7 @@ from pistage.core.machine import meta
 from pistage.core.machine.access import rows
 from pistage.core.machine.outcome import Transaction
 
-#: Deadlines keep their distance to the current time.
+#: Statements that shift deadlines, so that the remaining time stays the same.
 _WAITS: Final = (
     "UPDATE task SET ready_at = MAX(:at, ready_at - :by) WHERE state = 'queued' AND ready_at > :at",
     "UPDATE task SET cleanup_until = MAX(:at, cleanup_until - :by) WHERE cleanup_until > :at AND finished_at IS NULL",
@@ -30,8 +30,8 @@ _WAITS: Final = (
     WHERE agent_id IN (SELECT id FROM agent) AND state = 'queued' AND assigned_at > :at
     """,
 )
-#: Future times of schedules become undecided again: records of missed and failed times are removed. Runs that were
-#: started early stay, and count for their times once these come.
+#: Statements that reopen schedule occurrences that lie in the future again, by deleting their missed and failed
+#: records. Runs that started early remain, and count for their occurrences when those are due.
 _SCHEDULES: Final = (
     "DELETE FROM fire WHERE nominal > :at AND schedule_id IN (SELECT id FROM schedule WHERE decided_until > :at)",
     "UPDATE fire SET until = :at, count = NULL WHERE until > :at",
@@ -41,7 +41,7 @@ _PAUSED: Final = "losses_paused_until"
 
 
 def turn_back(tx: Transaction, command: TurnBack) -> dict[str, object]:
-    """Set the time of the log back from `was` to `at`. Past events keep their recorded times."""
+    """Move the Raft log's clock back from `was` to `at`. Past events retain their recorded times."""
     given = {"at": command.at, "by": command.was - command.at}
     tx.schedules += [
         schedule_id for (schedule_id,) in tx.db.execute("SELECT id FROM schedule WHERE decided_until > :at", given)

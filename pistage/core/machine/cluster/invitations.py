@@ -1,4 +1,4 @@
-"""Invitations of agents, and the agents that have accepted one."""
+"""Stores agent join tokens ("invitations" in identifiers), and the credentials of the agents that joined with them."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from pistage.core.machine.cluster import agents
 from pistage.core.machine.outcome import Transaction
 from pistage.errors import Code, PistageError
 
-#: How many more agents a row of `agent_invitation` has room for.
+#: SQL expression: how many more agents can join with an `agent_invitation` row.
 AGENTS_LEFT: Final = "agents_max - (SELECT COUNT(*) FROM agent_credential WHERE invitation = agent_invitation.digest)"
-#: Whether it lets an agent in at the time ?1. Each kind of credential that can make one says here whether it is good.
+#: SQL expression: whether a join token is valid at time ?1. Every kind of credential that can create join tokens needs
+#: a validity check here.
 IS_OPEN: Final = f"""(
   agent_invitation.ends_at > ?1 AND {AGENTS_LEFT} > 0
   AND (maker IS NULL
@@ -37,12 +38,12 @@ UPDATE agent_credential SET granted_from = ?,
   labels = COALESCE((SELECT json_extract(info, '$.labels') FROM agent WHERE id = agent_id AND json_valid(info)), '{}')
 WHERE granted_from IS NULL
 """
-#: A retired agent has no credential to lose, but its results may still be reused.
+#: Includes retired one-task agents: their credential is already revoked, but their results can still be reused.
 _IS_TRUSTED: Final = "(revoked_at IS NULL OR once IS NOT NULL)"
 _AGENTS_BY: Final = f"SELECT agent_id FROM agent_credential WHERE invitation = ? AND {_IS_TRUSTED} ORDER BY agent_id"
 _CREDENTIALS_OF: Final = "SELECT digest, revoked_at FROM agent_credential WHERE agent_id = ?"
 _STILL_KNOWN: Final = "UPDATE agent_credential SET at = ? WHERE digest = ? AND agent_id IN (SELECT id FROM agent)"
-#: An invitation counts its agents for as long as it is good.
+#: A credential is retained while its join token is valid, because it counts towards that token's agent limit.
 _FORGET: Final = """
 DELETE FROM agent_credential WHERE digest = ? AND agent_id NOT IN (SELECT id FROM agent)
 AND invitation NOT IN (SELECT digest FROM agent_invitation WHERE ends_at > ?)
@@ -58,14 +59,14 @@ WHERE digest IN (SELECT digest FROM agent_invitation ORDER BY ends_at DESC, dige
 
 
 def carry_out(tx: Transaction, command: c.AdmissionCommand) -> dict[str, object]:  # noqa: PLR0911 - one arm each
-    """Apply any of these commands."""
+    """Apply a command for join tokens or agent credentials."""
     match command:
         case c.InviteAgents():
             return _invite(tx, command)
         case c.AdmitAgent():
             return _admit(tx, command)
         case c.RevokeAgent():
-            tx.db.execute(_END_ITS_INVITATION, (command.agent_id,))  # its machine may still have the line
+            tx.db.execute(_END_ITS_INVITATION, (command.agent_id,))  # the agent's machine may still have the join token
             gone = tx.db.execute(
                 f"UPDATE agent_credential SET revoked_at = ? WHERE agent_id = ? AND {_IS_TRUSTED}",
                 (tx.at, command.agent_id),
@@ -100,7 +101,10 @@ def _invite(tx: Transaction, command: c.InviteAgents) -> dict[str, object]:
 
 
 def _forget(tx: Transaction, digest: str) -> None:
-    """Forget a credential. Without any its agent cannot come back, so its projects are forgotten, too."""
+    """Delete an agent credential.
+
+    An agent with no credentials left cannot return, so its project assignment is deleted too.
+    """
     for (agent_id,) in tx.db.execute(_FORGET, (digest, tx.at)).fetchall():
         if not tx.db.execute(_CREDENTIALS_OF, (agent_id,)).fetchall():
             agents.give(tx, agent_id, None)
@@ -121,7 +125,8 @@ def _revoke_invitation(tx: Transaction, command: c.RevokeInvitation) -> dict[str
 
 
 def _adopt(tx: Transaction, command: c.AdoptAdmissions) -> dict[str, object]:
-    # A command and no migration: masters migrate at different places of the log, and agents register in between.
+    # This is a command, not a schema migration: masters migrate at different log positions, and agents register in
+    # between.
     tx.db.execute("DELETE FROM agent_invitation WHERE token != ?", (command.token,))
     tx.db.execute("UPDATE agent_invitation SET token = ?, labels = '{}' WHERE token IS NULL", (command.token,))
     tx.db.execute(_ADOPT_CREDENTIALS, (tx.index,))
@@ -131,14 +136,14 @@ def _adopt(tx: Transaction, command: c.AdoptAdmissions) -> dict[str, object]:
 def _admit(tx: Transaction, command: c.AdmitAgent) -> dict[str, object]:
     known = tx.db.execute("SELECT revoked_at FROM agent_credential WHERE digest = ?", (command.digest,)).fetchone()
     if known is not None and known[0] is None:
-        return {}  # the first answer was lost
+        return {}  # a retry after the first response was lost
     row = tx.db.execute(_FIND, (tx.at, command.invitation)).fetchone()
     if row is None or known is not None:
         raise used_invitation()
     if command.former is not None:
         _take_id(tx, command.agent_id, command.former)
     name, labels, projects, once = row
-    # An agent that has proven its id keeps its projects, unless it is granted others. A new one inherits none.
+    # An agent that proved its id retains its projects, unless the join token grants others. A new agent inherits none.
     if projects is not None or command.former == "":
         agents.give(tx, command.agent_id, None if projects is None else json.loads(projects))
     granted_from = None if labels is None else tx.index
@@ -149,9 +154,12 @@ def _admit(tx: Transaction, command: c.AdmitAgent) -> dict[str, object]:
 
 
 def _take_id(tx: Transaction, agent_id: str, former: str) -> None:
-    """Free an id for the agent that had it. PistageError `conflict` if it is another's.
+    """Revoke the old credentials for an agent id, so that its owner can join again.
 
-    Who was revoked has lost it. An agent without credentials has the cluster's token, and its id while it is listed.
+    Raise PistageError `conflict` if the id belongs to another agent.
+
+    A revoked agent no longer owns its id. An agent without credentials uses the cluster token, and owns its id while it
+    is registered.
     """
     known = tx.db.execute(_CREDENTIALS_OF, (agent_id,)).fetchall()
     holders = [digest for digest, revoked_at in known if revoked_at is None]
@@ -169,7 +177,7 @@ def _take_id(tx: Transaction, agent_id: str, former: str) -> None:
 
 
 def used_invitation() -> PistageError:
-    """The error for an invitation that lets nobody in."""
+    """Return the error for a join token that is used up, expired or revoked."""
     return PistageError(
         Code.UNAUTHENTICATED,
         "this line of `pistage agent token` was used already, or is too old",

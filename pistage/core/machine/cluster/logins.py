@@ -1,4 +1,4 @@
-"""Logins of browsers, the links that make them, and passwords. Of too many logins the least recently used ends."""
+"""Stores browser sessions, login links and passwords. At the session limit, the least recently used session is evicted."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ WHERE digest IN (SELECT digest FROM login_link ORDER BY ends_at DESC, digest DES
 
 
 def carry_out(tx: Transaction, command: c.LoginCommand) -> dict[str, object]:
-    """Apply any of these commands."""
+    """Apply a command for sessions, login links or passwords."""
     match command:
         case c.LogIn():
             return _log_in(tx, command, command.owner)
@@ -76,7 +76,7 @@ def _make_link(tx: Transaction, command: c.MakeLoginLink) -> dict[str, object]:
     tx.db.execute(_REMOVE_SURPLUS_LINKS, (limits.LOGIN_LINKS_MAX - 1,))
     ends_at = tx.at + command.age_ms
     if command.inviter:
-        known_account(tx, command.owner)  # else it would wait for the next user of this name
+        known_account(tx, command.owner)  # otherwise the link would work for a future user with this name
         tx.db.execute("DELETE FROM login_link WHERE owner = ?", (command.owner,))
     tx.db.execute(
         "INSERT OR REPLACE INTO login_link (digest, owner, ends_at, inviter) VALUES (?, ?, ?, NULLIF(?, ''))",
@@ -86,7 +86,10 @@ def _make_link(tx: Transaction, command: c.MakeLoginLink) -> dict[str, object]:
 
 
 def _take_link(tx: Transaction, digest: str) -> str:
-    """Remove a link; returns its owner. PistageError `unauthenticated` if it is not there any more."""
+    """Consume a login link and return its owner.
+
+    Raise PistageError `unauthenticated` if the link was used or has expired.
+    """
     row = tx.db.execute("SELECT owner FROM login_link WHERE digest = ? AND ends_at > ?", (digest, tx.at)).fetchone()
     if row is None:
         raise used_link()
@@ -95,7 +98,7 @@ def _take_link(tx: Transaction, digest: str) -> str:
 
 
 def used_link() -> PistageError:
-    """The error for a link that logs in nobody."""
+    """Return the error for a login link that was already used or has expired."""
     return PistageError(
         Code.UNAUTHENTICATED,
         "this link has been used, or is too old",

@@ -1,4 +1,6 @@
-"""A state that begins again from an older one: it is marked as such, and its counters skip what may have been used."""
+"""Prepares a restored or recovered state for use: marks it as restored, and skips counter values that may have been
+used.
+"""
 
 from __future__ import annotations
 
@@ -40,12 +42,16 @@ WHERE task.state = 'running' AND attempt.state IN ('queued', 'running') ORDER BY
 _REUSING: Final = """
 SELECT DISTINCT run_id FROM task WHERE kept_from IN (SELECT value FROM json_each(?)) AND kept_position IS NOT NULL
 """
-# A retry that is lost may have left a status pending. Not for tags: they may be thousands, and gate no merge.
+# A retry lost in the restore may have left a status pending. Tags are excluded: there may be thousands, and they block
+# no merge.
 _POST_AGAIN: Final = f"UPDATE commit_status SET is_final = 0, posted = '' WHERE event != 'tag' AND {IS_AT_HEAD}"
 
 
 class RestoreMark(Frozen):
-    """A restore `at` some time of a state whose last change was at `state_at`; both in milliseconds UTC."""
+    """Marks a state as restored.
+
+    `at` is the time of the restore and `state_at` the time of the state's last change, both in milliseconds UTC.
+    """
 
     at: int
     state_at: int
@@ -53,9 +59,13 @@ class RestoreMark(Frozen):
 
 
 def begin_again(db: sqlite3.Connection, mark: RestoreMark, *, skipped: int) -> None:
-    """Mark a state that no master has open, and let its counters go on `skipped` above the highest of them."""
+    """Mark a state as restored, and advance its counters to `skipped` above the highest one.
+
+    No master may have the state open.
+    """
     meta.put(db, {meta.RESTORE: codec.to_json(RestoreMark, mark)})
-    db.execute("DELETE FROM task_result WHERE key != ''")  # a later failure or `cache rm` may have removed any of them
+    # A later failure or `cache rm` may have invalidated any reusable result.
+    db.execute("DELETE FROM task_result WHERE key != ''")
     one_task_agents.spend_all(db)
     if skipped:
         number = db.execute(_HIGHEST).fetchone()[0] + skipped
@@ -65,7 +75,10 @@ def begin_again(db: sqlite3.Connection, mark: RestoreMark, *, skipped: int) -> N
 
 
 def avoid_repeats(db: sqlite3.Connection, at: int) -> None:
-    """For a backup: since then browsers may have logged out, pushes were run, and schedules have fired up to `at`."""
+    """Prevent a restored backup from repeating or reviving what happened after it was taken.
+
+    Since then, browsers may have logged out, pushes may have run, and schedules may have run up to `at`.
+    """
     db.execute("UPDATE repository SET is_restored = has_heads")
     db.execute(_POST_AGAIN)
     db.execute("DELETE FROM login")
@@ -77,12 +90,14 @@ def avoid_repeats(db: sqlite3.Connection, at: int) -> None:
 
 
 def cancel_unfinished(db: sqlite3.Connection, index: int, at: int, *, is_all: bool) -> None:
-    """Cancel runs that have not ended, without cleanup work, as if by the entry `index`.
+    """Cancel unfinished runs in a restored state, without cleanup work, as if by the Raft log entry `index`.
 
-    Unless `is_all`, only those that would go on with the work of an ended task in volumes: if the run has ended since,
-    its agent has removed these, and would make empty ones. Attempts with artifacts are lost in any case: their agents
-    do not send again what they have stored since, and would succeed without it. So are runs that
-    were deploying: a later deployment may have replaced theirs.
+    Unless `is_all` is set, this cancels only runs that depend on volumes written by a finished task: if the run has
+    finished since the backup, its agent has removed those volumes and would create empty ones.
+
+    Attempts with artifacts are always marked as lost, because agents do not resend artifacts stored since the backup,
+    so the attempts would succeed without them. Runs that were deploying are always cancelled, because a later
+    deployment may have replaced theirs.
     """
     tx = Transaction(db, index, at)
     for run_id in deployments.distrust_history(tx):
@@ -106,22 +121,25 @@ def note_archived(db: sqlite3.Connection, run_id: str, url: str, place: str) -> 
 
 
 def forget_output(db: sqlite3.Connection, run_ids: Sequence[str]) -> None:
-    """Record that these runs lost their output after the state was saved. No entry did that, so there is no event."""
+    """Record that these runs lost their logs after the state was saved.
+
+    No event is written, because no Raft log entry caused the change.
+    """
     position, readers = meta.position(db), db.execute(_REUSING, (json.dumps(run_ids),))
-    # Runs that reuse another lose their output before it does.
+    # A run that reuses another run's results must lose its logs first.
     newest_first = sorted({*run_ids, *(one for (one,) in readers)}, reverse=True)
     drops = tuple(Drop(run_id=run_id, reason="it was removed while the backup was taken") for run_id in newest_first)
     logs.drop(Transaction(db, position.index, position.at), DropOutput(drops=drops))
 
 
 def forget_caches(db: sqlite3.Connection, bundles: Sequence[str]) -> None:
-    """Remove the caches whose files have not come back."""
+    """Delete the caches whose files were not restored."""
     db.execute("DELETE FROM cache WHERE bundle IN (SELECT value FROM json_each(?))", (json.dumps(bundles),))
     stored_bytes.count_again(db)
 
 
 def mark_of(db: sqlite3.Connection) -> RestoreMark | None:
-    """The restore that the state comes from, until it is confirmed."""
+    """Return the state's restore marker, or None if the state was not restored or the restore has been confirmed."""
     text = meta.get(db, meta.RESTORE)
     mark: RestoreMark | None = None if text is None else codec.from_json(RestoreMark, text)
     return mark

@@ -1,1 +1,6 @@
-"""Where tasks are: the agents of gangs, one-task agents, and attempts that are given back."""
+"""The part of the state machine that constrains where tasks run.
+
+`colocation` finds the agent of co-located tasks, `one_task_agents` tracks ephemeral agents, `returned_attempts`
+requeues attempts that an agent gives back, and `images` pins the image digests of a matrix. See
+docs/internals/decisions/0007-scheduling.md.
+"""

@@ -1,4 +1,6 @@
-"""Gangs: the tasks of a run that share networks or volumes, and therefore an agent."""
+"""Finds the agent of co-located tasks (a "gang"): tasks of a run that share networks or volumes, and so must share an
+agent.
+"""
 
 from __future__ import annotations
 
@@ -7,15 +9,17 @@ from typing import Final
 
 from pistage.core.machine.placement.one_task_agents import ONCE
 
-#: The agent with the networks and volumes of the gang of `task`: that of the latest attempt that was not returned.
+#: SQL expression: the agent that has the networks and volumes of the group of `task`. It is the agent of the group's
+#: latest attempt that was not returned.
 GANG_AGENT: Final = """(
 SELECT attempt.agent_id FROM attempt
 JOIN task AS other ON other.run_id = attempt.run_id AND other.position = attempt.position
 WHERE attempt.run_id = task.run_id AND other.gang = task.gang AND attempt.is_returned IS NULL
 ORDER BY attempt.fence DESC, attempt.id DESC LIMIT 1)
 """
-#: Whether unfinished tasks need the networks and volumes of a row of `agent`. One-task agents go as often as tasks end,
-#: so only their own few attempts are read. Others may have a long history, so the running runs are read.
+#: SQL expression: whether unfinished tasks need the networks and volumes of an `agent` row. One-task agents are removed
+#: as often as tasks finish, so only their own few attempts are read. Other agents may have a long history, so the
+#: running runs are read instead.
 IS_NEEDED: Final = f"""IIF({ONCE} IS NULL,
 agent.id IN (SELECT COALESCE({GANG_AGENT}, '') FROM (
   SELECT DISTINCT task.run_id, task.gang FROM run CROSS JOIN task ON task.run_id = run.id
@@ -31,6 +35,6 @@ _AGENT_OF: Final = f"SELECT {GANG_AGENT} FROM (SELECT ? AS run_id, ? AS gang) AS
 
 
 def agent_of(db: sqlite3.Connection, run_id: str, gang: str) -> str | None:
-    """The agent of a gang, which may be lost; None if it has had none."""
+    """Return the agent of a group of co-located tasks, or None if it has had none. The agent may be lost."""
     agent_id: str | None = db.execute(_AGENT_OF, (run_id, gang)).fetchone()[0]
     return agent_id

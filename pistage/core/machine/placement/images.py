@@ -1,4 +1,7 @@
-"""Records the image digests of attempts. The first digest that a job of a matrix reports applies to all its jobs."""
+"""Records the container image digests that attempts use.
+
+The first digest that a matrix job reports applies to all jobs of that matrix.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from pistage.core import codec, limits
 from pistage.core.attempt_events import ImageResolved
 from pistage.core.machine.outcome import Transaction
 
-# Jobs that a retry has kept count, too. A hit of `reuse` does not: its result may be of any age.
+# Jobs carried over by a retry count too. Reused results do not, because they can be arbitrarily old.
 _OF_MATRIX: Final = """
 SELECT json_extract(image.value, '$[0]')
 FROM attempt AS asking JOIN task AS own USING (run_id, position)

@@ -1,11 +1,15 @@
-"""One-task agents: each is `fresh` until its first assignment, and then `spent`, so that it gets only that gang."""
+"""Tracks one-task (ephemeral) agents.
+
+Such an agent is `fresh` until its first assignment. It is then `spent`, and gets only tasks that are co-located with
+the first one.
+"""
 
 from __future__ import annotations
 
 import sqlite3
 from typing import Final
 
-#: That state of a row of `agent`, by its newest credential; NULL for other agents.
+#: SQL expression: `fresh` or `spent` for an `agent` row, according to its newest credential; NULL for ordinary agents.
 ONCE: Final = """
 (SELECT once FROM agent_credential WHERE agent_id = agent.id ORDER BY granted_from DESC, digest LIMIT 1)
 """
@@ -20,7 +24,10 @@ def spend(db: sqlite3.Connection, agent_id: str) -> None:
 
 
 def spend_all(db: sqlite3.Connection) -> None:
-    """For a state that is restored: any of these agents may have had its task since, or used its join token."""
+    """Mark all one-task agents as spent and delete their single-use join tokens after a restore.
+
+    Any of them may have been used since the backup.
+    """
     db.execute(_SPEND)
     db.execute("DELETE FROM agent_invitation WHERE once IS NOT NULL AND agents_max = 1")
 

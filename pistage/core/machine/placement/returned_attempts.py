@@ -1,4 +1,7 @@
-"""Attempts that their agents give back before a step has begun. The task is queued again, and has not failed."""
+"""Handles attempts that an agent returns before any step has started.
+
+The task is requeued without counting as a failure.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +13,10 @@ from pistage.core.machine.placement import colocation
 from pistage.core.model import Result
 from pistage.core.plans.plan import FailureClass
 
-#: For each task. Further returns count as failures: a return has no backoff, and most refusals hold on every agent.
+#: Returns allowed per task. Further returns count as failures, because a return has no backoff and most rejections
+#: would recur on every agent.
 RETURNS_MAX: Final[dict[FailureClass | None, int]] = {FailureClass.LOST: 20, FailureClass.REFUSED: 2}
-_GANG_WAIT_MS: Final = 3_000  # until the rest of its gang is returned, the task would go to the same agent
+_GANG_WAIT_MS: Final = 3_000  # until its co-located tasks are also returned, the task would go to the same agent
 
 _RETURNED: Final = """
 SELECT gang, ready_at,
@@ -23,9 +27,10 @@ FROM task WHERE run_id = ?1 AND position = ?2
 
 
 def take_back(tx: Transaction, key: TaskKey, attempt_id: str, result: Result) -> tuple[int, int] | None:
-    """Mark an attempt as returned, unless it counts as any other attempt (None).
+    """Mark an attempt as returned. Return None instead if it has started or the task has been returned too often.
 
-    Returns since when its task is ready, so that its queue_timeout keeps running, and when to place it at the earliest.
+    Otherwise return the task's original ready time, so that its `queue_timeout` continues to run, and the earliest time
+    to schedule it again.
     """
     gang, ready_at, count, has_begun = tx.db.execute(_RETURNED, (*key.id, result.failure)).fetchone()
     if has_begun or count >= RETURNS_MAX.get(result.failure, 0):

@@ -1,4 +1,4 @@
-"""Dispatches the commands about repositories."""
+"""Dispatches repository commands to the modules that apply them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pistage.core.machine.repositories import file_schedules, heads, identities,
 
 
 def carry_out(tx: Transaction, command: c.RepositoryCommand) -> dict[str, object]:
-    """Apply any of these commands."""
+    """Apply a command for Git providers, repositories, refs or commit statuses."""
     if isinstance(command, c.SetupCommand):
         return setup.carry_out(tx, command)
     if isinstance(command, c.IdentityCommand):

@@ -1,6 +1,6 @@
-"""Creates pods that suit their namespace: its LimitRanges, the ids that it assigns, and the pull secrets it adds.
+"""Adapts pods to Kubernetes admission control: LimitRanges, assigned user ids and added image pull secrets.
 
-Admission fills in only what a pod leaves out. A dry run of a pod without those fields shows what it would fill in.
+Admission only fills in fields that a pod omits. A dry run of a pod without those fields shows what it would fill in.
 """
 
 from __future__ import annotations
@@ -26,20 +26,27 @@ _KEEP_S: Final = 30.0
 
 
 class _NamespaceRules(Frozen):
-    """`ranges` is None if the agent may not list them. `refusal` is that of a pod without ids."""
+    """What a namespace's admission control requires of pods.
+
+    `ranges` is None if the agent may not list LimitRanges. `refusal` is the error, if any, from a dry run of a pod
+    without user and group ids.
+    """
 
     ranges: Sequence[Manifest] | None
-    assigned: dict[str, int] = field(default_factory=dict)  # by the field of a security context
+    assigned: dict[str, int] = field(default_factory=dict)  # security context field -> assigned id
     refusal: str = ""
 
 
 class PodAdmission:
-    """Pods of one template share what was learned of the namespace, for a short time or until one is refused."""
+    """Creates pods that satisfy the namespace's admission rules.
+
+    The rules are cached per pod template, for a short time or until a pod is rejected.
+    """
 
     def __init__(self, api: KubernetesApi, settings: AgentConfig) -> None:
         self._api = api
         self._settings = settings
-        self._known: dict[str, tuple[float, _NamespaceRules]] = {}  # by template, with the time until which they hold
+        self._known: dict[str, tuple[float, _NamespaceRules]] = {}  # template -> (expiry time, rules)
         self._learning = asyncio.Lock()
         self._gone: KubernetesGoneError | None = None
 
@@ -52,7 +59,10 @@ class PodAdmission:
         logins: Sequence[str] = (),
         is_dry: bool = False,
     ) -> Manifest | None:
-        """Create the pod of an attempt, as `KubernetesApi.create` does. `logins` are names of Secrets."""
+        """Create an attempt's pod, with the same result as `KubernetesApi.create`.
+
+        `logins` are the names of image pull Secrets.
+        """
         secrets = [{"name": name} for name in logins]
         learn = partial(self._learn, assign, template, owner, secrets)
         rules, is_fresh = await self._recent_rules(template, learn), False
@@ -70,19 +80,22 @@ class PodAdmission:
                 rules, is_fresh = fresh, True
                 self.forget()
             else:
-                if rules.refusal:  # so the namespace demands ids
+                if rules.refusal:  # the pod was accepted with ids, so the namespace requires them
                     self._keep(template, rules)
                 return made
 
     def forget(self) -> None:
-        """Ask the namespace again for the next pod."""
+        """Clear the cached rules, so that they are fetched again for the next pod."""
         self._known.clear()
 
     async def _other_pull_secrets(self, pod: Manifest) -> list[Manifest]:
-        """A service account adds its own only to a pod that has none."""
+        """Return the image pull secrets that admission would add to `pod`.
+
+        They must be listed explicitly, because a service account adds its secrets only to a pod that has none.
+        """
         try:
             pod = await self._api.create("pods", pod, is_dry=True) or pod
-        except KubernetesError as error:  # a policy that verifies images may need the logins
+        except KubernetesError as error:  # an image verification policy may reject the pod without the credentials
             if error.is_passing:
                 raise
         return pod["spec"].get("imagePullSecrets") or []
@@ -92,7 +105,7 @@ class PodAdmission:
     ) -> _NamespaceRules:
         key, now, gone_before = json.dumps(template), asyncio.get_running_loop().time, self._gone
         async with self._learning:
-            if self._gone is not gone_before:  # else all that wait here would time out in turn
+            if self._gone is not gone_before:  # fail fast, or every waiting caller would time out in turn
                 raise KubernetesGoneError(str(self._gone))
             self._known = {one: known for one, known in self._known.items() if known[0] > now()}
             if key in self._known:
@@ -102,7 +115,7 @@ class PodAdmission:
             except KubernetesGoneError as gone:
                 self._gone = gone
                 raise
-            if not rules.refusal:  # its cause may be this task, and say nothing of others
+            if not rules.refusal:  # a rejection may be specific to this task, so it is not cached
                 self._keep(template, rules)
             return rules
 

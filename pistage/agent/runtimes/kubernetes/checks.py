@@ -1,4 +1,4 @@
-"""Checks of a cluster for `pistage doctor`: its answer, the agent's rights, and the admission of its pods."""
+"""Kubernetes checks for `pistage doctor`: API server access, the agent's RBAC permissions, and pod admission."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from pistage.errors import PistageError
 from pistage.value import replace
 from pistage.wire import Assign, new_id
 
-#: All that an agent does in its namespace: API group, resource, verbs.
+#: The RBAC permissions that an agent needs in its namespace, as (API group, resource, `verbs`).
 RIGHTS: Final = (
     ("", "pods", ("create", "delete", "get", "list", "watch")),
     ("", "pods/exec", ("create", "get")),
@@ -38,7 +38,7 @@ _REVIEWS: Final = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
 
 
 class ClusterFinding(NamedTuple):
-    """The result of a check. One with a `hint` needs fixing."""
+    """The result of one `pistage doctor` check of a Kubernetes cluster. A non-empty `hint` marks a problem to fix."""
 
     name: str
     text: str
@@ -46,7 +46,7 @@ class ClusterFinding(NamedTuple):
 
 
 async def examine_cluster(settings: AgentConfig) -> AsyncIterator[ClusterFinding]:
-    """Check what an agent with these settings would do. Nothing is created."""
+    """Check whether an agent with these settings could use the cluster, and yield the results. Nothing is created."""
     try:
         template, api = load_template(settings.kubernetes_template), KubernetesApi(find_access(settings, os.environ))
     except PistageError as error:
@@ -84,7 +84,7 @@ async def _rights(api: KubernetesApi) -> ClusterFinding:
 async def _admissions(
     api: KubernetesApi, settings: AgentConfig, template: PodTemplate
 ) -> AsyncIterator[ClusterFinding]:
-    """Dry runs of what an agent would create."""
+    """Yield the results of dry runs of the Job and the pods that an agent would create."""
     agent_id = new_id()
     owner = specs.ObjectOwner(
         agent_id=agent_id, job="pistage-doctor", uid=agent_id, program="pistage-doctor", program_uid=new_id()

@@ -1,4 +1,7 @@
-"""A command in a pod: started once whatever breaks, and followed by the offsets of its spools up to their trailers."""
+"""Runs a command in a pod exactly once, even if connections break.
+
+Its output is read from the supervisor's spool files by offset, until the trailers with the exit status arrive.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +24,16 @@ _STREAMS: Final = {SupervisorAnswer.STDOUT: STDOUT, SupervisorAnswer.STDERR: STD
 
 
 class PodCommand:
-    """See `Running`. `key` is unique in the pod."""
+    """A command that the supervisor runs in a pod's container; implements `Running`.
+
+    `key` must be unique within the pod.
+    """
 
     def __init__(self, pod: AttemptPod, container: str, key: str) -> None:
         self._pod = pod
         self._container = container
         self._key = key
-        self._link: ContainerLink | None = None  # that has started it
+        self._link: ContainerLink | None = None  # the connection that started the command
         self.nonce = hashlib.sha256(f"{pod.uid}/{key}".encode()).hexdigest()[:24]
         self.container = f"{pod.name}/{container}"
 
@@ -41,7 +47,7 @@ class PodCommand:
         before: Sequence[bytes] = (),
         launch: LaunchGate | None = None,
     ) -> None:
-        """Start it after the orders `before`, unless that has been done."""
+        """Start the command unless it was already started. The supervisor orders in `before` are sent first."""
         about = start_words(words, env, key=self._key, nonce=self.nonce, workdir=workdir, stdin=stdin)
         start = order(SupervisorOrder.START, *about)
 
@@ -61,7 +67,7 @@ class PodCommand:
         await self._pod.persist(send)
 
     def let_go(self) -> None:
-        """Nobody is going to follow it."""
+        """Close the connection that started the command. Call this if its output will not be followed."""
         if self._link is not None:
             self._pod.drop(self._link)
             self._link = None
@@ -90,7 +96,11 @@ class PodCommand:
         return ended
 
     async def _untold(self, kind: SupervisorAnswer, why: str, *, has_begun: bool) -> Exit:
-        """Without a trailer a command has no result of its own, unless the kernel has killed all of its container."""
+        """Handle a command that ended without a trailer.
+
+        Return an OOM exit status if the kernel killed its whole container. Otherwise the command has no result, so
+        raise `ExecutionError`.
+        """
         if why == RESTARTED and await self._pod.was_oom(self._container):
             if has_begun:
                 return Exit(code=137, is_oom=True)
@@ -105,5 +115,5 @@ class PodCommand:
         raise await self._pod.lose(reason, is_cut_off=has_begun)
 
     async def signal(self, name: str) -> None:
-        with suppress(KubernetesGoneError, ExecutionError):  # the caller repeats it
+        with suppress(KubernetesGoneError, ExecutionError):  # the caller retries
             await self._pod.try_once(self._container, order(SupervisorOrder.SIGNAL, name, self._key))

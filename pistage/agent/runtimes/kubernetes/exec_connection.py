@@ -1,4 +1,7 @@
-"""A link: one exec of the supervisor in a container. It may break at any time, and its end says nothing of a step."""
+"""A Kubernetes exec connection to the supervisor in a container ("link" in identifiers).
+
+The connection may break at any time, and that implies nothing about the state of a step.
+"""
 
 from __future__ import annotations
 
@@ -25,18 +28,19 @@ from pistage.agent.runtimes.supervisor.listed_files import VerbOutput
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass
 
-SILENCE_S: Final = 20.0  # after a question; an exec to a node that is cut off hangs for ever
+SILENCE_S: Final = 20.0  # response timeout; an exec to an unreachable node hangs forever
 _VERB_SILENCE_S: Final = 120.0
 _MESSAGE_BYTES: Final = 256 * limits.KIB
 _STDIN: Final = b"\0"
-_STATUS: Final = 3  # the channel on which the exec says how it has ended
+_STATUS: Final = 3  # the channel that carries the exec's exit status
 _SAID_BYTES: Final = 4_096
 
 
 class ContainerLink:
-    """Sends orders and reads answers; it renews the pod's lease while it is read. KubernetesGoneError if it breaks.
+    """An exec connection that sends orders to the supervisor in a container and reads its responses.
 
-    `on_over` is told why no command runs in the container any more, if the supervisor says so.
+    Reading from it also renews the pod's lease. Methods raise `KubernetesGoneError` if the connection breaks. `on_over`
+    is called with the reason when the supervisor reports that the container has stopped running commands.
     """
 
     def __init__(
@@ -46,13 +50,13 @@ class ContainerLink:
         self._lease = lease
         self._on_over = on_over
         self._frames = FrameReader(KubernetesGoneError)
-        self._asked: deque[float] = deque()  # when, for each ping without an answer
+        self._asked: deque[float] = deque()  # send times of unanswered pings
         self._asked_at = 0.0
         self._is_verb = False
-        self._said = b""  # on its second stream
+        self._said = b""  # tail of the exec's stderr
 
     async def send(self, *orders: bytes) -> None:
-        """Send orders."""
+        """Send orders to the supervisor without waiting for a response."""
         data = b"".join(orders)
         for at in range(0, len(data), _MESSAGE_BYTES):
             async with self._lease.patience(_VERB_SILENCE_S):
@@ -62,7 +66,7 @@ class ContainerLink:
                     raise KubernetesGoneError(f"the exec broke off: {error}") from None
 
     async def carry_out(self, *orders: bytes) -> None:
-        """Send orders, and wait until all are carried out. ExecutionError if one fails."""
+        """Send orders and wait until the supervisor has executed them. Raise `ExecutionError` if one fails."""
         await self._ping(*orders)
         while self._asked:
             await self.next()
@@ -73,7 +77,7 @@ class ContainerLink:
         await self.send(*before, order(SupervisorOrder.PING))
 
     async def next(self) -> SupervisorFrame:
-        """The next answer. One comes at least as often as the lease is renewed."""
+        """Return the supervisor's next response. One arrives at least once per lease renewal interval."""
         while (found := self._frames.next()) is None:
             left_s = self._asked_at + self._lease.interval_s - asyncio.get_running_loop().time()
             if self._asked or self._is_verb:
@@ -107,11 +111,15 @@ class ContainerLink:
         elif channel == bytes([STDERR]):
             self._said = (self._said + data)[-_SAID_BYTES:]
         elif channel == bytes([_STATUS]) and data:
-            # The supervisor never ends unasked. Even `Success` means only that: it is said when a node dies.
+            # The supervisor never exits on its own. Even a `Success` status proves nothing, because it is also sent
+            # when a node dies.
             raise KubernetesGoneError(f"the exec has ended: {_status_in(bytes(data))}")
 
     async def turn_into(self, *words: str, before: bytes = b"") -> None:
-        """From here on the link is the streams of a verb for files."""
+        """Switch to a supervisor subcommand, such as a file operation or a shell.
+
+        From then on, the connection carries that subcommand's raw input and output.
+        """
         self._is_verb = True
         await self.send(before, order(SupervisorOrder.VERB, *words))
         while (await self.next()).kind is not SupervisorAnswer.VERB:
@@ -130,7 +138,7 @@ class ContainerLink:
         await self.send(data)
 
     async def quit(self) -> None:
-        """End the supervisor's process, as far as it can be reached."""
+        """Ask this connection's supervisor process to exit, ignoring connection errors."""
         with suppress(KubernetesGoneError, TimeoutError):
             async with asyncio.timeout(1.0):
                 await self.send(order(SupervisorOrder.QUIT))

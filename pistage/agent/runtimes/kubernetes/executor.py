@@ -1,4 +1,4 @@
-"""Executes an attempt in a pod, and owns that."""
+"""Runs an attempt in a Kubernetes pod, and manages the pod's lifecycle."""
 
 from __future__ import annotations
 
@@ -53,13 +53,16 @@ from pistage.wire import Assign
 
 Container = TypeVar("Container", Context, Service)
 
-_POD: Final = "pod:running"  # note: its uid, the length of its lease, and its level of security
-_STARTED: Final = "exec:"  # note, before the key of a command
+_POD: Final = "pod:running"  # journal key for the pod's uid, lease duration and security level
+_STARTED: Final = "exec:"  # journal key prefix that marks a command as started
 _COMPLAINTS_S: Final = 30.0
 
 
 class KubernetesExecutor:
-    """The pod of an attempt. It is named by the attempt, so that none is created twice."""
+    """The `Executor` of the kubernetes runtime, which runs one attempt in one pod.
+
+    The pod's name is derived from the attempt, so that it is never created twice.
+    """
 
     def __init__(
         self,
@@ -82,18 +85,18 @@ class KubernetesExecutor:
             notebook,
             fetch_login,
         )
-        if specs.pull_policy_in(template) == "Never":  # nodes have such images by their tags only
+        if specs.pull_policy_in(template) == "Never":  # nodes know preloaded images only by tag
             self._tags.policies = dict.fromkeys(self._tags.policies, PullPolicy.NEVER)
         self.pulls = self._tags.pulls
         noted, settings = notebook.read(_POD), site.settings
-        if noted is not None:  # its users are as they were when it was made
+        if noted is not None:  # an existing pod retains the security level with which it was created
             settings = settings.model_copy(update={"kubernetes_security": noted[2]})
         self._containers = {one.name: one for one in specs.containers_of(assign.task, settings)}
         logins = AttemptLogins(assign, fetch_login)
         self._placement = PodPlacement(site, assign, notebook, logins, template)
         self._images = PodImages(registries, logins, specs.architecture_of(site.settings, template), self._tags.pin_of)
         self._scripts: dict[str, PodScripts] = {}
-        self._furnished: set[str] = set()  # containers that have their directories
+        self._furnished: set[str] = set()  # containers whose directories have been created
         self._is_closed = False
         self._running: AttemptPod | None = None
         if noted is not None:
@@ -117,7 +120,7 @@ class KubernetesExecutor:
         return self._running
 
     async def wait_for_place(self, tell: TellWaiting | None) -> bool:
-        """See `Executor`: until all containers of its pod run."""
+        """Create the pod and wait until all its containers run. Return False if it was already running."""
         if self._running is not None:
             return False
         specs.refuse_unless_possible(self._assign, self._site.settings)
@@ -129,12 +132,12 @@ class KubernetesExecutor:
                 await self._tags.note_pulled(one.image, digest_in(pulled))
         settings = self._site.settings
         self._notebook.write(_POD, [state.uid, settings.kubernetes_lease, settings.kubernetes_security])
-        await self._notebook.flush()  # else a later agent process could run the steps again, in a new pod
+        await self._notebook.flush()  # otherwise a restarted agent could run the steps again in a new pod
         self._hold()
         return True
 
     def _pinned_task(self) -> Task:
-        """Return the task as its pod runs it: with pinned images and the policies that apply."""
+        """Return the task with its pinned images and effective pull policies, as the pod will run it."""
 
         def pinned(one: Container) -> Container:
             return replace(
@@ -145,7 +148,7 @@ class KubernetesExecutor:
         return replace(task, contexts=tuple(map(pinned, task.contexts)), services=tuple(map(pinned, task.services)))
 
     async def resolve_tags(self) -> None:
-        """See `Executor`: that is done before the pod is created."""
+        """Do nothing, because tags are resolved before the pod is created."""
 
     async def prepare(self) -> None:
         await self.wait_for_place(None)
@@ -190,7 +193,7 @@ class KubernetesExecutor:
     async def _prepared(
         self, container: specs.PodContainer, context: Context, command: StepCommand
     ) -> tuple[StepCommand, list[bytes]]:
-        """The command with all its variables, and the orders that write its files and turn into its user."""
+        """Return the command with its full environment, and the orders that write its files and switch user."""
         before = await self._directories(container, context)
         if command.program is not None:
             scripts = self._scripts.setdefault(context.id, PodScripts(self._pod(), context.id, self._site.settings))
@@ -202,7 +205,10 @@ class KubernetesExecutor:
         return replace(command, env={**command.env, **secret_paths(command)}), before
 
     async def _directories(self, container: specs.PodContainer, context: Context) -> list[bytes]:
-        """They are made with a context's first command, and not before: an earlier step may want an empty workspace."""
+        """Return the orders that create a context's directories, unless they already exist.
+
+        They are only created with the context's first command, because an earlier step may need an empty workspace.
+        """
         if container.name in self._furnished:
             return []
         steps = self._assign.task.steps_in(context)
@@ -216,7 +222,7 @@ class KubernetesExecutor:
         return user or (await self._image(container)).user
 
     async def _become(self, container: specs.PodContainer, user: str | None) -> bytes:
-        """The order to become a step's user; none in a container that has only one."""
+        """Return the order that switches to a step's user, or nothing if the container has a fixed user."""
         name = await self._user(container, user) if container.switches else ""
         return order(SupervisorOrder.USER, name) if name else b""
 
@@ -230,11 +236,11 @@ class KubernetesExecutor:
         return await PodTree(self._pod(), step.context, top=output_files.variables_directory(step.id)).small_files(ENV)
 
     async def workspace(self) -> FileTree:
-        """See `Executor`: as the first step sees it, whose container lives as long as the pod."""
+        """Return the workspace, accessed through the first step's container, which lives as long as the pod."""
         return await self._tree(self._assign.task.first_step(), WORKSPACE)
 
     async def known_user(self, step: Step) -> str | None:
-        """See `Executor`: registries are not asked for that."""
+        """Return the step's user if it is known without querying a registry, otherwise None."""
         settings, container = self._site.settings, self._containers[step.context]
         if self._running and not container.switches and (user := self._running.container(container.name).user):
             return str(user)
@@ -250,20 +256,21 @@ class KubernetesExecutor:
         return PodTree(self._pod(), step.context, top=top, become=become)
 
     async def complaints(self) -> Sequence[str]:
-        """See `Executor`: failures of services."""
+        """Return messages that describe failed services."""
         with suppress(ExecutionError, TimeoutError):
             async with asyncio.timeout(_COMPLAINTS_S):
                 return [said for one in self._services() if (said := await one.complaint()) is not None]
         return ()
 
     def retire(self, context: Context) -> None:
-        """See `Executor`. The container stays with its pod, so what its steps have left running is killed."""
+        """Kill the processes that a context's steps left running. Its container cannot be removed from the pod."""
         task = self._assign.task
-        if context.id in self._furnished and (len(task.contexts) > 1 or task.artifacts):  # else the pod goes next
+        # Otherwise the pod is about to be deleted anyway.
+        if context.id in self._furnished and (len(task.contexts) > 1 or task.artifacts):
             self._site.begin(self._kill_leftovers(context.id))
 
     async def _kill_leftovers(self, container: str) -> None:
-        with suppress(KubernetesGoneError, ExecutionError):  # they end with the pod at the latest
+        with suppress(KubernetesGoneError, ExecutionError):  # they are killed with the pod at the latest
             await self._pod().try_once(container, order(SupervisorOrder.SIGNAL, "KILL", ""))
 
     async def kill(self) -> None:
@@ -287,12 +294,12 @@ class KubernetesExecutor:
         await self._placement.forget_logins()
         if pod is not None:
             await pod.wait_stopped()
-            if pod.is_unreachable:  # no kubelet is going to confirm its end
+            if pod.is_unreachable:  # force the deletion, because no kubelet will confirm it
                 await api.delete("pods", self._name, grace_s=0)
 
 
 class ShellLink:
-    """See `ShellPipes`."""
+    """The `ShellPipes` of a debug shell, backed by an exec connection to a pod."""
 
     def __init__(self, pod: AttemptPod, link: ContainerLink) -> None:
         self._pod, self._link = pod, link
@@ -300,7 +307,7 @@ class ShellLink:
 
     @classmethod
     async def start(cls, pod: AttemptPod, container: str, before: bytes) -> ShellLink:
-        """Start it after the orders `before`, with one try."""
+        """Send the orders in `before` and start the shell's supervisor, without retries."""
         await pod.refuse_if_ending()
         try:
             link = await pod.open(container)
@@ -318,7 +325,7 @@ class ShellLink:
             await self._link.write_in(data)
 
     async def read(self) -> bytes:
-        """See `ShellPipes`. What comes on the second stream is a last word."""
+        """Return the next output, or empty bytes at the end. Data on stderr is a final error message."""
         if not self._has_ended:
             with suppress(KubernetesGoneError):
                 stream, data = await self._link.read_out()

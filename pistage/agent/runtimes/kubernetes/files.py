@@ -1,4 +1,4 @@
-"""Files in the containers of a pod: the supervisor lists, reads and writes them."""
+"""Lists, reads and writes files in a pod's containers through the supervisor."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from pistage.wire.bundles import BundleEntry
 
 
 class PodTree(AttendedTree):
-    """See `AttendedTree`. What only reads is repeated if its link breaks."""
+    """An `AttendedTree` for the files in a pod's container. Read operations are retried if the connection breaks."""
 
     def __init__(self, pod: AttemptPod, container: str, *, top: str, become: bytes = b"") -> None:
         super().__init__(top, spools=SPOOLS, become=become)
@@ -42,7 +42,7 @@ class PodTree(AttendedTree):
         return await self._pod.persist(partial(super().look_at, paths))
 
     async def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
-        """See `FileTree`. After a break it reads again, and passes over what it has given."""
+        """Yield the contents of `files`. After a broken connection, read again and skip the chunks already yielded."""
         given = 0
         while True:
             try:
@@ -57,7 +57,7 @@ class PodTree(AttendedTree):
                 await self._pod.recover(gone)
 
     async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[Piece]) -> None:
-        """See `FileTree`. The contents come only once, so a link that breaks is the end of it."""
+        """Write files into the container. A broken connection is fatal, because `contents` can be read only once."""
         link = await self._pod.persist(lambda: self._pod.open(self._container))
         try:
             await self.write_by(link, entries, contents)

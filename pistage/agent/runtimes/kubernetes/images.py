@@ -1,4 +1,7 @@
-"""What images say of themselves. Kubernetes does not tell, so their registries are asked, and only where it matters."""
+"""Resolves image tags and fetches image configurations (entrypoint, user) for the kubernetes runtime.
+
+Kubernetes does not expose an image's configuration, so it is fetched from the registry, and only when needed.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,10 @@ _PULLED: Final = re.compile(rf"(?:[a-z-]+://)?([^@]+)@({DIGEST})")
 
 
 class NodeSource:
-    """See `ImageSource`. Nodes pull by digest, so the digest that was resolved last is what they are likely to have."""
+    """The `ImageSource` of the kubernetes runtime.
+
+    Nodes pull by digest, so the most recently resolved digest counts as the local copy: nodes are likely to have it.
+    """
 
     is_remote = True
     untraced: Container[str] = ()
@@ -40,7 +46,10 @@ class NodeSource:
 
 
 class PodImages:
-    """The images of one pod. `pin_of` returns the pin of a name, or ""."""
+    """Fetches and caches the image configurations of one pod's containers.
+
+    `pin_of` returns the pinned reference for an image name, or "".
+    """
 
     def __init__(
         self,
@@ -56,7 +65,10 @@ class PodImages:
         self._known: dict[str, ImageConfiguration] = {}
 
     async def of(self, container: PodContainer, image_id: str) -> ImageConfiguration:
-        """That of a container, whose node calls its image `image_id`; ExecutionError `pull` if it cannot be had."""
+        """Return the configuration of a container's image, or raise `ExecutionError` (`pull`).
+
+        `image_id` is the image's id as reported by the node.
+        """
         if container.name not in self._known:
             auth = await self._logins.login_for(container.image, container.auth)
             try:
@@ -69,9 +81,12 @@ class PodImages:
 
 
 def as_pulled(image: str, image_id: str) -> str:
-    """The image by the digest that its node has, which a tag may have left since; by its name if that is not told."""
+    """Return a reference to `image` with the digest that the node pulled, since the tag may have moved.
+
+    Return `image` unchanged if `image_id` has no digest for its repository.
+    """
     asked, pulled = parse_reference(image), _PULLED.fullmatch(image_id)
-    # A node that has the same image from several repositories names any of them.
+    # A node that has the same image from several repositories may report any of them.
     if pulled is None or pulled[1] != str(replace(asked, tag="", digest="")):
         return image
     return str(replace(asked, digest=pulled[2]))

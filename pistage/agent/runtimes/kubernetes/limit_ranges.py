@@ -1,4 +1,4 @@
-"""The LimitRanges of a namespace: what they allow of CPU and memory, and requests and limits that satisfy them."""
+"""Adjusts a pod's CPU and memory requests and limits to satisfy the namespace's LimitRanges."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from pistage.agent.runtimes.kubernetes.api.client import Manifest
 from pistage.agent.runtimes.kubernetes.quotas import amount_of
 from pistage.value import Frozen
 
-#: Amounts are whole millicores and bytes.
+#: Amounts are integers, in millicores and bytes.
 _UNITS: Final = {"cpu": (1000, "m"), "memory": (1, "")}
 
 
 class ResourceRange(Frozen):
-    """What all ranges together say of one resource. 0 stands for a bound or a default that none has."""
+    """The combined LimitRange constraints for one resource. 0 means that no range sets that bound or default."""
 
     name: str
     least: int
@@ -27,12 +27,15 @@ class ResourceRange(Frozen):
     default_request: int
 
     def fit(self, containers: Sequence[Manifest], *, is_reserved: bool) -> None:
-        """Raise requests and limits in the `resources` of a pod's containers. Kubernetes refuses what is too large."""
+        """Increase the containers' requests and limits in place, to meet the minimums and the ratio.
+
+        `containers` holds each container's `resources`. Values that are too large are left for Kubernetes to reject.
+        """
         for one in containers:
             share = self._read(one, "requests")
             default = min(self.default_request, self._read(one, "limits") or self.default_limit or self.default_request)
             self._request(one, max(share, self.least, 0 if is_reserved and share else default))
-        # The minimum for pods holds for the sum of the limits too, in which containers without one count as 0.
+        # The pod minimum also applies to the sum of the limits, in which containers without a limit count as 0.
         for some in ([one for one in containers if self._read(one, "limits")], containers):
             for one in some:
                 if (missing := self.pod_least - sum(self._read(other, "requests") for other in some)) > 0:
@@ -57,7 +60,7 @@ class ResourceRange(Frozen):
 
 
 def range_in(ranges: Sequence[Manifest], name: str) -> ResourceRange:
-    """The tightest bounds of `cpu` or `memory` in LimitRanges as the API server lists them."""
+    """Return the tightest bounds that the LimitRange objects in `ranges` set for `cpu` or `memory`."""
     items = [item for one in ranges for item in (one.get("spec") or {}).get("limits") or ()]
 
     def exact(key: str, *kinds: str) -> list[Fraction]:
@@ -74,6 +77,7 @@ def range_in(ranges: Sequence[Manifest], name: str) -> ResourceRange:
         most=min(whole("max"), default=0),
         ratio=min(exact("maxLimitRequestRatio", "Container", "Pod"), default=Fraction(0)),
         default_limit=min(whole("default"), default=0),
-        # The API server copies `max` into missing defaults. A ceiling is not what every small task should occupy.
+        # The API server copies `max` into missing defaults. Ignore those, because small tasks should not reserve the
+        # maximum.
         default_request=min(set(whole("defaultRequest")) - set(whole("max")), default=0),
     )

@@ -1,4 +1,4 @@
-"""What the attempts of one agent share in its namespace: the client, the watch, the anchor, and their bounds."""
+"""State that an agent's attempts share in its namespace: API client, pod watch, owner Job and concurrency limits."""
 
 from __future__ import annotations
 
@@ -19,11 +19,14 @@ from pistage.background import begin_in
 from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import FailureClass
 
-_EXECS_BEGUN_MAX: Final = 16  # at one time on one node, so that a node that hangs holds up no other
+_EXECS_BEGUN_MAX: Final = 16  # concurrent exec starts per node, so that a hung node blocks no other
 
 
 class PodSite:
-    """The namespace as the agent of one id has it. `lease_left_s` is what is left of the agent's own lease."""
+    """The shared Kubernetes resources of one agent id in its namespace.
+
+    `lease_left_s` returns the time remaining on the agent's own lease.
+    """
 
     def __init__(
         self,
@@ -42,16 +45,16 @@ class PodSite:
         self.anchor = Anchor(api, agent_id, keep_s=settings.kubernetes_abandon_after)
         self.admission = PodAdmission(api, settings)
         self.pending = asyncio.Semaphore(settings.kubernetes_pending_max)
-        self.claims: dict[str, dict[str, bool]] = {}  # by run and name: whether it has certainly been made
+        self.claims: dict[str, dict[str, bool]] = {}  # run id -> claim name -> whether its creation is confirmed
         self._background = background
         self._execs: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     def execs_on(self, node: str) -> asyncio.Semaphore:
-        """Held while an exec is begun on a node."""
+        """Return the semaphore to hold while starting an exec on `node`."""
         return self._execs.setdefault(node, asyncio.Semaphore(_EXECS_BEGUN_MAX))
 
     def begin(self, job: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
-        """Run a job in the background; None if the agent is ending."""
+        """Run a coroutine in the background and return its task, or None if the agent is shutting down."""
         with suppress(asyncio.CancelledError):
             return begin_in(self._background, job)
         return None
@@ -59,7 +62,7 @@ class PodSite:
 
 @contextmanager
 def translated_errors() -> Iterator[None]:
-    """Raise the errors of requests as ExecutionError."""
+    """Re-raise Kubernetes API errors as `ExecutionError`."""
     try:
         yield
     except KubernetesGoneError as gone:

@@ -1,7 +1,8 @@
-"""The anchor: a Job without pods that owns all that an agent makes, for Kubernetes to remove if the agent stays away.
+"""The owner Job ("anchor" in identifiers), which lets Kubernetes clean up after an agent that never returns.
 
-The agent keeps moving the Job's deadline. Once that passes, the Job fails, is deleted at once, and takes along its
-pods, claims, Secrets and the ConfigMap with the supervisor.
+This Job has no pods of its own, but owns every object that the agent creates. The agent keeps extending its deadline.
+If the deadline passes, the Job fails and is deleted at once, and Kubernetes garbage-collects the agent's pods, claims,
+Secrets and the ConfigMap with the supervisor.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _OVER: Final = frozenset({"Failed", "FailureTarget", "Complete"})
 
 
 class Anchor:
-    """The anchor of one agent. `owner` is None until `renew` has succeeded."""
+    """The Job that owns all Kubernetes objects of one agent. `owner` is None until `renew` has succeeded."""
 
     def __init__(self, api: KubernetesApi, agent_id: str, *, keep_s: float) -> None:
         self._api = api
@@ -33,7 +34,7 @@ class Anchor:
         self.owner: specs.ObjectOwner | None = None
 
     async def renew(self) -> None:
-        """Move its deadline; make it, and the ConfigMap, if they are not there."""
+        """Extend the Job's deadline, and create the Job and the supervisor's ConfigMap if they are missing."""
         job = await self._api.fetch("jobs", self.name)
         if job is not None and _is_over(job):
             await self._api.delete("jobs", self.name)
@@ -51,7 +52,10 @@ class Anchor:
             self.owner = await self._ensure_program(job["metadata"])
 
     async def _ensure_program(self, job: Manifest) -> specs.ObjectOwner:
-        """The agent may not read ConfigMaps, so an annotation of the Job keeps the name and the uid of this one."""
+        """Create the ConfigMap with the supervisor binaries if necessary, and return the resulting `ObjectOwner`.
+
+        The agent may not read ConfigMaps, so the ConfigMap's name and uid are stored in an annotation on the Job.
+        """
         version = supervisor.version()[:8]
         note = f"{LABEL}supervisor-{version}"
         name, _, uid = (job.get("annotations") or {}).get(note, "").partition("/")
@@ -68,13 +72,13 @@ class Anchor:
         return replace(owner, program_uid=uid)
 
     async def remove(self) -> None:
-        """Remove it with all that it owns."""
+        """Delete the Job and everything that it owns."""
         if self.owner is not None:
             await self._api.delete("jobs", self.name)
 
 
 def job_of(name: str, agent_id: str, keep_s: float) -> Manifest:
-    """An anchor. It never has a pod, but its template must pass admission."""
+    """Return the manifest of an owner Job. It never runs a pod, but its pod template must still pass admission."""
     container = {"name": "none", "image": "none", "securityContext": specs.RESTRICTED}
     return {
         "metadata": {"name": name, "labels": specs.labels_of_agent(agent_id)},

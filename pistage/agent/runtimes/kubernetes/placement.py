@@ -1,4 +1,4 @@
-"""Placement: creates the pod of an attempt and waits until it runs, saying in a sentence what it waits for."""
+"""Creates an attempt's pod and waits until it runs, reporting why it is still pending."""
 
 from __future__ import annotations
 
@@ -20,29 +20,33 @@ from pistage.core.plans.registries import registry_of
 from pistage.value import replace
 from pistage.wire import Assign
 
-#: Notes: that a pod may exist, and how many Secrets with logins may.
+#: Journal keys: whether the pod may exist, and how many image pull Secrets may exist.
 CREATED: Final = "pod:created"
 _LOGINS: Final = "pod:logins"
 _RETRY_MIN_S: Final = 0.5
 _RETRY_MAX_S: Final = 15.0
-_EVENTS_MIN_S: Final = 5.0  # most pods run by then, and cost no request for their events
+_EVENTS_MIN_S: Final = 5.0  # most pods are running by then, so their events are never fetched
 _EVENTS_MAX_S: Final = 60.0
-_REASONS_OFTEN: Final = 10  # then one in `_EVENTS_MAX_S`: each is a command of the masters' log
+_REASONS_OFTEN: Final = 10  # After this many reports, send one per `_EVENTS_MAX_S`, because each is a Raft log entry.
 _NOT_PULLED: Final = frozenset({"ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull"})
 _THROTTLED: Final = "pull QPS exceeded"
 _NOT_STARTED: Final = frozenset({"CreateContainerError", "RunContainerError"})
-#: The kubelet tries again. No definition is the cause: it is a Secret of the template, or a node that is new or busy.
+#: The kubelet retries this error. It is never caused by the pipeline file, but by a Secret in the template or by a new
+#: or busy node.
 _NOT_CONFIGURED: Final = "CreateContainerConfigError"
 _NODE_IS_SLOW: Final = ("deadline exceeded", "reserve container name", "name is reserved")
-_PROGRESS: Final = frozenset({"Pulling", "Pulled", "Started"})  # a postStart hook holds up the containers after it
+_PROGRESS: Final = frozenset({"Pulling", "Pulled", "Started"})  # a postStart hook delays the containers that follow it
 _LEAVING: Final = "is still being removed"
 _NOT_PROCESS_1: Final = 2  # the exit code of `hold` in supervisor/pod.c
 _NO_USER: Final = "container has runAsNonRoot"
-_INIT_RESTARTS_MAX: Final = 2  # the kubelet waits 10 s before the second, and twice as long before each later one
+_INIT_RESTARTS_MAX: Final = 2  # the kubelet waits 10 s before the second restart, then doubles the delay
 
 
 class PodPlacement:
-    """The pod of one attempt until its containers run. `template` is the operator's for its task."""
+    """Manages an attempt's pod from its creation until its containers run.
+
+    `template` is the administrator's pod template for the task.
+    """
 
     def __init__(
         self, site: PodSite, assign: Assign, notebook: Notebook, logins: AttemptLogins, template: Manifest
@@ -56,19 +60,19 @@ class PodPlacement:
         self._containers = specs.containers_of(assign.task, site.settings)
         self._auths: list[tuple[str, RegistryAuth]] = []
         self._made_logins: set[str] = set()
-        self._throttled: set[str] = set()  # containers
+        self._throttled: set[str] = set()  # containers whose image pull is throttled
         self._tell: TellWaiting | None = None
         self._tell_progress: TellWaiting | None = None
-        self._is_stuck = False  # by the last reason
-        self._told = ("", 0, 0.0)  # the last reason, how many there were, and when
+        self._is_stuck = False  # whether the last reported reason was a fault
+        self._told = ("", 0, 0.0)  # last reported reason, number of reports, time of the last report
 
     async def place(
         self, tell: TellWaiting | None, tell_progress: TellWaiting | None = None, task: Task | None = None
     ) -> PodState:
-        """The pod, once all its containers run. ExecutionError if they never will.
+        """Create the pod, and return its state once all containers run. Raise `ExecutionError` if they never will.
 
-        `tell` gets what holds the pod up, so that another agent may get the task. `tell_progress` gets the rest.
-        `task` replaces that of the assignment.
+        `tell` receives the reasons that block the pod, so that the task can move to another agent. `tell_progress`
+        receives normal progress. `task` replaces the task in the assignment.
         """
         self._assign = replace(self._assign, task=task or self._assign.task)
         self._tell, self._tell_progress = tell, tell and (tell_progress or tell)
@@ -135,7 +139,7 @@ class PodPlacement:
                 await self._api.create("secrets", specs.login_of(name, registry, auth, owner))
                 self._made_logins.add(name)
         if site.watch.follow(self._name).state is not None:
-            return  # an earlier try has made it, and a quota would count it twice
+            return  # an earlier try created the pod, and a quota would count it twice
         made = await site.admission.create(assign, self._template, owner, logins=logins)
         made = made or await self._api.fetch("pods", self._name)
         if made is None:
@@ -143,12 +147,16 @@ class PodPlacement:
         site.watch.note_created(made)
 
     async def _ensure_claim(self, name: str, owner: specs.ObjectOwner) -> None:
-        """It is looked for first: a full quota refuses a request before Kubernetes sees that its name is taken."""
+        """Create a PersistentVolumeClaim unless it exists.
+
+        Existence is checked first, because a full quota rejects a creation before Kubernetes notices the duplicate
+        name.
+        """
         known = self._site.claims.setdefault(self._assign.run_id, {})
         was_made = known.setdefault(name, False)
         found = await self._api.listed(specs.CLAIMS, fieldSelector=f"metadata.name={name}")
         if not found or "deletionTimestamp" in found[0]["metadata"]:
-            if was_made:  # in a new one the task might succeed on nothing
+            if was_made:  # with a new, empty claim, the task might wrongly succeed
                 reason = f"the claim {name} was deleted, with what earlier tasks left in it: start the run again"
                 raise ExecutionError(FailureClass.FAILURE, reason)
             if found:
@@ -160,7 +168,7 @@ class PodPlacement:
         return [f"{self._name}-{at}" for at in range(count)]
 
     async def forget_logins(self) -> None:
-        """Delete the Secrets with logins: only pulls need them."""
+        """Delete the image pull Secrets, which are only needed until the images are pulled."""
         if count := self._notebook.read(_LOGINS):
             for name in self._login_names(count):
                 await self._api.delete("secrets", name)
@@ -169,7 +177,7 @@ class PodPlacement:
     async def _forget_logins_if_possible(self) -> None:
         with suppress(
             KubernetesError, KubernetesGoneError, OSError
-        ):  # the attempt's end does it again, and meets what is wrong
+        ):  # retried when the attempt finishes, which also reports the error
             await self.forget_logins()
 
     # --- from pending to running ----------------------------------------------------------------------------
@@ -221,13 +229,16 @@ class PodPlacement:
                 raise ExecutionError(FailureClass.OOM if known.is_oom else FailureClass.FAILURE, reason)
 
     def _raise_if_blocked(self, name: str, known: ContainerState) -> None:
-        """An init container is not the task's, so its failure is not the task's either."""
+        """Raise `ExecutionError` if an init container blocks the pod permanently.
+
+        Init containers are not part of the task, so this does not count as an ordinary task failure.
+        """
         blocked = f"its pod is blocked by the init container {name} (from kubernetes_template or a webhook)"
         if said := self._pull_error(name, known):
             raise ExecutionError(FailureClass.PULL, f"{blocked}: image {known.image} could not be pulled: {said}")
         if _cannot_start(known) or _lacks_user(known):
             raise ExecutionError(FailureClass.LOST, f"{blocked}, which could not be started: {known.message}")
-        # A sidecar that its startup probe kills may be running whenever the kubelet reports.
+        # A sidecar that its startup probe keeps killing may appear as running in every status update.
         if known.restarts - known.is_running >= _INIT_RESTARTS_MAX:
             raise ExecutionError(FailureClass.LOST, f"{blocked}, which keeps ending: {known.ending}")
 
@@ -240,15 +251,21 @@ class PodPlacement:
         return said
 
     def _is_throttled(self, name: str, container: ContainerState) -> bool:
-        """Whether the kubelet has only put the pull off, as it does beyond five a second. It tries again by itself."""
+        """Return whether the kubelet only delayed a pull because of its rate limit (5 per second).
+
+        The kubelet retries such pulls by itself.
+        """
         if _THROTTLED in container.message:
             self._throttled.add(name)
-        elif container.waits != "ImagePullBackOff":  # which need not say why
+        elif container.waits != "ImagePullBackOff":  # a backoff message may omit the original cause
             self._throttled.discard(name)
         return name in self._throttled
 
     async def _reason_in_events(self, state: PodState) -> tuple[str, bool]:
-        """What the pod waits for, and whether that is a fault. Its status mostly says only that it is being created."""
+        """Return what the pod is waiting for, and whether that is a fault.
+
+        This reads the pod's events, because its status usually shows only that it is being created.
+        """
         starting = f"its pod is starting on the node {state.node}"
         awaited = {one.name: state.containers.get(one.name, ContainerState()) for one in self._containers}
         if state.blocker is not None:

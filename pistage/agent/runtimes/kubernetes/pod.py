@@ -1,7 +1,8 @@
-"""The pod of an attempt once it runs: reaches its containers, renews its lease, and sees it to its end.
+"""A running attempt pod: connects to its containers, renews its lease and confirms that it has stopped.
 
-An attempt is lost only once nothing of it runs. Three things prove that: the supervisor's word, the kubelet's word that
-a container has ended, and the end of the lease. A pod's phase and its deletion do not.
+An attempt is reported as lost only once none of its processes can be running. There are three proofs of that: a report
+from the supervisor, a report from the kubelet that the container has terminated, and the expiry of the lease. A pod's
+phase or its deletion proves nothing.
 """
 
 from __future__ import annotations
@@ -26,19 +27,23 @@ from pistage.core.plans.plan import FailureClass
 T = TypeVar("T")
 
 RESTARTED: Final = "restarted"
-#: What the supervisor's words for the end of a pod mean.
+#: Messages for the supervisor's reason codes for stopping a pod.
 ENDS: Final = {
     "expired": "its pod lost contact with the agent for longer than the lease, and stopped its steps",
     "stopped": "Kubernetes has stopped its pod",
 }
 _RETRY_MIN_S: Final = 0.1
 _RETRY_MAX_S: Final = 2.0
-_REASON_S: Final = 30.0  # for Kubernetes' reason, which the kubelet publishes only once all containers have ended
-_LATE: Final = 1.5  # intervals after which no link is going to renew the lease
+# How long to wait for the termination reason, which the kubelet publishes only after all containers have exited.
+_REASON_S: Final = 30.0
+_LATE: Final = 1.5  # renewal intervals to wait before opening a connection just to renew the lease
 
 
 class AttemptPod:
-    """A pod whose containers have started. `used` are those where an earlier agent process may have begun work."""
+    """An attempt's pod whose containers have started.
+
+    `used` lists the containers in which commands may have been started before an agent restart.
+    """
 
     def __init__(
         self,
@@ -58,13 +63,13 @@ class AttemptPod:
             lease_s, (lambda: math.inf) if outlasts_agents_lease else site.lease_left_s, self._loop.time
         )
         self._watched = site.watch.follow(name)
-        self._busy = set(used)  # where commands may run
+        self._busy = set(used)  # containers in which commands may be running
         self._links: set[ContainerLink] = set()
-        self._trouble = ""  # why it ends
-        self._expects_reason = False  # Kubernetes may have ended it, and not yet said why
+        self._trouble = ""  # why the pod is being stopped; empty while it is healthy
+        self._expects_reason = False  # Kubernetes may have stopped the pod without reporting why yet
         self._last_error = ""
         self._is_to_kill = False
-        self._is_deleted = False  # by this agent
+        self._is_deleted = False  # whether this agent deleted the pod
         self._stopped = asyncio.Event()
         self._keeper = site.begin(self._keep_lease())
         self._watched.on_change = self._judge
@@ -73,28 +78,31 @@ class AttemptPod:
 
     @property
     def is_unreachable(self) -> bool:
-        """Whether it was silent for all of its lease."""
+        """Return whether the pod did not respond for the whole duration of its lease."""
         return self._lease.is_given_up
 
     def container(self, name: str) -> ContainerState:
-        """What Kubernetes has last said of a container."""
+        """Return the last state that Kubernetes reported for a container."""
         state = self._watched.state
         return (state.containers.get(name) if state else None) or ContainerState()
 
     def note_use(self, container: str) -> None:
-        """Call before a command is started."""
+        """Record that commands may be running in `container`. Call this before starting one."""
         if not self._trouble:
             self._busy.add(container)
 
     async def refuse_if_ending(self) -> None:
-        """ExecutionError `lost` if nothing may start in it any more."""
+        """Raise `ExecutionError` (`lost`) if the pod is stopping, so that no new command starts."""
         if self._trouble:
             raise await self.lose(self._trouble)
 
     # --- links ----------------------------------------------------------------------------------------------
 
     async def open(self, container: str) -> ContainerLink:
-        """A link, by which the lease has just been renewed; KubernetesGoneError if this one try fails."""
+        """Open an exec connection to a container and renew the lease through it.
+
+        There is no retry: raise `KubernetesGoneError` on failure.
+        """
         state = self._watched.state
         try:
             async with self._lease.patience(SILENCE_S), self._site.execs_on(state.node if state else ""):
@@ -111,7 +119,7 @@ class AttemptPod:
         return link
 
     def drop(self, link: ContainerLink) -> None:
-        """Close a link in the background."""
+        """Close an exec connection in the background."""
         if link in self._links:
             self._links.remove(link)
             self._site.begin(self._close(link))
@@ -122,7 +130,7 @@ class AttemptPod:
 
     @asynccontextmanager
     async def linked(self, container: str) -> AsyncIterator[ContainerLink]:
-        """A link for a block."""
+        """Open an exec connection to a container for the duration of the block."""
         link = await self.open(container)
         try:
             yield link
@@ -130,7 +138,10 @@ class AttemptPod:
             self.drop(link)
 
     async def persist(self, job: Callable[[], Awaitable[T]]) -> T:
-        """Repeat a job while its links break. ExecutionError `lost` once the pod is over, and nothing of it runs."""
+        """Run `job`, and retry it whenever its connection breaks.
+
+        Raise `ExecutionError` (`lost`) once the pod has stopped and none of its processes can be running.
+        """
         wait_s = _RETRY_MIN_S
         while True:
             try:
@@ -140,25 +151,25 @@ class AttemptPod:
             wait_s = min(2 * wait_s, _RETRY_MAX_S)
 
     async def recover(self, gone: KubernetesGoneError, wait_s: float = _RETRY_MAX_S) -> None:
-        """Wait before another try after a link has broken; ExecutionError `lost` if there is to be none."""
+        """Wait before retrying after a broken connection. Raise `ExecutionError` (`lost`) if the pod has stopped."""
         if self._stopped.is_set():
             raise await self.lose(self._trouble, is_cut_off=True)
         self._last_error = str(gone)
         await asyncio.sleep(wait_s)
 
     async def carry_out(self, container: str, *orders: bytes) -> None:
-        """Have orders carried out that are safe to repeat."""
+        """Have the supervisor execute orders, retrying on connection errors. The orders must be idempotent."""
         await self.persist(lambda: self.try_once(container, *orders))
 
     async def try_once(self, container: str, *orders: bytes) -> None:
-        """The same with one try; KubernetesGoneError if that fails."""
+        """Have the supervisor execute orders, without retries. Raise `KubernetesGoneError` on a connection error."""
         async with self.linked(container) as link:
             await link.carry_out(*orders)
 
-    # --- its lease ------------------------------------------------------------------------------------------
+    # --- lease ----------------------------------------------------------------------------------------------
 
     async def _keep_lease(self) -> None:
-        """Renew the lease while no link does, as between steps or while their output has to wait."""
+        """Renew the lease whenever no other connection does, such as between steps or while output is blocked."""
         lease, tries = self._lease, 0
         while (now := self._loop.time()) < lease.over_at:
             if (left_s := lease.renewed_at + _LATE * lease.interval_s - now) > 0:
@@ -174,7 +185,7 @@ class AttemptPod:
         where = f" on the node {state.node}" if state else ""
         self._end(f"its pod{where} did not answer for {now - lease.heard_at:.0f} s{said and f' ({said})'}")
 
-    # --- its end --------------------------------------------------------------------------------------------
+    # --- shutdown -------------------------------------------------------------------------------------------
 
     def _judge(self) -> None:
         state = self._watched.state
@@ -183,7 +194,7 @@ class AttemptPod:
             return
         if state.end:
             self._end(state.end)
-        for name in self._containers:  # admission may have added others, which do not count
+        for name in self._containers:  # ignore any other containers that admission added
             container = self.container(name)
             if container.ended:
                 self._busy.discard(name)
@@ -227,7 +238,7 @@ class AttemptPod:
 
     async def _ask_for_end(self, container: str) -> None:
         while container in self._busy:
-            if self._is_to_kill or not self._is_deleted:  # else the kubelet tells, and an exec is saved
+            if self._is_to_kill or not self._is_deleted:  # otherwise the kubelet reports the exit, which saves an exec
                 with suppress(KubernetesGoneError, ExecutionError):
                     async with self.linked(container) as link:
                         while container in self._busy:
@@ -236,7 +247,10 @@ class AttemptPod:
             await asyncio.sleep(_RETRY_MAX_S)
 
     async def lose(self, reason: str, *, is_cut_off: bool = False) -> ExecutionError:
-        """End the pod, unless it ends anyway. Returns the error, with the first reason, once nothing of it runs."""
+        """Stop the pod, wait until none of its processes run, and return the error to raise.
+
+        If the pod was already stopping, the error carries the original reason instead of `reason`.
+        """
         self._is_to_kill |= not self._trouble
         self._end(reason)
         await self._stopped.wait()
@@ -252,14 +266,17 @@ class AttemptPod:
             reason = f"the task exceeded a disk limit: {state.end}; write less, or raise it in kubernetes_template"
             return ExecutionError(FailureClass.FAILURE, reason, is_cut_off=is_cut_off)
         reason = self._trouble
-        if state and state.over_disk_limit:  # a sidecar's limit is that of the whole pod if no other container has one
+        if state and state.over_disk_limit:  # a sidecar's limit applies to the whole pod if no other container has one
             reason += (
                 f"; the limit belongs to {', '.join(state.over_disk_limit)} (from kubernetes_template or a webhook)"
             )
         return ExecutionError(FailureClass.LOST, reason, is_cut_off=is_cut_off)
 
     async def _last_state(self) -> PodState | None:
-        """An evicted pod whose containers all exit with 0 has `Succeeded`, and then only an event has the reason."""
+        """Return the pod's final state, including the reason for an eviction.
+
+        An evicted pod whose containers all exit with 0 has the phase `Succeeded`, and only an event shows the reason.
+        """
         state, api = self._watched.state, self._site.api
         if state and state.end and not (state.is_deleted or state.over_disk_limit):
             with suppress(KubernetesError, KubernetesGoneError, TimeoutError):
@@ -271,12 +288,18 @@ class AttemptPod:
         return state
 
     def _is_explained(self) -> bool:
-        """The kubelet restarts no container of a pod that it is ending."""
+        """Return whether there is no termination reason left to wait for.
+
+        A restarted container counts, because the kubelet restarts no container of a pod that it is terminating.
+        """
         state, own = self._watched.state, map(self.container, self._containers)
         return state is None or bool(state.end) or any(one.restarts and not one.is_oom for one in own)
 
     async def was_oom(self, container: str) -> bool:
-        """Whether a container that has been restarted was killed for memory; the watch may be slower than the exec."""
+        """Return whether a restarted container was OOM-killed.
+
+        This waits for the pod watch, which may lag behind the exec connection.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(SILENCE_S):
                 while not self.container(container).ended and not self._trouble:
@@ -284,18 +307,18 @@ class AttemptPod:
         return self.container(container).is_oom
 
     async def kill(self) -> None:
-        """Kill all commands, and wait until none runs."""
+        """Kill all commands, and wait until none is running."""
         self._is_to_kill = True
         self._end("its pod was ended")
         await self._stopped.wait()
 
     def note_deletion(self) -> None:
-        """The agent is about to delete the pod: it gets no more time."""
+        """Stop renewing the lease, because the agent is about to delete the pod."""
         self._is_deleted = True
         self._end("its pod was removed")
 
     async def wait_stopped(self) -> None:
-        """Wait until nothing of it runs, and close what links are left."""
+        """Wait until none of the pod's commands run, and close the remaining connections."""
         await self._stopped.wait()
         for link in list(self._links):
             self.drop(link)

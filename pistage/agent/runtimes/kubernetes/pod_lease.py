@@ -1,7 +1,8 @@
-"""The lease of a pod: until when its commands may run, and from when on they certainly do not.
+"""The pod lease, which limits how long a pod's commands can run after it loses contact with the agent.
 
-The agent adds the length of the lease to a time that the pod has read from its own clock. So a renewal that is late
-gives nothing more, no two clocks are compared, and the lease ends at most that long after the agent last heard it.
+To renew it, the agent adds the lease duration to a time that the pod read from its own clock. A delayed renewal
+therefore grants no extra time, no two clocks are compared, and the lease expires at most one duration after the agent
+last heard from the pod.
 """
 
 from __future__ import annotations
@@ -14,31 +15,37 @@ from typing import Final
 
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
 
-_RENEWALS: Final = 6  # in a lease
+_RENEWALS: Final = 6  # renewals per lease duration
 _RENEW_MIN_S: Final = 0.5
-_RENEW_MAX_S: Final = 30.0  # proxies close connections that are silent
+_RENEW_MAX_S: Final = 30.0  # proxies close idle connections
 _DRIFT: Final = 1.1
 _KILL_S: Final = 1.0
 
 
 class PodLease:
-    """Times are those of the event loop. The pod gets `length_s`, but never more than the agent has: `left_s`."""
+    """The agent's view of a pod's lease. Times are event loop times.
+
+    Each renewal grants `length_s`, but never more than `left_s`, the time remaining on the agent's own lease.
+    """
 
     def __init__(self, length_s: float, left_s: Callable[[], float], now: Callable[[], float]) -> None:
         self._length_s, self._left_s, self._now = length_s, left_s, now
         self._is_given_up = False
         self._waits: set[asyncio.Timeout] = set()
-        self.is_withheld = False  # it is renewed no more
+        self.is_withheld = False  # whether renewals have stopped
         self.renewed_at = self.heard_at = now()
-        self.over_at = self._over_after(length_s)  # an earlier agent process may have renewed it just now
+        self.over_at = self._over_after(length_s)  # the lease may have been renewed just before an agent restart
 
     @property
     def interval_s(self) -> float:
-        """How often it is renewed."""
+        """Return the time between lease renewals."""
         return max(_RENEW_MIN_S, min(_RENEW_MAX_S, self._grant_s() / _RENEWALS))
 
     def renew(self, clock: int, *, asked_at: float) -> int | None:
-        """Until when, in tenths of a second, for a pod whose clock was this; None if it gets no more time."""
+        """Return the new expiry time on the pod's clock, or None if renewals have stopped.
+
+        `clock` is the time that the pod reported. Both are in tenths of a second.
+        """
         self.heard_at = self._now()
         if self.is_withheld:
             return None
@@ -54,7 +61,7 @@ class PodLease:
         return self._now() + _DRIFT * grant_s + _KILL_S
 
     def give_up(self) -> None:
-        """The pod has been silent for all of its lease: nothing waits for it any more."""
+        """Abort all waits for the pod, because it did not respond for the whole duration of its lease."""
         self._is_given_up = True
         for wait in self._waits:
             if not wait.expired():
@@ -62,12 +69,12 @@ class PodLease:
 
     @property
     def is_given_up(self) -> bool:
-        """Whether `give_up` was called."""
+        """Return whether `give_up` was called."""
         return self._is_given_up
 
     @asynccontextmanager
     async def patience(self, most_s: float) -> AsyncIterator[None]:
-        """A wait for the pod; KubernetesGoneError after this long, or once it is given up."""
+        """Limit a wait for the pod. Raise `KubernetesGoneError` after `most_s`, or when `give_up` is called."""
         try:
             async with asyncio.timeout(0 if self._is_given_up else most_s) as wait:
                 self._waits.add(wait)

@@ -1,4 +1,4 @@
-"""The capacity that an agent offers: from its configuration, else from the quotas of its namespace."""
+"""Computes a Kubernetes agent's capacity from its configuration, or else from its namespace's ResourceQuotas."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pistage.config.services import AgentConfig
 from pistage.core.model import Capacity
 
 SLOTS_DEFAULT: Final = 100
-#: Where nothing bounds them, Kubernetes says whether a task fits.
+#: Effectively unlimited amounts, used if there is no quota. Kubernetes then decides whether a task can be scheduled.
 _CPUS_MILLI_ANY: Final = 10**9
 _MEMORY_BYTES_ANY: Final = 1 << 50
 _GPUS_MAX: Final = 100_000
@@ -24,7 +24,7 @@ _UNITS: Final = {unit: Fraction(1000) ** (power - 3) for power, unit in enumerat
 
 
 def amount_of(quantity: object) -> Fraction | None:
-    """A quantity of Kubernetes, such as 500m or 2Gi; None if it is none."""
+    """Parse a Kubernetes quantity such as 500m or 2Gi. Return None if it is invalid."""
     found = _QUANTITY.fullmatch(str(quantity))
     if found is None or (found[2] is None and found[3] not in _UNITS):
         return None
@@ -32,7 +32,7 @@ def amount_of(quantity: object) -> Fraction | None:
 
 
 def capacity_in(settings: AgentConfig, quotas: Sequence[Manifest]) -> Capacity:
-    """The capacity. Quotas with scopes may be for other pods, so they do not count."""
+    """Return the capacity that the agent offers. Scoped quotas are ignored, because they may apply to other pods."""
     specs = [quota.get("spec") or {} for quota in quotas]
     bounds = [spec.get("hard") or {} for spec in specs if not (spec.get("scopes") or spec.get("scopeSelector"))]
 

@@ -1,4 +1,4 @@
-"""The kubernetes runtime: hands attempts to a cluster as pods of one namespace."""
+"""The `kubernetes` runtime, which runs each attempt as a pod in one namespace of a Kubernetes cluster."""
 
 from __future__ import annotations
 
@@ -37,7 +37,10 @@ _CLOSING_S: Final = 3.0
 
 
 class KubernetesRuntime:
-    """Runs steps in pods. PistageError `usage` for a kubeconfig or a template that cannot be used."""
+    """The `Runtime` that runs steps in Kubernetes pods.
+
+    The constructor raises `PistageError` (`usage`) if the kubeconfig or the pod template is invalid.
+    """
 
     name = "kubernetes"
     is_lasting = True
@@ -57,7 +60,7 @@ class KubernetesRuntime:
         self._services: list[asyncio.Task[None]] = []
         self._trouble = ""
         self._is_swept = False
-        self._strays: set[str] = set()  # pods that no attempt had when they were last looked at
+        self._strays: set[str] = set()  # pods that belonged to no attempt at the last check
 
     @property
     def trouble(self) -> str:
@@ -73,7 +76,7 @@ class KubernetesRuntime:
         )
 
     async def open(self, background: asyncio.TaskGroup) -> None:
-        """See `Runtime`. Waits for the API server and for the agent's rights, and logs once what is missing."""
+        """Wait until the API server is reachable and the agent has its permissions. Log the first problem once."""
         self._background = self._tags.background = background
         site = PodSite(self._api, self._settings, self._agent_id(), background, self._lease_left_s)
         while True:
@@ -92,7 +95,10 @@ class KubernetesRuntime:
         self._services += filter(None, (site.begin(site.watch.serve()), site.begin(self._keep_tending(site))))
 
     def _current_site(self) -> PodSite:
-        """An agent that turns out to be a copy gets a new id, and from then on has pods and an anchor of its own."""
+        """Return the `PodSite` for the agent's current id.
+
+        An agent that turns out to be a clone gets a new id, and from then on has its own pods and owner Job.
+        """
         assert self._site is not None and self._background is not None, "it was opened"
         if self._site.agent_id != self._agent_id():
             self._serve(PodSite(self._api, self._settings, self._agent_id(), self._background, self._lease_left_s))
@@ -120,7 +126,10 @@ class KubernetesRuntime:
         self._trouble = ""
 
     async def _remove_strays(self, site: PodSite) -> None:
-        """Remove pods that stay without an attempt: one whose node is gone, or that a cancelled request made late."""
+        """Delete pods that had no attempt in two consecutive checks.
+
+        Such a pod remains if its node is gone, or if a canceled request created it after all.
+        """
         strays = {name for name in site.watch.pods if not site.watch.is_followed(name)} if self._is_swept else set()
         for name in strays & self._strays:
             if not site.watch.is_followed(name):
@@ -128,7 +137,7 @@ class KubernetesRuntime:
         self._strays = strays
 
     async def close(self) -> None:
-        """See `Runtime`: pods keep running. An agent that has none, and no volumes, takes its anchor along."""
+        """Disconnect, leaving pods running. Delete the owner Job if the agent has no pods or volumes left."""
         site = self._site
         for service in self._services:
             service.cancel()
@@ -145,7 +154,7 @@ class KubernetesRuntime:
             await self._api.close()
 
     def notes(self, assign: Assign) -> tuple[str, ...]:
-        """See `Runtime`: what is different in a pod, and cannot be known of an image beforehand."""
+        """Return a note on how running in a pod may differ from what the task's images expect."""
         note = f"on Kubernetes, {WORKSPACE} hides what an image has there"
         if self._settings.kubernetes_security == "restricted":
             user = str(self._settings.kubernetes_user)
@@ -155,22 +164,22 @@ class KubernetesRuntime:
         return (note,)
 
     def languages(self) -> tuple[str, ...]:
-        """See `Runtime`: images provide them."""
+        """Return no script languages, because interpreters come from the images."""
         return ()
 
     def installs(self) -> tuple[str, ...]:
-        """See `Runtime`: images provide the installers."""
+        """Return no package installers, because they come from the images."""
         return ()
 
     def tag_resolver(self) -> TagResolver:
         return self._tags
 
     async def image_id(self, name: str) -> str | None:
-        """See `Runtime`: each node has images of its own."""
+        """Return None, because each node has its own images."""
         return None
 
     async def gpus(self) -> Sequence[Gpu]:
-        """See `Runtime`. Only their number means something: Kubernetes chooses the devices."""
+        """Return placeholder GPUs. Only their number matters, because Kubernetes chooses the devices."""
         is_amd = self._settings.kubernetes_gpu_resource.startswith("amd.com/")
         return [Gpu(vendor="amd" if is_amd else "nvidia", id=str(at), index=at) for at in range(self._capacity.gpus)]
 

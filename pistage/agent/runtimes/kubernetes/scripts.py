@@ -1,4 +1,7 @@
-"""Scripts in pods: their files come with the order to start, and each attempt installs their requirements itself."""
+"""Prepares script steps for the kubernetes runtime.
+
+Script files are sent along with the start order, and each attempt installs the required packages in its own pod.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +23,11 @@ from pistage.core import limits
 from pistage.core.plans.plan import FailureClass, Program
 from pistage.wire.bundles import BundleEntry
 
-_INDEX_BYTES_MAX: Final = limits.GIB  # copied into each pod that needs it
+_INDEX_BYTES_MAX: Final = limits.GIB  # the package directory is copied into each pod that needs it
 
 
 class PodScripts:
-    """Prepares the scripts of one container."""
+    """Prepares the script steps of one container in a pod."""
 
     def __init__(self, pod: AttemptPod, container: str, settings: AgentConfig) -> None:
         self._pod = pod
@@ -34,13 +37,13 @@ class PodScripts:
         self._installed: set[str] = set()
 
     async def prepared(self, command: StepCommand, program: Program) -> tuple[StepCommand, list[bytes]]:
-        """The command with its words, and the orders that write its files. Its requirements are installed."""
+        """Install a script's packages, and return its command and the supervisor orders that write its files."""
         directory = programs.directory_of(command, program)
         packages = await self._install(program) if program.requirements else ""
         return programs.in_container(command, program, packages), list(program_orders(program, directory, packages))
 
     async def _install(self, program: Program) -> str:
-        """Returns the directory of the packages."""
+        """Install a script's required packages if necessary, and return their directory."""
         source = programs.source_of(self._settings, program)
         if source.packages is None and "@" in urlsplit(source.index or "").netloc:
             reason = "the agent's index of packages has a password, which steps could read where it is used in a pod"
@@ -67,7 +70,7 @@ class PodScripts:
         await programs.install(program, run, stop=lambda: command.signal("KILL"))
 
     async def _copy(self, directory: Path, index: str) -> None:
-        """A pod cannot mount the agent's directory of packages."""
+        """Copy the agent's package directory into the pod, which cannot mount it."""
         try:
             sizes = await asyncio.to_thread(_sizes_in, directory)
             if sum(sizes.values()) > _INDEX_BYTES_MAX:

@@ -1,4 +1,7 @@
-"""Services: containers of the pod whose commands run under the supervisor, so that they end with its lease, too."""
+"""Service containers in the kubernetes runtime.
+
+Their commands run under the supervisor, so that they also stop when the pod's lease expires.
+"""
 
 from __future__ import annotations
 
@@ -38,15 +41,16 @@ from pistage.core.plans.users import numbers_of
 
 _ASKING_S: Final = 30.0
 _ABOUT_USERS: Final = re.compile(r"permi(ssion|tted)|denied|owner|root|user", re.IGNORECASE)
-#: PostgreSQL refuses a data directory that its user does not own. One that holds a database is never passed over.
+#: PostgreSQL rejects a data directory that its user does not own. A directory that already holds a database is never
+#: bypassed.
 _NEEDS_OWN_PGDATA: Final = 'cd "$PGDATA" && test -w . && test ! -O . && test ! -e PG_VERSION'
-#: Its clients take the user's name as their role. Without one, even `pg_isready` makes no attempt to connect.
+#: PostgreSQL clients use the user name as their role. Without a name, even `pg_isready` does not try to connect.
 _LACKS_ROLE: Final = 'test -z "$PGUSER" && ! id -un'
 _IS_EMPTY_AND_CLOSED: Final = 'test ! -w . && names=$(ls -A) && test -z "$names"'
 
 
 class PodService(SupervisedService):
-    """One service."""
+    """A service that runs under the supervisor in its own container of the attempt's pod."""
 
     def __init__(
         self, pod: AttemptPod, container: PodContainer, service: Service, images: PodImages, notebook: Notebook
@@ -56,16 +60,16 @@ class PodService(SupervisedService):
         self._container = container
         self._images = images
         self._command = PodCommand(pod, container.name, KEY)
-        self._adapted: dict[str, str] = {}  # variables for a user that the image does not expect
+        self._adapted: dict[str, str] = {}  # extra variables that let the image run as an unexpected user
         self._workdir = "."
 
     @property
     def _imposed_user(self) -> int | None:
-        """The user that it runs as instead of its image's; None if the pipeline or the image has chosen."""
+        """Return the uid forced on the service, or None if the pipeline or the image chose its user."""
         return None if self._service.user else self._pod.container(self._container.name).user or None
 
     async def start(self, command: StepCommand | None = None, follow: FollowService | None = None) -> None:
-        """See `SupervisedService`. A failure names the user if the image may expect its own."""
+        """Start the service. If it fails and its image may expect another user, add a hint to the error."""
         try:
             await super().start(command, follow)
         except ExecutionError as failure:
@@ -86,7 +90,7 @@ class PodService(SupervisedService):
         return f"{ran}: if its image needs another, give the service `user` with that number"
 
     async def _expected_user(self) -> str:
-        """The number of the image's user, else of the owner of its first volume; "" if that is unknown."""
+        """Return the uid of the image's user, or else of its first volume's owner, or "" if unknown."""
         image = await self.image()
         if numbers_of(image.user) or not (image.user or image.volumes):
             return image.user
@@ -94,14 +98,17 @@ class PodService(SupervisedService):
         return await self._answer_of(*words) or ""
 
     async def _answer_of(self, *words: str) -> str | None:
-        """What a command prints in its container; None if that fails."""
+        """Run a command in the service's container and return its output, or None if it fails."""
         with suppress(ExecutionError):
             if await self.check(f"check-{os.urandom(6).hex()}", words, said := OutputTail()) == 0:
                 return said.text.decode(errors="replace").strip()
         return None
 
     async def _adapt_postgres(self) -> None:
-        """Only root could give PostgreSQL's directory to its user, but any user can own a new one inside it."""
+        """Set `PGDATA` and `PGUSER` if necessary, so that PostgreSQL can run as an arbitrary user.
+
+        Only root could change the owner of the data directory, but any user can own a new directory inside it.
+        """
         directory = {**(await self.image()).env, **self.command.env}.get("PGDATA")
         if not directory or not self._pod.container(self._container.name).user:
             return
@@ -111,7 +118,10 @@ class PodService(SupervisedService):
             self._adapted["PGUSER"] = "postgres"
 
     async def _move_workdir(self) -> None:
-        """Redis starts in a data directory that it cannot write to, but refuses writes once a snapshot has failed."""
+        """Use the home directory as the working directory if the image's data directory is not writable.
+
+        Redis would start in such a directory, but reject writes after the first failed snapshot.
+        """
         image = await self.image()
         is_for_data = image.workdir in {*image.volumes, "/data"}  # newer Redis images declare no volume
         if self._imposed_user and is_for_data and await self._holds(_IS_EMPTY_AND_CLOSED):
@@ -124,7 +134,7 @@ class PodService(SupervisedService):
         return await self._images.of(self._container, self._pod.container(self._container.name).image_id)
 
     async def launch(self, words: Sequence[str]) -> None:
-        # The containers of a pod have one localhost, so only a port with another number needs to be relayed.
+        # The containers of a pod share localhost, so a port only needs forwarding if it is mapped to another number.
         routes = ((port, "127.0.0.1") for port in self._service.ports if port.local != port.target)
         if forward := forward_words(PROGRAM, routes):
             forwarder = PodCommand(self._pod, self._container.name, "ports")

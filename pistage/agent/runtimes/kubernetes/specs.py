@@ -1,7 +1,7 @@
-"""The only place that writes pods and claims.
+"""Builds the Kubernetes manifests of pods, volume claims and pull Secrets. No other module defines them.
 
-A definition gives images, limits, names of hosts and mounts of claims. Its commands, variables and secrets are in no
-specification, and it has no way to any other field.
+A pipeline file controls only images, resource limits, host names and claim mounts. Its commands, variables and secrets
+appear in no pod spec, and it cannot set any other field.
 """
 
 from __future__ import annotations
@@ -49,10 +49,11 @@ IDS: Final = ("runAsUser", "runAsGroup", "fsGroup")
 _OURS: Final = "pistage-"
 _ARCH: Final = "kubernetes.io/arch"
 _CLAIM: Final = re.compile(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?")
-#: Requested for a task that reserves nothing, so that the scheduler does not take it for free.
+#: Minimum requests for a task that reserves nothing, so that the Kubernetes scheduler does not treat it as free.
 _CPUS_MILLI_LEAST: Final = 10
 _MEMORY_BYTES_LEAST: Final = 32 * limits.MIB
-#: A mesh's proxy would hold the pod, and an autoscaler would end it to save a node. A template may say otherwise.
+#: Opt out of service mesh proxies, which would keep the pod alive, and of eviction by autoscalers. A template may
+#: override these defaults.
 _DEFAULTS: Final[Manifest] = {
     "metadata": {
         "labels": {"sidecar.istio.io/inject": "false"},
@@ -67,7 +68,7 @@ _DEFAULTS: Final[Manifest] = {
 
 
 class ObjectOwner(Frozen):
-    """An agent's anchor, and the ConfigMap with the supervisor."""
+    """Identifies the agent's owner Job, which owns all its Kubernetes objects, and the supervisor's ConfigMap."""
 
     agent_id: str
     job: str
@@ -76,7 +77,7 @@ class ObjectOwner(Frozen):
     program_uid: str = ""
 
     def metadata(self, name: str, **labels: str) -> Manifest:
-        """That of an object which it owns."""
+        """Return the `metadata` for a Kubernetes object that the Job owns."""
         return {
             "name": name,
             "labels": labels_of_agent(self.agent_id) | {LABEL + key: value for key, value in labels.items()},
@@ -85,10 +86,10 @@ class ObjectOwner(Frozen):
 
 
 class PodContainer(Frozen):
-    """The container of a context, or without one of a service.
+    """A container in an attempt's pod, for either a context or a service.
 
-    If it `switches`, it is root's, and the supervisor becomes each step's user. Else all run as the container's user:
-    `user`, or that of the image.
+    If `switches` is true, the container runs as root and the supervisor switches to each step's user. Otherwise all
+    commands run as `user`, or as the image's user.
     """
 
     name: str
@@ -101,22 +102,22 @@ class PodContainer(Frozen):
 
     @property
     def asked(self) -> Context | Service:
-        """What the task says of it."""
+        """Return the task's context or service that this container implements."""
         return self.context or self.service or Context(id=self.name, image=self.image)
 
 
 def labels_of_agent(agent_id: str) -> dict[str, str]:
-    """The labels of all that an agent makes."""
+    """Return the labels for every Kubernetes object that an agent creates."""
     return {"app.kubernetes.io/managed-by": "pistage", f"{LABEL}agent": agent_id}
 
 
 def pod_name(assign: Assign) -> str:
-    """The name of an attempt's pod."""
+    """Return the name of an attempt's pod."""
     return _OURS + assign.attempt_id.lower()
 
 
 def architecture_of(settings: AgentConfig, template: Manifest) -> str:
-    """That of a pod's node, which is chosen beforehand because the supervisor has to fit."""
+    """Return the CPU architecture for a pod's node. It is chosen in advance, because the supervisor must match it."""
     chosen = template.get("spec", {}).get("nodeSelector", {}).get(_ARCH)
     return str(chosen or settings.labels.get("arch") or supervisor.of_this_machine().name)
 
@@ -129,13 +130,16 @@ def pull_policy_in(template: Manifest) -> str | None:
 
 
 def refused_by(settings: AgentConfig) -> tuple[Trait, ...]:
-    """What no pod of this agent can have."""
+    """Return the task features that this agent's pods cannot provide."""
     is_restricted = settings.kubernetes_security == "restricted"
     return (Trait.BINDS, Trait.NETWORKS, Trait.SHARED_GPUS, Trait.SAME_PORTS, *([Trait.USERS] if is_restricted else []))
 
 
 def refuse_unless_possible(assign: Assign, settings: AgentConfig) -> None:
-    """ExecutionError `refused` for what a pod cannot have. The masters know most of it, and do not send such tasks."""
+    """Raise `ExecutionError` (`refused`) if the task needs something that a pod cannot provide.
+
+    The masters know most of these restrictions, and do not assign such tasks.
+    """
     task = assign.task
     if trait := next((one for one in traits_of(task) if one in refused_by(settings)), None):
         raise refused(f"an agent on Kubernetes {REFUSALS[trait]}")
@@ -147,7 +151,10 @@ def refuse_unless_possible(assign: Assign, settings: AgentConfig) -> None:
 
 
 def containers_of(task: Task, settings: AgentConfig) -> list[PodContainer]:
-    """The containers of a task's pod. A context whose steps are all skipped has none, so its image is not pulled."""
+    """Return the containers of a task's pod.
+
+    A context whose steps are all skipped gets no container, so its image is not pulled.
+    """
     steps = [step for step in task.steps() if step.skip_reason is None] or list(task.steps())[:1]
     is_restricted = settings.kubernetes_security == "restricted"
     found = []
@@ -174,9 +181,10 @@ def containers_of(task: Task, settings: AgentConfig) -> list[PodContainer]:
 
 
 def claims_of(assign: Assign, agent_id: str) -> dict[str, str]:
-    """The claim of each volume that the task mounts; ExecutionError `refused` for one that no task may have.
+    """Return the claim name for each volume that the task mounts.
 
-    Agents may share a namespace, and each removes its own claims, so these have its mark.
+    Claim names include part of the agent's id, because agents may share a namespace and each deletes its own claims.
+    Raise `ExecutionError` (`refused`) for a volume that tasks may not use.
     """
     own = f"{_OURS}{assign.run_id}-{agent_id[-8:]}".lower()
     mounted = {one.source for container in assign.task.containers for one in container.mounts if one.kind == "volume"}
@@ -195,12 +203,12 @@ def claims_of(assign: Assign, agent_id: str) -> dict[str, str]:
 
 
 def own_claims(assign: Assign, agent_id: str) -> list[str]:
-    """Those of them that are made for the run."""
+    """Return the names of the task's claims that the agent creates for the run, which excludes external volumes."""
     return [claim for claim in claims_of(assign, agent_id).values() if claim.startswith(_OURS)]
 
 
 def claim_of(name: str, assign: Assign, owner: ObjectOwner, settings: AgentConfig) -> Manifest:
-    """The claim for a volume of a run."""
+    """Return the PersistentVolumeClaim manifest for one of a run's volumes."""
     spec = {
         "accessModes": [settings.kubernetes_volume_access],
         "resources": {"requests": {"storage": str(settings.kubernetes_volume_size)}},
@@ -210,7 +218,7 @@ def claim_of(name: str, assign: Assign, owner: ObjectOwner, settings: AgentConfi
 
 
 def login_of(name: str, registry: str, auth: RegistryAuth, owner: ObjectOwner) -> Manifest:
-    """The Secret with which a kubelet pulls from a registry."""
+    """Return the manifest of an image pull Secret for a registry."""
     address = "https://index.docker.io/v1/" if registry == DOCKER_HUB else registry
     pair = base64.b64encode(f"{auth.username}:{auth.password}".encode()).decode()
     return {
@@ -230,9 +238,10 @@ def pod_of(
     logins: Sequence[str] = (),
     assigned: Mapping[str, int] | None = None,
 ) -> Manifest:
-    """The pod of an attempt. `template` is the operator's for its task; `logins` are names of Secrets.
+    """Return the manifest of an attempt's pod.
 
-    `assigned` are the `IDS` that admission fills in. The pod leaves them out, unless the task names a user.
+    `template` is the administrator's pod template for the task, and `logins` are the names of image pull Secrets.
+    `assigned` holds the `IDS` fields that admission fills in. The pod omits them, unless the task specifies a user.
     """
     ids = _default_ids(settings, assigned or {})
     task, claims = assign.task, claims_of(assign, owner.agent_id)
@@ -254,7 +263,7 @@ def pod_of(
     hosts = [one.name for one in task.services]
     hosts += [alias for context in task.contexts for one in context.networks for alias in one.aliases]
     ours = {
-        # Not Never: a container that the kernel has killed as a whole must come back for its spools to be read.
+        # Not Never: a container that the kernel killed entirely must restart, so that its spool files can be read.
         "restartPolicy": "OnFailure",
         "automountServiceAccountToken": False,
         "terminationGracePeriodSeconds": math.ceil(settings.stop_grace),
@@ -271,7 +280,8 @@ def pod_of(
     about = {f"{LABEL}run": f"{assign.run_name}#{assign.run_number}", f"{LABEL}task": task.name}
     metadata: Manifest = owner.metadata(pod_name(assign), **labels) | {"annotations": about}
     if owner.program_uid:
-        # `kubectl drain` demands a controller. The Job cannot be one: it would release or delete the pod.
+        # `kubectl drain` requires a controller. The Job cannot be that controller, because it would release or delete
+        # the pod.
         controller = {"apiVersion": "v1", "kind": "ConfigMap", "name": owner.program, "uid": owner.program_uid}
         metadata["ownerReferences"].append(controller | {"controller": True})
     return {"metadata": merged(base["metadata"], metadata), "spec": merged(spec, ours)}
@@ -283,7 +293,10 @@ def _default_ids(settings: AgentConfig, assigned: Mapping[str, int]) -> dict[str
 
 
 def _for_own_claims(assign: Assign, settings: AgentConfig, ids: Mapping[str, int]) -> Manifest:
-    """Every user can write to a new volume, and pods that have it at the same time share its node."""
+    """Return the pod settings needed for a run's own volumes.
+
+    They make a new volume writable by every user, and put pods that share a ReadWriteOnce volume on the same node.
+    """
     group = {"fsGroup": ids["fsGroup"]} if "fsGroup" in ids else {}
     spec: Manifest = {"securityContext": {**group, "fsGroupChangePolicy": "OnRootMismatch"}}
     if settings.kubernetes_volume_access != "ReadWriteOnce":
@@ -295,20 +308,21 @@ def _for_own_claims(assign: Assign, settings: AgentConfig, ids: Mapping[str, int
 
 
 def _model(container: PodContainer, settings: AgentConfig, model: Manifest) -> Manifest:
-    """What a template may change."""
-    # Only root could give the workspace to its user, and Git refuses a repository that is another's.
+    """Return the container defaults that a template may override, merged with the template's container."""
+    # Only root could change the workspace's owner, and Git rejects a repository that another user owns.
     env = {"GIT_CONFIG_PARAMETERS": f"'safe.directory={WORKSPACE}'"} if container.context else {}
     if settings.kubernetes_security == "restricted" and container.user is None:
         env["HOME"] = HOME
     if container.context is None or not container.context.resources.gpus:
-        env["NVIDIA_VISIBLE_DEVICES"] = "void"  # images with CUDA say `all`, and some nodes obey
+        env["NVIDIA_VISIBLE_DEVICES"] = "void"  # CUDA images set `all`, which some nodes honor
     defaults = {
-        "terminationMessagePolicy": "FallbackToLogsOnError",  # the log has only why the supervisor could not start
+        "terminationMessagePolicy": "FallbackToLogsOnError",  # the log only contains the supervisor's startup errors
         "env": [{"name": name, "value": value} for name, value in env.items()],
         "securityContext": {"seccompProfile": RESTRICTED["seccompProfile"]},
     }
     found: Manifest = merged(defaults, model)
-    if found.get("imagePullPolicy") not in {"Always", "Never"}:  # with these the operator restricts all pipelines
+    # The administrator uses these two policies to restrict all pipelines.
+    if found.get("imagePullPolicy") not in {"Always", "Never"}:
         found["imagePullPolicy"] = _PULL_POLICIES.get(container.asked.pull, "IfNotPresent")
     return found
 
@@ -323,7 +337,10 @@ def _container(container: PodContainer, settings: AgentConfig, ids: Mapping[str,
 
 
 def _mounts(container: PodContainer, task: Task, claimed: Sequence[str]) -> Iterator[Manifest]:
-    """Containers share only the lease and what the task says: an action may be isolated from its caller."""
+    """Yield a container's volume mounts.
+
+    Containers share only the lease and what the task requests, because an action may be isolated from its caller.
+    """
     own = container.name
     yield {"name": "pistage-program", "mountPath": PROGRAM.rpartition("/")[0], "readOnly": True}
     yield {"name": "pistage-lease", "mountPath": "/.pistage-pod"}
@@ -344,7 +361,10 @@ def _mounts(container: PodContainer, task: Task, claimed: Sequence[str]) -> Iter
 
 
 def _volumes(mounted: set[str], sources: dict[str, Manifest], containers: Sequence[PodContainer]) -> list[Manifest]:
-    """A template's volumes `workspace`, `output` and `shm` say what each of that kind is made of."""
+    """Return the pod's volumes.
+
+    A template's volumes named `workspace`, `output` and `shm` define the source for each volume of that kind.
+    """
     kinds: dict[str, Manifest] = {kind: {"emptyDir": {}} for kind in ("workspace", "output", "files")}
     kinds["shm"] = {"emptyDir": {"medium": "Memory", "sizeLimit": "64Mi"}}
     volumes = [source for name, source in sources.items() if name not in kinds]
@@ -368,9 +388,11 @@ def _program(config_map: str, architecture: str) -> Manifest:
 def _resources(
     containers: Sequence[PodContainer], reserved: Resources, model: Manifest, settings: AgentConfig
 ) -> dict[str, Manifest]:
-    """Each container has its own limits. Kubernetes adds up requests, so the reservation is dealt out among them.
+    """Return the resource requests and limits of each container, by name.
 
-    All have a request, for a quota refuses those without. A template's requests are the least, its limits the default.
+    Each container has its own limits. Kubernetes sums requests, so the task's reservation is divided among the
+    containers. Every container gets a request, because a quota rejects containers without one. A template's requests
+    are minimums, and its limits are defaults.
     """
     left = {
         "cpu": Fraction(reserved.cpus_milli or _CPUS_MILLI_LEAST, 1000),
@@ -378,7 +400,8 @@ def _resources(
     }
     found = {}
     sizes = [(one, one.asked.resources) for one in containers]
-    # Those with limits first: a LimitRange gives the others a small one, and refuses a request above it.
+    # Serve containers with limits first. A LimitRange gives the others a small default limit and rejects a request
+    # above it.
     for container, own in sorted(sizes, key=lambda size: (not size[1].memory_bytes, not size[1].cpus_milli)):
         asked = {"cpu": own.cpus_milli and f"{own.cpus_milli}m", "memory": own.memory_bytes}
         asked[settings.kubernetes_gpu_resource] = own.gpus

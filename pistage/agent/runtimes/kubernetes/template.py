@@ -1,4 +1,4 @@
-"""The operator's template of pods: what all have, and what those have whose tasks ask for a label."""
+"""The administrator's pod template (`kubernetes_template`): settings for all pods, and extra settings per label."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from pistage.core.plans.plan import Task
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, field
 
-#: The container of a template that every container of a pod is made from.
+#: The name of the template's container that serves as the base for every container in a pod.
 BASE: Final = "step"
-#: What the supervisor and the lease depend on.
+#: Fields that a template may not set, because the supervisor and the lease depend on them.
 _OURS_IN_POD: Final = (
     "restartPolicy",
     "shareProcessNamespace",
@@ -24,7 +24,7 @@ _OURS_IN_POD: Final = (
     "terminationGracePeriodSeconds",
 )
 _OURS_IN_CONTAINER: Final = ("image", "command", "args", "workingDir", "restartPolicy")
-#: What the agent itself reads, by its path.
+#: The expected type of each template field that the agent itself reads, by path.
 _SHAPES: Final = {
     "metadata": dict,
     "metadata.labels": dict,
@@ -37,18 +37,21 @@ _SHAPES: Final = {
 
 
 class PodTemplate(Frozen):
-    """`parts` are by the label, with its value, that a task asks for."""
+    """A parsed pod template.
+
+    `pod` applies to all pods. `parts` maps a label's key and value to extra settings for tasks that require that label.
+    """
 
     pod: Manifest = field(default_factory=dict)
     parts: Mapping[tuple[str, str], Manifest] = field(default_factory=dict)
 
     @property
     def labels(self) -> dict[str, str]:
-        """The labels that the agent has by it."""
+        """Return the agent labels that the template defines."""
         return dict(self.parts.keys())
 
     def of(self, task: Task) -> Manifest:
-        """The template for a task. A task with GPUs asks for `gpu`."""
+        """Return the merged template for a task. A task that uses GPUs implicitly requires the label `gpu`."""
         found = self.pod
         for (key, value), part in self.parts.items():
             asked = (one for one in task.constraints if one.key == key)
@@ -59,7 +62,10 @@ class PodTemplate(Frozen):
 
 
 def load_template(file: Path | None) -> PodTemplate:
-    """The template in a file; PistageError `usage` says what is wrong with it. Kubernetes checks the rest."""
+    """Load a pod template from a file, or raise `PistageError` (`usage`).
+
+    Only its basic structure is validated. Kubernetes checks the rest.
+    """
     if file is None:
         return PodTemplate()
     try:
@@ -70,7 +76,7 @@ def load_template(file: Path | None) -> PodTemplate:
 
 
 def template_in(document: Mapping[str, Any]) -> PodTemplate:
-    """The template in a document; ValueError if it is none."""
+    """Build a `PodTemplate` from parsed YAML. Raise `ValueError` if it is invalid."""
     _refuse_others(document, "", {"pod", "labels"})
     if not isinstance(labelled := document.get("labels") or {}, dict):
         raise ValueError("labels is no mapping")
@@ -86,7 +92,10 @@ def template_in(document: Mapping[str, Any]) -> PodTemplate:
 
 
 def merged(base: Any, more: Any) -> Any:
-    """Mappings are merged by key, and items of lists by name; others are appended. Of two values, `more` counts."""
+    """Return a deep merge of two manifests, in which the values of `more` take precedence.
+
+    Mappings are merged by key and list items by name. Items without a match are appended.
+    """
     if isinstance(base, dict) and isinstance(more, dict):
         return base | {key: merged(base.get(key), value) for key, value in more.items()}
     if not (isinstance(base, list) and isinstance(more, list)):
@@ -102,7 +111,7 @@ def merged(base: Any, more: Any) -> Any:
 
 
 def _identity(item: Any) -> Any:
-    """One volume may be mounted at several paths."""
+    """Return the key by which list items are merged. Mounts use their path, since one volume may have several."""
     return item.get("mountPath") or item.get("name") or item if isinstance(item, dict) else item
 
 

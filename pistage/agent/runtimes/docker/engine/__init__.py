@@ -1,1 +1,6 @@
-"""The API of a Docker-compatible engine: its client, its streams and its errors."""
+"""A client for the Docker Engine API, used by the docker runtime.
+
+`client` makes the calls, with help from `aiodocker_adapter`, and raises the exceptions in `errors`.
+`resource_exhaustion` retries temporary failures. `attached`, `process_end` and `loglines` read container output without
+loss: see docs/internals/decisions/0004-output-survives-the-agent.md.
+"""

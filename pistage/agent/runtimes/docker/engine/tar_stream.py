@@ -1,4 +1,4 @@
-"""A tar made while its contents arrive, for an engine to unpack."""
+"""Builds tar archives as streams, for a container engine to unpack."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _KINDS: Final = {FileKind.FILE: tarfile.REGTYPE, FileKind.DIRECTORY: tarfile.DIR
 
 
 class Owner(NamedTuple):
-    """The numbers of a user and a group."""
+    """The numeric user and group ids that own a file."""
 
     user: int = 0
     group: int = 0
@@ -27,7 +27,10 @@ class Owner(NamedTuple):
 async def tar_stream(
     entries: Sequence[BundleEntry], contents: AsyncIterator[Piece], *, top: str, owner: Owner
 ) -> AsyncIterator[bytes]:
-    """A tar of these entries below `top`, in pieces. `contents` are those of the files, one after the other."""
+    """Yield chunks of a tar archive that has `entries` below `top`.
+
+    `contents` supplies the contents of all files, concatenated in order.
+    """
     tar = _Tar(entries, top, owner)
     async for piece in contents:
         data = await run_in_thread(piece.read_bytes) if isinstance(piece, Path) else piece
@@ -42,12 +45,12 @@ class _Tar:
         self._entries = iter(entries)
         self._top = top
         self._owner = owner
-        self._left = 0  # of the file whose header was last
+        self._left = 0  # content bytes remaining in the current file
         self._padding = 0
         self._ready = bytearray()
 
     def take(self, data: bytes | bytearray) -> Iterator[bytes]:
-        """What comes next, given the next bytes of the files."""
+        """Add the next bytes of file content, and yield any archive chunks that are complete."""
         at = 0
         while at < len(data):
             if not self._left:
@@ -62,7 +65,7 @@ class _Tar:
             yield from self._full()
 
     def finish(self) -> Iterator[bytes]:
-        """What comes after all contents."""
+        """Yield the remaining headers and the end-of-archive marker."""
         self._begin_next()
         assert not self._left, "a file has no contents"
         self._ready += bytes(2 * _BLOCK)
@@ -74,7 +77,7 @@ class _Tar:
             self._ready.clear()
 
     def _begin_next(self) -> None:
-        """Headers up to that of the next file with contents."""
+        """Append headers up to and including that of the next non-empty file."""
         for entry in self._entries:
             self._ready += self._header(entry)
             if entry.size:
@@ -98,7 +101,7 @@ class _Tar:
 
 
 def archive_of(name: str, content: bytes) -> bytes:
-    """A tar with one file."""
+    """Return a tar archive that contains a single file."""
     member = tarfile.TarInfo(name)
     member.size = len(content)
     return member.tobuf() + content + bytes(-len(content) % _BLOCK + 2 * _BLOCK)

@@ -1,4 +1,4 @@
-"""Requests to the API server: bounded in number and time, and repeated where the server asks for that."""
+"""A Kubernetes API client with a concurrency limit, timeouts, and retries that honor `Retry-After`."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, Kubern
 from pistage.agent.runtimes.kubernetes.api.kubeconfig import ApiAccess
 from pistage.core import limits
 
-#: An object of Kubernetes, as JSON has it.
+#: A Kubernetes object as decoded JSON.
 Manifest = dict[str, Any]
 
-REQUESTS_MAX: Final = 32  # at one time; others wait for their turn
+REQUESTS_MAX: Final = 32  # concurrent requests; further ones wait
 _REQUEST_S: Final = 30.0
 _TRIES: Final = 4
 _RETRY_MIN_S: Final = 0.25
 _RETRY_MAX_S: Final = 30.0
 _CLOSING_LOOKS: Final = 100
 _PAGE_ITEMS: Final = 250
-_WATCH_S: Final = 60  # a connection that has silently died is noticed after about this long
+_WATCH_S: Final = 60  # a dead connection is detected after about this long
 _EVENT_BYTES_MAX: Final = 16 * limits.MIB
 _SAID_CHARS: Final = 1_000
 _GROUPS: Final = {"jobs": "apis/batch/v1"}
@@ -40,7 +40,10 @@ _EXEC_PROTOCOLS: Final = ("v5.channel.k8s.io", "v4.channel.k8s.io")
 
 
 class KubernetesApi:
-    """One namespace of an API server. Methods raise KubernetesError and KubernetesGoneError."""
+    """A client for one namespace of a Kubernetes API server.
+
+    Methods raise `KubernetesError` or `KubernetesGoneError`.
+    """
 
     def __init__(self, access: ApiAccess) -> None:
         self.address = access.server.server.rstrip("/")
@@ -57,7 +60,7 @@ class KubernetesApi:
         """Close all connections."""
         if self._session is None:
             return
-        for one in list(self._sockets):  # TLS would wait for the server's goodbye, longer than the event loop lives
+        for one in list(self._sockets):  # a TLS shutdown would wait for the server and outlive the event loop
             with suppress(OSError):
                 one.shutdown(socket.SHUT_RDWR)
         await asyncio.gather(*map(self.hang_up, list(self._execs)))
@@ -68,28 +71,28 @@ class KubernetesApi:
             await asyncio.sleep(0.01)
 
     async def hang_up(self, connection: aiohttp.ClientWebSocketResponse) -> None:
-        """Close the connection of an exec."""
+        """Close an exec's WebSocket connection."""
         with suppress(TimeoutError):
             async with asyncio.timeout(2.0):
                 await connection.close()
         self._execs.discard(connection)
 
     def now_s(self) -> float:
-        """Seconds UTC by the server's clock, to a second or so."""
+        """Return the current Unix time on the API server's clock, accurate to about a second."""
         return time.time() + self._ahead_s
 
     def path_of(self, kind: str, name: str = "") -> str:
-        """The path of the objects of a kind, such as `pods`, or of one of them."""
+        """Return the URL path of a resource collection such as `pods`, or of the named object in it."""
         return f"/{_GROUPS.get(kind, 'api/v1')}/namespaces/{self.namespace}/{kind}{name and '/'}{name}"
 
     async def fetch(self, kind: str, name: str) -> Manifest | None:
-        """An object; None if there is none."""
+        """Return an object, or None if it does not exist."""
         with _unless(HTTPStatus.NOT_FOUND):
             return await self.call("GET", self.path_of(kind, name))
         return None
 
     async def create(self, kind: str, body: Manifest, *, is_dry: bool = False) -> Manifest | None:
-        """Create an object; None if one has its name, which an earlier try may have made."""
+        """Create an object and return it. Return None if it already exists, possibly from an earlier try."""
         query = {"fieldValidation": "Strict"} | ({"dryRun": "All"} if is_dry else {})
         try:
             return await self.call("POST", self.path_of(kind), body, query)
@@ -99,13 +102,13 @@ class KubernetesApi:
         return None
 
     async def delete(self, kind: str, name: str, *, grace_s: int | None = None) -> None:
-        """Delete an object, if it is there, and what it owns."""
+        """Delete an object and its dependents. Do nothing if it does not exist."""
         options: Manifest = {"propagationPolicy": "Background", "gracePeriodSeconds": grace_s}
         with _unless(HTTPStatus.NOT_FOUND):
             await self.call("DELETE", self.path_of(kind, name), options)
 
     async def pages(self, kind: str, query: Mapping[str, str]) -> AsyncGenerator[Manifest, None]:
-        """A list in pages, each with its `items`."""
+        """Yield the pages of a list request, each with its `items`."""
         rest = ""
         while True:
             more = {"limit": str(_PAGE_ITEMS)} | ({"continue": rest} if rest else {})
@@ -115,13 +118,16 @@ class KubernetesApi:
                 return
 
     async def listed(self, kind: str, **query: str) -> list[Manifest]:
-        """All objects of a kind that the query selects."""
+        """Return all objects of a kind that match the query."""
         return [item async for page in self.pages(kind, query) for item in page["items"] or ()]
 
     async def call(
         self, method: str, path: str, body: Manifest | None = None, query: Mapping[str, str] | None = None
     ) -> Manifest:
-        """One request, which must be safe to repeat. It keeps its turn while it waits, so that 429 slows all down."""
+        """Send an idempotent request, with retries, and return the response.
+
+        The request holds its concurrency slot between retries, so that a 429 response slows down all requests.
+        """
         async with self._turns:
             for number in range(_TRIES):
                 wait_s = _RETRY_MIN_S * 2**number * random.uniform(0.5, 1.5)
@@ -154,7 +160,10 @@ class KubernetesApi:
                 return _manifest_in(await response.read())
 
     async def watch(self, kind: str, query: Mapping[str, str]) -> AsyncGenerator[tuple[str, Manifest], None]:
-        """Changes, each with its type, for about a minute. KubernetesError 410 if the query's version is too old."""
+        """Yield the type and object of each watch event, for about a minute.
+
+        Raise `KubernetesError` (410) if the query's resource version is too old.
+        """
         presented = await self._credentials.current()
         more = {"watch": "true", "allowWatchBookmarks": "true", "timeoutSeconds": str(_WATCH_S)}
         timeout = aiohttp.ClientTimeout(connect=_REQUEST_S, sock_read=_WATCH_S + _REQUEST_S / 2)
@@ -174,12 +183,15 @@ class KubernetesApi:
                     if len(rest) > _EVENT_BYTES_MAX:
                         raise KubernetesGoneError("it sent an incomplete event")
                     for event in map(_manifest_in, lines):
-                        if event["type"] == "ERROR":  # in an answer that began with 200
+                        if event["type"] == "ERROR":  # errors can arrive inside a 200 response
                             raise _refusal(event["object"].get("code", 0), event["object"])
                         yield event["type"], event["object"]
 
     async def execute(self, pod: str, container: str, words: Sequence[str]) -> aiohttp.ClientWebSocketResponse:
-        """Start a process in a container. Its words stand in a URL. The caller sets a deadline, and hangs up."""
+        """Start a process in a container, and return the exec's WebSocket.
+
+        The arguments in `words` are sent in the URL. The caller must set a timeout and call `hang_up`.
+        """
         presented = await self._credentials.current()
         streams = [(name, "true") for name in ("stdin", "stdout", "stderr")]
         with _connected():
@@ -208,7 +220,8 @@ class KubernetesApi:
     def _http(self) -> aiohttp.ClientSession:
         if self._session is None:
             self._session = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(limit=0, socket_factory=self._new_socket),  # each exec keeps one
+                # unlimited, because each exec holds a connection.
+                connector=aiohttp.TCPConnector(limit=0, socket_factory=self._new_socket),
                 timeout=aiohttp.ClientTimeout(),
                 headers={"User-Agent": f"pistage/{__version__}"},
                 cookie_jar=aiohttp.DummyCookieJar(),
@@ -240,7 +253,7 @@ class KubernetesApi:
             self._credentials.note_refused(presented)
             raise _RetryError(refusal, 0.0)
         is_busy = status == HTTPStatus.TOO_MANY_REQUESTS or status >= HTTPStatus.INTERNAL_SERVER_ERROR
-        if is_busy or refusal.reason == "Conflict":  # as when two pods count against a quota at once
+        if is_busy or refusal.reason == "Conflict":  # for example, when two pods update a quota at once
             gone = KubernetesGoneError(f"HTTP {status}: {refusal.message}")
             raise _RetryError(gone, _retry_after_s(response.headers))
         raise refusal

@@ -1,4 +1,4 @@
-"""The agent's credentials for the API server, which are read again as they expire or are replaced."""
+"""Loads the agent's credentials for the Kubernetes API server, and reloads them when they expire or are rotated."""
 
 from __future__ import annotations
 
@@ -23,29 +23,29 @@ from pistage.value import Frozen, Hidden
 
 _FILES_READ_EVERY_S: Final = 60.0
 _PLUGIN_S: Final = 60.0
-_EARLY_S: Final = 10.0  # before a plugin's credential expires
+_EARLY_S: Final = 10.0  # refresh a plugin's credential this long before it expires
 _SAID_CHARS: Final = 300
 
 
 class Presented(Frozen):
-    """What a request is sent with."""
+    """The TLS context and headers that authenticate a request to the API server."""
 
     tls: ssl.SSLContext
     headers: Hidden[Mapping[str, str]]
 
 
 class ApiCredentials:
-    """The credentials of a user of a kubeconfig."""
+    """Loads and caches the credentials of a kubeconfig user."""
 
     def __init__(self, access: ApiAccess) -> None:
         self._access = access
         self._lock = asyncio.Lock()
         self._known: Presented | None = None
-        self._until = 0.0  # seconds UTC
+        self._until = 0.0  # expiry of the cached credentials, in Unix time
         self._tls_of: tuple[bytes, ...] = ()
 
     async def current(self) -> Presented:
-        """Those to use now; KubernetesGoneError if they cannot be had."""
+        """Return the current credentials. Raise `KubernetesGoneError` if they cannot be loaded."""
         async with self._lock:
             if self._known is None or time.time() >= self._until:
                 try:
@@ -55,7 +55,7 @@ class ApiCredentials:
             return self._known
 
     def note_refused(self, presented: Presented) -> None:
-        """The server has answered 401 to these."""
+        """Force a reload after the server rejected these credentials with a 401."""
         if presented is self._known:
             self._until = 0.0
 
@@ -74,7 +74,7 @@ class ApiCredentials:
             until = datetime.fromisoformat(ends).timestamp() - _EARLY_S if ends else float("inf")
         if token and not (token.isascii() and token.isprintable()):
             raise ValueError("the token is not one line of ASCII")
-        # The same context as long as possible: connections are kept for it.
+        # Reuse the TLS context for as long as possible, because pooled connections are tied to it.
         is_same = self._known is not None and self._tls_of == (authority, certificate, key)
         tls = self._known.tls if self._known and is_same else _tls(server, authority, certificate, key)
         self._tls_of, self._until = (authority, certificate, key), until
@@ -87,7 +87,7 @@ def _content(data: bytes | None, file: Path | None) -> bytes:
 
 def _tls(server: ServerEntry, authority: bytes, certificate: bytes, key: bytes) -> ssl.SSLContext:
     context = tls_trusting(authority, what="certificate-authority")
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the authorities of older clusters lack what that demands
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the CA certificates of older clusters fail strict checks
     if server.insecure_skip_tls_verify:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     if certificate:
@@ -96,7 +96,7 @@ def _tls(server: ServerEntry, authority: bytes, certificate: bytes, key: bytes) 
 
 
 async def _ask(plugin: CredentialPlugin, server: ServerEntry, authority: bytes) -> dict[str, str]:
-    """The `status` of the ExecCredential that a plugin prints; ValueError if it prints none."""
+    """Run a credential plugin, and return the `status` of its ExecCredential. Raise `ValueError` on failure."""
     cluster = {"server": server.server, "certificate-authority-data": base64.b64encode(authority).decode()}
     spec = {"interactive": False} | ({"cluster": cluster} if plugin.provides_cluster else {})
     told = json.dumps({"apiVersion": plugin.api_version, "kind": "ExecCredential", "spec": spec})

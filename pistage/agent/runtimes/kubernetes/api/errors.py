@@ -1,4 +1,4 @@
-"""How a request to the API server fails."""
+"""Exceptions for failed requests to the Kubernetes API server."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ _PASSING: Final = ("exceeded quota", "status unknown for quota", "error looking 
 
 
 class KubernetesError(Exception):
-    """The API server has refused a request. `reason` is its word for why, such as `AlreadyExists`."""
+    """The API server rejected a request. `reason` is the Kubernetes reason code, such as `AlreadyExists`."""
 
     def __init__(self, status: int, message: str, reason: str = "") -> None:
         super().__init__(message)
@@ -19,9 +19,9 @@ class KubernetesError(Exception):
 
     @property
     def is_passing(self) -> bool:
-        """Whether the same request may be accepted later."""
+        """Return whether the error is temporary, so that the same request may succeed later."""
         return self.status == HTTPStatus.UNAUTHORIZED or any(part in self.message for part in _PASSING)
 
 
 class KubernetesGoneError(Exception):
-    """The API server, or a container behind it, does not answer now. The request may have been carried out."""
+    """The API server, or a container behind it, is temporarily unreachable. The request may still have been executed."""

@@ -1,4 +1,4 @@
-"""Where the API server is and who the agent is there: from a kubeconfig, or from the pod that the agent runs in."""
+"""Finds the API server's address and the agent's credentials, from a kubeconfig or the in-cluster service account."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class _Entry(Model, rename="kebab"):
 
 
 class ServerEntry(_Entry):
-    """A `cluster` of a kubeconfig."""
+    """A `cluster` entry in a kubeconfig."""
 
     server: Annotated[str, Meta(pattern=r"^https?://[^\s/]")]
     certificate_authority: Path | None = None
@@ -42,7 +42,7 @@ class ServerEntry(_Entry):
 
 
 class CredentialPlugin(_Entry):
-    """The `exec` of a user: a program that prints credentials."""
+    """The `exec` section of a kubeconfig user, which names a program that prints credentials."""
 
     api_version: str = field(name="apiVersion")
     command: str
@@ -52,7 +52,7 @@ class CredentialPlugin(_Entry):
 
 
 class UserEntry(_Entry):
-    """A `user` of a kubeconfig."""
+    """A `user` entry in a kubeconfig."""
 
     client_certificate: Path | None = None
     client_certificate_data: _Base64 | None = None
@@ -63,14 +63,14 @@ class UserEntry(_Entry):
     plugin: CredentialPlugin | None = field(default=None, name="exec")
 
 
-#: Keys of a user that would change who the agent is, and that it does not heed.
+#: Unsupported keys of a kubeconfig user. They are rejected, because ignoring them would change the agent's identity.
 _UNKNOWN_WAYS: Final = ("auth-provider", "username", "as", "as-uid", "as-groups")
 _PATHS: Final = ("certificate-authority", "client-certificate", "client-key", "tokenFile")
 Entry = TypeVar("Entry", ServerEntry, UserEntry)
 
 
 class ApiAccess(Frozen):
-    """A server, a user and a namespace."""
+    """The settings needed to use a Kubernetes cluster: its API server, the user's credentials and the namespace."""
 
     server: ServerEntry
     user: UserEntry
@@ -80,7 +80,11 @@ class ApiAccess(Frozen):
 def find_access(
     settings: AgentConfig, environ: Mapping[str, str], *, account: Path = ACCOUNT, home: Path | None = None
 ) -> ApiAccess:
-    """By `kubeconfig`, else KUBECONFIG, the agent's pod, or ~/.kube/config. PistageError `usage` says what is wrong."""
+    """Return the settings for accessing the cluster, or raise `PistageError` (`usage`).
+
+    The sources are, in order: the `kubeconfig` setting, `KUBECONFIG`, the service account of the agent's pod, and
+    ~/.kube/config.
+    """
     files = [settings.kubeconfig] if settings.kubeconfig else []
     files = files or [Path(name) for name in environ.get("KUBECONFIG", "").split(":") if name and Path(name).exists()]
     if not files and environ.get("KUBECONFIG"):
@@ -96,9 +100,10 @@ def find_access(
 
 
 def read_yaml(file: Path, what: str, *, only_first: bool = False) -> dict[str, Any]:
-    """The mapping in a YAML or JSON file; with `only_first` later documents are ignored, as kubectl ignores them.
+    """Return the mapping in a YAML or JSON file. With `only_first`, later documents are ignored, as in kubectl.
 
-    PistageError `usage` if there is none; it quotes nothing, for the file may have keys.
+    Raise `PistageError` (`usage`) if the file holds no mapping. The error never quotes the file, which may contain
+    private keys.
     """
     content = read_bytes(file, what=what, code=Code.USAGE, bytes_max=_FILE_BYTES_MAX)
     try:
@@ -118,14 +123,14 @@ def read_yaml(file: Path, what: str, *, only_first: bool = False) -> dict[str, A
 
 
 def _documents(text: str) -> Iterator[object]:
-    """Those that are not empty."""
+    """Return an iterator over the non-empty documents in a JSON or YAML string."""
     with suppress(ValueError):
         return iter([json.loads(text)])
     return filter(None, yaml.load_all(text, _Loader))
 
 
 class _Loader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: ignore[misc]  # PyYAML may lack LibYAML
-    """The parser of kubectl is a port of LibYAML, which takes tabs for blanks. Dates and `=` are strings."""
+    """A YAML loader that matches kubectl: it uses LibYAML, which accepts tabs, and reads dates and `=` as strings."""
 
 
 for _kind in ("timestamp", "value"):
@@ -133,7 +138,7 @@ for _kind in ("timestamp", "value"):
 
 
 def _of_files(files: Sequence[Path], settings: AgentConfig) -> ApiAccess:
-    """As kubectl merges them: the first file that has a name counts."""
+    """Merge kubeconfig files as kubectl does: the first file that defines a name wins."""
     documents = [(file, read_yaml(file, "the kubeconfig", only_first=True)) for file in files]
     current = next((one["current-context"] for _, one in documents if one.get("current-context")), "")
     if not (name := settings.kubernetes_context or current):
@@ -151,7 +156,7 @@ def _of_files(files: Sequence[Path], settings: AgentConfig) -> ApiAccess:
 
 
 def _named(documents: Sequence[tuple[Path, dict[str, Any]]], kind: str, name: object) -> dict[str, Any]:
-    """An entry, with its paths as they are from the directory of its file."""
+    """Return the named kubeconfig entry, with its relative paths resolved against its file's directory."""
     for file, document in documents:
         listed = document.get(f"{kind}s")
         for one in listed if isinstance(listed, list) else ():

@@ -1,6 +1,8 @@
-"""What the converters of `pistage import` share: the record of one conversion, and reading keys by default-deny.
+"""Shared infrastructure for the converters of `pistage import`: conversion remarks, YAML accessors and condition
+builders.
 
-Each key of the original is converted, dropped with a reason that cannot change the verdict, or becomes a `todo`.
+Conversion is default-deny. Each key of the original file is either converted, dropped for a reason that cannot change
+whether the run succeeds, or turned into a `todo` that blocks the pipeline.
 """
 
 from __future__ import annotations
@@ -28,15 +30,17 @@ from pistage.core.values.text import with_newlines
 from pistage.core.values.yaml.reader import read_all_yaml
 from pistage.value import Frozen, Mutable, field
 
-#: A pipeline, a task or a step as it will be written.
+#: A converted pipeline, task or step, in the form in which it will be written as YAML.
 Draft = dict[str, Any]
-#: What converts a key; a reason to drop it; or None if it is read together with another key.
+#: How to handle a key: a function that converts it, a string with the reason to drop it, or None if it is read together
+#: with another key.
 KeyRule = Callable[[Node], object] | str | None
-#: The text of a file of the repository; None if there is none.
+#: Returns the content of a file in the repository, or None if the file does not exist.
 FileReader = Callable[[str], str | None]
 SECRET_LIKE: Final = re.compile(r"TOKEN|PASSW|PASS$|SECRET|(?:^|_)KEY$|CREDENTIAL|WEBHOOK", re.IGNORECASE)
-_WORK_MAX: Final = 1_000_000  # values looked at, and hundreds of characters: a few seconds
-#: Health checks of official images. Without a host, the clients would be answered by the server that only initialises.
+_WORK_MAX: Final = 1_000_000  # one unit per value visited or per 100 characters; the limit takes a few seconds
+#: Health checks for official images. They name a host because the clients would otherwise reach the temporary server
+#: that the image runs during initialization.
 _HEALTH: Final = {
     "postgres|postgis|pgvector": "pg_isready -h 127.0.0.1",
     "mysql": "mysqladmin ping -h 127.0.0.1",
@@ -45,15 +49,22 @@ _HEALTH: Final = {
 
 
 class NotConvertedError(Exception):
-    """Something has no equivalent. The message says why and what to do, and becomes a `todo`."""
+    """Raised when a construct has no equivalent in Pistage.
+
+    The message gives the reason and a remedy, and becomes a `todo`.
+    """
 
 
 class ConversionTooLargeError(Exception):
-    """Anchors, matrices or references make more of a file than is converted."""
+    """Raised when anchors, matrices or references expand a file beyond the work limit of a conversion."""
 
 
 class ConversionRemark(Frozen):
-    """What did not stay as it was. `changed` is converted, with a difference that its author should know."""
+    """A remark about something that `pistage import` could not convert exactly.
+
+    `todo` needs manual work, `dropped` was omitted, and `changed` was converted with a difference that the author
+    should know about.
+    """
 
     kind: Literal["todo", "dropped", "changed"]
     at: SourcePosition
@@ -61,7 +72,7 @@ class ConversionRemark(Frozen):
 
 
 class Conversion(Mutable, kw_only=False):
-    """The remarks about one file, and the names of the secrets that it needs."""
+    """The state of one file's conversion: the remarks so far, the secrets that the file needs, and the work done."""
 
     read: FileReader = lambda _: None
     remarks: list[ConversionRemark] = field(default_factory=list)
@@ -69,13 +80,13 @@ class Conversion(Mutable, kw_only=False):
     work: int = 0
 
     def spend(self, work: int) -> None:
-        """Count work; ConversionTooLargeError once there was too much."""
+        """Add `work` to the work counter, and raise `ConversionTooLargeError` if that exceeds the limit."""
         self.work += work
         if self.work > _WORK_MAX:
             raise ConversionTooLargeError
 
     def todo(self, draft: Draft, at: SourcePosition, message: str) -> None:
-        """Keep the draft from running."""
+        """Add a `todo` to the draft, which prevents it from running, and record it as a remark."""
         self.spend(len(draft.get("todo", ())))
         if message not in draft.setdefault("todo", []):
             draft["todo"].append(message)
@@ -88,21 +99,26 @@ class Conversion(Mutable, kw_only=False):
         self.remarks.append(ConversionRemark(kind="changed", at=at, message=message))
 
     def secret(self, variable: str) -> str:
-        """The name under which the secret of this variable is to be stored."""
+        """Return the name of the secret that should hold the value of `variable`, and record that the file needs this
+        secret.
+        """
         name = re.sub(r"[^a-z0-9]+", "-", variable.lower()).strip("-") or "secret"
         self.secrets[name] = None
         return name
 
     @contextmanager
     def attempt(self, draft: Draft, at: SourcePosition, label: str) -> Iterator[None]:
-        """Turn a NotConvertedError into a `todo` of the draft."""
+        """Catch a `NotConvertedError` in the `with` block and add it to the draft as a `todo`."""
         try:
             yield
         except NotConvertedError as error:
             self.todo(draft, at, f"'{shortened(label)}': {error}")
 
     def apply(self, node: MapNode, rules: Mapping[str, KeyRule], draft: Draft, hints: Mapping[str, str]) -> None:
-        """Convert the keys in the order of their rules. A key without a rule is a `todo`, with its hint."""
+        """Convert the keys of `node` in the order of `rules`.
+
+        A key without a rule becomes a `todo`, with its entry in `hints`.
+        """
         self.spend(len(node.entries))
         for name, rule in rules.items():
             if isinstance(rule, str) and name in node.entries:
@@ -115,7 +131,10 @@ class Conversion(Mutable, kw_only=False):
 
 
 def as_mapping(node: Node | None, *known: str) -> MapNode:
-    """A mapping, empty if it is absent. With `known` keys it may have no others."""
+    """Return `node` as a mapping, which is empty if the node is absent.
+
+    If `known` keys are given, reject all other keys.
+    """
     if node is None or is_null(node):
         return MapNode(entries={}, keys={})
     if not isinstance(node, MapNode):
@@ -126,43 +145,43 @@ def as_mapping(node: Node | None, *known: str) -> MapNode:
 
 
 def as_text(node: Node | None) -> str:
-    """A single value as it is written; "" if it is absent."""
+    """Return a scalar as it is written in the file, or "" if it is absent."""
     if node is not None and (not isinstance(node, ScalarNode) or node.is_unknown):
         raise NotConvertedError("expected a single value")
     return "" if node is None or is_null(node) else node.text.lower() if node.kind is ScalarKind.BOOLEAN else node.text
 
 
 def as_items(node: Node | None) -> tuple[Node, ...]:
-    """The items of a list, or the one value that stands in its place."""
+    """Return the items of a list. A single value counts as a list of one item."""
     return () if node is None or is_null(node) else node.items if isinstance(node, ListNode) else (node,)
 
 
 def as_texts(node: Node | None) -> list[str]:
-    """The same for single values."""
+    """Return the items of a list of scalars as strings. A single scalar counts as a list of one item."""
     return [as_text(item) for item in as_items(node)]
 
 
 def as_boolean(node: Node | None, *, default: bool = False) -> bool:
-    """`true` or `false`."""
+    """Return the value of a `true` or `false` scalar, or `default` if it is absent."""
     if (text := as_text(node)) not in {"true", "false", ""}:
         raise NotConvertedError("expected true or false")
     return text == "true" if text else default
 
 
 def escaped(text: str) -> str:
-    """A template that renders to the text, whatever follows it."""
+    """Escape template syntax in `text`, so that it renders literally regardless of what is appended to it."""
     if not is_template(text) and not text.endswith("{"):
         return text
     return re.sub(r"\{(?=[{%]|\Z)", "{{ '{' }}", text) if "endraw" in text else f"{{% raw %}}{text}{{% endraw %}}"
 
 
 def literal(text: str) -> str:
-    """A string in an expression."""
+    """Quote `text` as a string literal for a template expression."""
     return f"'{text}'" if text.isprintable() and not re.search(r"['\\]", text) else json.dumps(text, ensure_ascii=False)
 
 
 def both(conditions: Iterable[str]) -> str:
-    """The condition that all of these hold."""
+    """Combine conditions with `and`, simplifying constants and duplicates."""
     parts = [one for one in dict.fromkeys(conditions) if one != "true"]
     if "false" in parts or len(parts) < 2:
         return "false" if "false" in parts else next(iter(parts), "true")
@@ -170,13 +189,13 @@ def both(conditions: Iterable[str]) -> str:
 
 
 def either(conditions: Iterable[str]) -> str:
-    """The condition that one of these holds."""
+    """Combine conditions with `or`, simplifying constants and duplicates."""
     parts = [one for one in dict.fromkeys(conditions) if one != "false"]
     return "true" if "true" in parts else " or ".join(parts) or "false"
 
 
 def negated(condition: str) -> str:
-    """The condition that this one does not hold."""
+    """Return the negation of a condition."""
     if found := re.fullmatch(r"([\w.]+(?: \| lower)?) (==|!=|in|not in) ('[^']*'|\[[^]]*\])", condition):
         opposite = {"==": "!=", "!=": "==", "in": "not in", "not in": "in"}[found[2]]
         return f"{found[1]} {opposite} {found[3]}"
@@ -184,7 +203,7 @@ def negated(condition: str) -> str:
 
 
 def among(expression: str, texts: Iterable[str]) -> str:
-    """The condition that the expression is one of the texts."""
+    """Return a condition that is true if `expression` equals one of the strings in `texts`."""
     listed = [literal(text) for text in dict.fromkeys(texts)]
     if len(listed) < 2:
         return f"{expression} == {listed[0]}" if listed else "false"
@@ -192,18 +211,18 @@ def among(expression: str, texts: Iterable[str]) -> str:
 
 
 def atom(expression: str) -> str:
-    """The expression as the operand of any operator."""
+    """Parenthesize `expression` if necessary, so that it can be the operand of any operator."""
     return f"({expression})" if " " in expression and not re.fullmatch("'[^']*'", expression) else expression
 
 
 def health_of(image: str) -> str | None:
-    """The health check of a well-known service."""
+    """Return the health check command for a well-known service image, or None."""
     name = image.partition("{")[0].rpartition("/")[2].partition(":")[0]
     return next((command for names, command in _HEALTH.items() if re.fullmatch(names, name)), None)
 
 
 def check_script(text: str) -> None:
-    """Refuse a script that needs more of its machine than a container has."""
+    """Raise `NotConvertedError` if a script needs Docker or systemd, which are not available in a container."""
     if has_command(text, r"docker(?:-compose)?|podman"):
         raise NotConvertedError("steps have no Docker engine: use 'image', 'services' or dep: Build and Push Image")
     if has_command(text, "systemctl|snap"):
@@ -211,13 +230,13 @@ def check_script(text: str) -> None:
 
 
 def has_command(script: str, names: str) -> bool:
-    """Whether a script seems to start one of the programs."""
+    """Return whether a shell script appears to run a program that matches the regular expression `names`."""
     start = r"(?:^|[;&|(`]|\b(?:then|do|if|sudo|exec|time)[ \t])[ \t]{0,200}(?:\w{1,50}=\S{0,200} ){0,9}"
     return re.search(rf"(?m){start}(?:{names})(?![^\s;)])", re.sub(r"(?m)^[ \t]*#.*", "", script)) is not None
 
 
 def read_foreign(text: str) -> MapNode:
-    """The one document of a file of another tool. Of YAML that Pistage refuses, it may have tags."""
+    """Parse the first YAML document in another tool's file. Unlike pipeline files, it may contain YAML tags."""
     try:
         roots, faults = read_all_yaml(with_newlines(text.removeprefix("\ufeff")))
         for fault in (one for one in faults if one.code != "tag"):
@@ -231,7 +250,7 @@ Converter = Callable[[MapNode, Conversion], Draft]
 
 
 def draft_by(converter: Converter, root: MapNode, conversion: Conversion) -> Draft:
-    """The converted file. It has a `todo` unless it has work to do."""
+    """Run `converter` on a file and return the draft pipeline. A draft without tasks always has a `todo`."""
     draft: Draft = {}
     try:
         with conversion.attempt(draft, root, "the file"):
@@ -245,7 +264,10 @@ def draft_by(converter: Converter, root: MapNode, conversion: Conversion) -> Dra
 
 
 def report_conversion(root: MapNode, report: DocumentReport, converter: Converter, what: str) -> Node:
-    """For `lint`: report the remarks of a conversion. Nothing is left to check as a pipeline."""
+    """Convert another tool's file and report the remarks as `lint` diagnostics.
+
+    Return an empty mapping, because nothing remains to be checked as a pipeline.
+    """
     report.error(root, "no-dialect", f"this is {what}", "convert it with pistage import FILE")
     draft_by(converter, root, conversion := Conversion())
     for one in conversion.remarks:

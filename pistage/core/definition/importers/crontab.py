@@ -14,14 +14,14 @@ from pistage.value import Frozen
 
 _VARIABLE: Final = re.compile(r"([A-Za-z_]\w*)[ \t]*=(.*)")
 _ENTRY: Final = re.compile(r"(@\w+|(?:[\d*]\S*[ \t]+){3}\S+[ \t]+\S+)[ \t]+(.+)")
-#: These reveal a system crontab. `mysql` and `daemon` do not, because they are also commands that cron runs.
+#: These user names identify a system crontab. `mysql` and `daemon` are omitted because they are also command names.
 _USERS: Final = frozenset({"root", "nobody", "www-data", "postgres"})
 _OF_CRON: Final = ("SHELL", "CRON_TZ", "MAILTO", "MAILFROM", "RANDOM_DELAY")
 _NO_NAMES: Final = re.compile(r"(?:.*/)?(?:cd|test|\[|nice|ionice|flock|timeout|env|sudo|(?:ba)?sh|python3?|php|node|)")
 
 
 class CronMachine(Frozen):
-    """The machine whose crontab it is."""
+    """The machine that a crontab comes from: its host name, its time zone, and the crontab's format."""
 
     host: str = "localhost"
     timezone: str = "UTC"
@@ -29,12 +29,15 @@ class CronMachine(Frozen):
 
 
 def is_crontab(text: str) -> bool:
-    """Whether the first line that is neither a comment nor a variable has times and a command."""
+    """Return whether `text` is a crontab, judging by its first line that is neither a comment nor a variable."""
     return bool(_ENTRY.fullmatch(next((line for _, line in _lines(text) if not _VARIABLE.fullmatch(line)), "")))
 
 
 def converted_crontab(text: str, machine: CronMachine) -> Iterator[tuple[Draft, Conversion]]:
-    """The pipelines. A variable holds for the lines below it."""
+    """Yield a draft pipeline and its conversion remarks for each crontab entry.
+
+    A variable applies to the entries below it.
+    """
     entries = [found for _, line in _lines(text) if (found := _ENTRY.fullmatch(line))]
     has_users = machine.is_system or any(one[2].split()[0] in _USERS and one[2].split()[1:] for one in entries)
     variables: dict[str, str] = {}
@@ -60,7 +63,7 @@ def converted_crontab(text: str, machine: CronMachine) -> Iterator[tuple[Draft, 
                 "timezone": variables.get("CRON_TZ") or machine.timezone,
             }
             _set_command(draft, command, variables, conversion, at)
-            if user:  # an agent cannot change its user
+            if user:  # an agent cannot switch users, so check the user instead
                 said = shlex.quote(f"this command is for an agent that runs as {user}")
                 check = f'[ "$(id -un)" = {shlex.quote(user)} ] || {{ echo {said} >&2; exit 1; }}\n'
                 draft["run"] = escaped(check) + draft["run"]
@@ -73,7 +76,7 @@ def _lines(text: str) -> Iterator[tuple[int, str]]:
 
 
 def _name_of(command: str) -> str:
-    """The name of the program or the script that the command is about."""
+    """Derive a pipeline name from the main program or script in a cron command."""
     for part in re.split(r"&&|\|\||;", re.sub(r"[<>|%].*", "", command.replace("||", ";"))):
         words = [word for word in part.split() if not re.search(r"^[-\d{(]|=|\.lock$", word)]
         if words[:1] not in (["cd"], ["test"], ["["]) and (
@@ -86,7 +89,7 @@ def _name_of(command: str) -> str:
 def _set_command(
     draft: Draft, command: str, variables: Mapping[str, str], conversion: Conversion, at: SourcePosition
 ) -> None:
-    # The first % ends the command. The rest is its input, with a line for each further one.
+    # In a crontab, the first % ends the command. The rest is standard input, in which each further % is a newline.
     parts = re.split(r"(?<!\\)%", command)
     script, *lines = (part.replace("\\%", "%") for part in parts)
     if lines:
@@ -94,7 +97,7 @@ def _set_command(
         script = f"printf '%s\\n' {shlex.quote(text)} | {{\n{script}\n}}"
     draft["run"] = escaped(f"cd || exit\n{script}\n")
     shell = variables.get("SHELL", "/bin/sh")
-    draft["shell"] = f"{shell} +e"  # as in cron, only the last command decides
+    draft["shell"] = f"{shell} +e"  # as in cron, only the last command determines the exit code
     for name, value in ((name, value) for name, value in variables.items() if name not in _OF_CRON):
         key, text = ("secrets", conversion.secret(name)) if SECRET_LIKE.search(name) else ("env", escaped(value))
         draft.setdefault(key, {})[name] = text

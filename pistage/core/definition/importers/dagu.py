@@ -1,4 +1,4 @@
-"""What a DAG of Dagu has to change."""
+"""Porting hints for Dagu: the changes that turn a Dagu DAG into a pipeline file, as reported by `lint`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from pistage.core.values.nodes import MapNode, Node, shortened
 
 
 def ported_dag(root: MapNode, report: DocumentReport) -> Node:
-    """The definition that the DAG is after all changes, which are reported."""
+    """Report the changes that a Dagu DAG needs, and return the pipeline that results from them."""
     return ported(root, _TOP, report)
 
 

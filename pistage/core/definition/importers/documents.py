@@ -1,4 +1,7 @@
-"""Recognises files of other tools: those that are no definitions at all, and pipelines that can be ported."""
+"""Detection of files that were written for other tools.
+
+These are either not pipelines at all (such as a Dockerfile), or pipelines of another CI system that can be ported.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +14,12 @@ from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.keys.levels import DEFINITION, LEAF
 from pistage.core.values.nodes import ListNode, MapNode, ScalarNode, shortened
 
-# --- files that are no YAML, or hold no mapping --------------------------------------------------------------
+# --- files that are not YAML, or not a mapping ---
 
 _CRON_LINE: Final = (
     r"(?:[\d*][\d*/,-]*[ \t]+){3}(?:[\w*][\w*/,-]*[ \t]+){2}[\w/.~]|@(?:reboot|hourly|daily|weekly)[ \t]"
 )
-#: What a file is, how one is known by its text, and how its work is done here.
+#: For each file type: its description, a pattern that recognizes it, and a hint on doing its job in Pistage.
 _FILES: Final = (
     (
         "a script",
@@ -51,12 +54,15 @@ _FILES: Final = (
     ),
     ("a Makefile", re.compile(r"(?m)^[\w./%$(){} -]+:(?!//)[^\n]*\n\t\S"), "run it in a step: run: make test"),
 )
-#: Keys that definitions have at the top.
+#: Matches the top-level keys of a pipeline file.
 _OF_DEFINITION: Final = re.compile(rf"(?m)^[\"']?(?:{'|'.join(sorted(DEFINITION.keys | LEAF.keys))})[\"']?[ \t]*:")
 
 
 def file_of_another_tool(text: str) -> tuple[str, str] | None:
-    """What a text that is no definition seems to be, and what to do with it; None if nothing is known."""
+    """Guess the type of a file that is not a pipeline file.
+
+    Return its description and a hint, or None if it is unknown.
+    """
     start = text[:20_000]
     if _OF_DEFINITION.search(start):
         return None
@@ -67,21 +73,21 @@ def file_of_another_tool(text: str) -> tuple[str, str] | None:
 
 
 class OtherTool(StrEnum):
-    """A tool whose files get a list of all that has to change."""
+    """Another CI tool, for whose files `lint` lists all the changes needed to port them."""
 
     GITHUB = "GitHub Actions"
     GITLAB = "GitLab"
-    WOODPECKER = "Woodpecker"  # and Drone
+    WOODPECKER = "Woodpecker"  # also covers Drone
     DAGU = "Dagu"
     UNKNOWN = "another tool"
 
     @property
     def is_of_repository(self) -> bool:
-        """Whether its files live in a repository, whose events start them."""
+        """Return whether the tool's pipelines are stored in a Git repository and triggered by its events."""
         return self in {OtherTool.GITHUB, OtherTool.GITLAB, OtherTool.WOODPECKER}
 
 
-#: Keys at the top of a file of GitLab that are no jobs.
+#: Top-level keys of a GitLab CI file that are not jobs.
 GITLAB_SETTINGS: Final = frozenset(
     {
         "default",
@@ -99,12 +105,14 @@ GITLAB_SETTINGS: Final = frozenset(
     }
 )
 _OF_GITLAB_JOB: Final = ("script", "trigger", "extends")
-#: Keys under which other tools have their jobs or steps.
+#: Keys under which other tools list their jobs or steps.
 WORK_KEYS: Final = ("jobs", "steps", "pipeline", "tasks", "pipelines", "workflows")
 
 
 def tool_of(root: MapNode) -> OtherTool | None:
-    """The tool that a document was written for; None for a definition, and if it has no work that could be ported."""
+    """Return the tool that a YAML file was written for, or None if it is a Pistage pipeline file or has no jobs to
+    port.
+    """
     runs = (root.get(key) for key in ("run", "script", "command", "entrypoint", "dep"))
     is_step = any(one is not None and not isinstance(one, MapNode) for one in runs) or root.get("settings") is not None
     if is_step or root.entries.keys() & {"uses", "pipelineTasks"} or isinstance(root.get("pipeline"), ListNode):
@@ -118,7 +126,10 @@ def tool_of(root: MapNode) -> OtherTool | None:
 
 
 def _has_tasks_of_here(root: MapNode) -> bool:
-    """Whether `tasks` is the key of a definition. Other tools have a list there, and GitLab a job of that name."""
+    """Return whether the key `tasks` is used as in Pistage.
+
+    Other tools have a list there, or in GitLab a job of that name.
+    """
     tasks = root.get("tasks")
     if not isinstance(tasks, MapNode):
         return False
@@ -141,14 +152,14 @@ def _tool_with(key: str, root: MapNode) -> OtherTool | None:
 
 
 def work_key_of(root: MapNode) -> str | None:
-    """The key under which a document of another tool has its jobs or steps."""
+    """Return the key under which another tool's file lists its jobs or steps, or None."""
     return next((key for key in WORK_KEYS if isinstance(root.get(key), ListNode | MapNode)), None)
 
 
 def jobs_at_the_top(root: MapNode) -> MapNode | None:
-    """The jobs of a document as GitLab has them, beside its settings; None if there are none.
+    """Return the jobs of a GitLab CI file, which are top-level keys alongside the settings, or None if there are none.
 
-    Among them are the templates of jobs, whose names begin with a dot.
+    The result includes job templates, whose names start with a dot.
     """
     jobs = {
         key: node
@@ -157,7 +168,7 @@ def jobs_at_the_top(root: MapNode) -> MapNode | None:
     }
     marks = (node.get(key) for node in jobs.values() for key in _OF_GITLAB_JOB)
     is_marked = root.entries.keys() & {"include", "stages"} and work_key_of(root) is None
-    # A group or a step may be called `script`, too.
+    # In a pipeline file, a group or a step may also be named `script`.
     if all(isinstance(mark, MapNode | None) for mark in marks) and not (jobs and is_marked):
         return None
     return MapNode(entries={**jobs}, keys={key: root.keys[key] for key in jobs}, line=root.line)
@@ -167,7 +178,7 @@ _OF_COMPOSE: Final = frozenset({"services", "volumes", "networks", "version", "n
 
 
 def note_resource(root: MapNode, report: DocumentReport) -> bool:
-    """Report a Kubernetes resource, such as a workflow of Argo, or a Compose file; whether it is one."""
+    """Report an error and return True if the file is a Compose file or a Kubernetes resource, such as an Argo workflow."""
     services = root.get("services")
     if isinstance(services, MapNode) and root.entries.keys() <= _OF_COMPOSE:
         hint = "a service runs beside steps, while they run: add 'run: …' with what is to be done"

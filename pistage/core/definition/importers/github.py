@@ -1,4 +1,4 @@
-"""Converts a workflow of GitHub Actions: its events, inputs and other keys at the top."""
+"""Converts a GitHub Actions workflow to a pipeline. This module handles its events, inputs and other top-level keys."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ _IS_MANUAL: Final = ".git.event in ['manual', 'local']"
 
 
 def converted_workflow(root: MapNode, conversion: Conversion) -> Draft:
-    """The pipeline that means what the workflow does."""
+    """Convert a GitHub Actions workflow to an equivalent draft pipeline."""
     draft: Draft = {"compat": "github", "timeout": "6h"}
     contexts = WorkflowContexts(at=root)
     scope = ExpressionScope(conversion=conversion, look_up=contexts.look_up, step=draft)
@@ -71,19 +71,19 @@ def converted_workflow(root: MapNode, conversion: Conversion) -> Draft:
                 one, f"{one.text} stays as it is written; GitHub reads it as a number, without the last 0"
             )
     if not draft.get("on"):
-        draft["retry"] = 0  # as with `on`
+        draft["retry"] = 0  # no automatic retry, as in a file that has `on`
     if not draft.keys() & {"on", "schedule", "todo"}:
         conversion.todo(draft, root, "no event starts this workflow: write 'on'")
     return draft
 
 
 def ported_workflow(root: MapNode, report: DocumentReport) -> Node:
-    """Report what `pistage import` would say of the workflow."""
+    """Report, as `lint` diagnostics, the remarks that `pistage import` would make about a GitHub Actions workflow."""
     return report_conversion(root, report, converted_workflow, "a workflow of GitHub Actions")
 
 
 def as_template(text: str) -> str | None:
-    """The text with templates for its expressions; None if one of them has none."""
+    """Replace the GitHub expressions in `text` with Pistage templates. Return None if any expression has no equivalent."""
     parts = EXPRESSION.split(text)
     here = [translated(source).text for source in parts[1::2]]
     parts[1::2] = [f"{{{{ {expression} }}}}" for expression in here]
@@ -149,7 +149,11 @@ def _check_types(node: Node | None, conversion: Conversion) -> None:
 
 
 def _set_inputs(inputs: MapNode, draft: Draft, contexts: WorkflowContexts, *, is_alone: bool) -> None:
-    """In a run that is not started by hand, inputs are null at GitHub: they do not have their defaults."""
+    """Convert the inputs of `workflow_dispatch`.
+
+    On GitHub, inputs are null rather than their defaults in a run that was not started manually, and the conversion
+    preserves that.
+    """
     values: dict[str, Term] = {}
     for name, node in inputs.entries.items():
         said = as_mapping(node, "description", "required", "default", "type", "options")
@@ -177,7 +181,7 @@ def _set_concurrency(node: Node, scope: ExpressionScope) -> None:
     said = as_mapping(node, "group", "cancel-in-progress") if isinstance(node, MapNode) else None
     source = as_text(said.get("group") if said else node)
     cancels = scope.term(as_text(said.get("cancel-in-progress")) if said else "")
-    # These only tell runs and pull requests apart.
+    # In a group name, these values only serve to distinguish runs and pull requests, so a substitute will do.
     plain = re.sub(r"\bgithub\.run_(?:id|number)\b", "github.sha", source).replace(".head.label", ".number")
     if plain != source:
         scope.conversion.change(node, "'concurrency': the group has the commit or the pull request's number instead")

@@ -1,4 +1,7 @@
-"""The actions of GitHub that have an equivalent: keys of the task, an image, or a few commands. None is ever run."""
+"""Converts well-known GitHub actions (`uses:`) to task keys, an image or a few commands.
+
+The actions themselves are never run.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +19,14 @@ from pistage.core.definition.importers.github_images import image_of, version_in
 from pistage.core.values.nodes import MapNode, SourcePosition, shortened
 from pistage.value import Frozen, Mutable, field
 
-#: Actions that cannot change a verdict, and why they are dropped.
+#: Actions that cannot affect whether a run succeeds, with the reason for dropping each.
 DROPPED: Final = {
     "codecov/codecov-action": "it only uploads coverage; 'reports' shows coverage here",
     "codecov/test-results-action": "it only uploads results; 'reports' shows them here",
     "coverallsapp/github-action": "it only uploads coverage; 'reports' shows coverage here",
     "swatinem/rust-cache": "it only saves time; see 'cache'",
 }
-#: Caches of downloads. An outdated one changes nothing but the time.
+#: Paths of download caches. A stale download cache only costs time.
 _DOWNLOADS: Final = re.compile(r"~/(?:\.cache|\.npm|\.m2|\.gradle|\.cargo/(?:registry|git)|go/pkg/mod)\b")
 _CACHES: Final = {
     "pip": ("~/.cache/pip", "**/requirements*.txt", "pyproject.toml"),
@@ -33,7 +36,8 @@ _CACHES: Final = {
     "gradle": ("~/.gradle/caches", "**/*.gradle*"),
 }
 _SAME_COMMIT: Final = r"|\$\{\{\s*github\.(?:ref|sha|head_ref|event\.pull_request\.head\.(?:sha|ref))\s*\}\}"
-#: Versions that have no image, the script that installs one in the language's newest image, and what that does.
+#: For each language: a pattern for versions that have no image, the script that installs such a version in the newest
+#: image, and a description of the script.
 _INSTALLED: Final = {
     "go": (
         "oldstable",
@@ -49,36 +53,39 @@ _INSTALLED: Final = {
 
 
 class UploadedArtifact(Mutable):
-    """What a job uploads. `problem` says why another job cannot begin with it."""
+    """An artifact that a GitHub job uploads. `problem`, if set, explains why another job cannot use it as input."""
 
     job: str
     name: str
-    written: str  # its name in the workflow, with `*` for what differs between matrix jobs
+    written: str  # the name in the workflow, with `*` for the parts that differ between matrix jobs
     at: SourcePosition
     options: Draft
     problem: str = ""
 
 
 class JobDraft(Mutable):
-    """A job on its way to a task."""
+    """The working state while one GitHub Actions job is converted to a task."""
 
     name: str
     conversion: Conversion
     contexts: WorkflowContexts
     scope: ExpressionScope
     task: Draft
-    uploads: list[UploadedArtifact]  # of the whole workflow
-    earlier: Mapping[str, object]  # the jobs that it needs, also through others
+    uploads: list[UploadedArtifact]  # shared by the whole workflow
+    earlier: Mapping[str, object]  # the jobs that this job needs, directly or indirectly
     defaults: dict[str, str]
     language: str = ""
     images: dict[int, str] = field(default_factory=dict)
-    cache: Draft | None = None  # for the next script
-    scripts: list[str] = field(default_factory=list)  # so far
+    cache: Draft | None = None  # the cache to attach to the next script step
+    scripts: list[str] = field(default_factory=list)  # the scripts converted so far
     has_checkout: bool = False
 
 
 class ActionStep(Frozen):
-    """A step with `uses`. What its rule takes from `given` is converted; the rest is a `todo`."""
+    """A GitHub Actions step with `uses`, during its conversion.
+
+    The action's converter removes the inputs that it handles from `given`. Any input that remains becomes a `todo`.
+    """
 
     job: JobDraft
     scope: ExpressionScope
@@ -87,17 +94,17 @@ class ActionStep(Frozen):
     version: str
     given: dict[str, str]
     state: str  # `success`, `failure` or `always`
-    is_certain: bool  # no other condition decides whether it runs for the matrix jobs of its scope
+    is_certain: bool  # no condition other than `state` affects whether the step runs for the matrix jobs in scope
 
     def source(self, key: str) -> str:
-        """An input as it is written."""
+        """Remove the input `key` from `given` and return its unevaluated source."""
         return self.given.pop(key, "").strip()
 
     def text(self, key: str) -> str:
         return self.scope.text(self.source(key)).strip()
 
     def ignore(self, keys: str) -> None:
-        """Drop inputs that only say how the action does its work."""
+        """Drop the inputs in the space-separated `keys`, which affect how the action works but not its result."""
         for key in filter(self.given.__contains__, keys.split()):
             del self.given[key]
             self.job.conversion.drop(self.at, f"'{key}' of {self.name}: it does not change the result")
@@ -106,7 +113,9 @@ class ActionStep(Frozen):
         self.job.conversion.change(self.at, f"{self.name}: {message}")
 
     def require_certainty(self, *, for_all_jobs: bool = True) -> None:
-        """It becomes a key of the task, which has no condition."""
+        """Raise `NotConvertedError` if the step is conditional, because it becomes a task key, which cannot have a
+        condition.
+        """
         is_for_some = for_all_jobs and len(self.scope.jobs) < len(self.job.scope.jobs)
         if not self.is_certain or self.state == "failure" or is_for_some:
             raise NotConvertedError("it is converted only without a condition")
@@ -117,7 +126,7 @@ def inputs_of(with_: MapNode) -> dict[str, str]:
 
 
 def script_for(step: ActionStep) -> str:
-    """Convert the action. Returns the script that stands in its place, if any, with expressions as in a workflow."""
+    """Convert an action and return the script that replaces it, or "". The script may still contain GitHub expressions."""
     script = ACTIONS[step.name](step) or ""
     if step.given:
         raise NotConvertedError(f"its input '{shortened(next(iter(step.given)))}' is not converted")
@@ -152,7 +161,7 @@ def _take_image(step: ActionStep, language: str, versions: Mapping[int, str]) ->
 
 
 def _set_up(step: ActionStep, language: str, *files: str) -> str:
-    """`files` are read if the step names neither a version nor a file."""
+    """Convert a `setup-*` action. `files` are searched for the version if the step names neither a version nor a file."""
     step.ignore("check-latest allow-prereleases cache-dependency-path token package-manager-cache")
     versions, file = step.scope.texts(step.source(f"{language}-version")), step.text(f"{language}-version-file")
     read = step.job.conversion.read
@@ -201,7 +210,7 @@ def _rust(step: ActionStep) -> str:
     options = {"--component": step.text("components"), "--target": f"{step.text('targets')},{step.text('target')}"}
     more = "".join(f" {flag} {one}" for flag, text in options.items() for one in re.findall(r"[\w.-]+", text))
     install = f"rustup toolchain install {toolchain} --profile minimal --no-self-update{more}\n"
-    usual = "rustup component add --toolchain stable clippy rustfmt\n"  # runners have these already
+    usual = "rustup component add --toolchain stable clippy rustfmt\n"  # preinstalled on GitHub's runners
     usual = f'[ "{toolchain}" != stable ] || {usual}' if len(set(names)) > 1 else usual
     return f"{install}{usual if 'stable' in names else ''}rustup default {toolchain}\n"
 
@@ -251,7 +260,11 @@ def _pre_commit(step: ActionStep) -> str:
 
 
 def _cache(step: ActionStep) -> None:
-    """Pistage restores an older cache if no exact one exists. That is safe for downloads, or with `restore-keys`."""
+    """Convert `actions/cache`, or drop it if that would be unsafe.
+
+    Pistage restores an older cache if there is no exact match. That is safe only for download caches, or if the step
+    has `restore-keys`.
+    """
     key, paths, may_be_older = step.source("key"), step.source("path"), step.source("restore-keys")
     if re.search(r"github\.(?:sha|run_id|run_number)", key) and not may_be_older:
         raise NotConvertedError("this cache passes files between jobs: write 'artifacts' and 'files'")
@@ -287,7 +300,7 @@ def _upload(step: ActionStep) -> None:
         raise NotConvertedError("an artifact has no condition: upload it from a task of its own")
     if not is_sure:
         step.say(f"'{name}' is uploaded whenever its files exist, whatever the condition")
-    hidden = [] if step.text("include-hidden-files") == "true" else ["**/.*"]  # they often hold credentials
+    hidden = [] if step.text("include-hidden-files") == "true" else ["**/.*"]  # hidden files often hold credentials
     if hidden and any(re.search(r"^(?!!)(?:.*/)?\.\w", one) for one in paths):
         hidden = []
         step.say(f"'{name}' names a hidden file or folder, so it has all hidden files of its paths")
@@ -316,7 +329,7 @@ def _download(step: ActionStep) -> None:
     if not found or (is_merged and len(found) > 1) or any(one.problem for one in found) or "{" in pattern:
         why = next((one.problem for one in found if one.problem), "it is not one artifact of a job that this one needs")
         raise NotConvertedError(f"{why}: write 'files'")
-    # From version 5 on, the only artifact that is found has no directory of its own.
+    # Since version 5 of the action, a single matching artifact does not get its own directory.
     is_merged = is_merged or (len(found) == 1 and not re.match(r"v[1-4]\b", step.version))
     if step.job.contexts.has_own_script:
         step.say("the files arrive before the first step")

@@ -1,4 +1,6 @@
-"""What the names in a workflow's expressions stand for, and how a script gets their values."""
+"""GitHub Actions contexts (`github.*`, `env.*`, `matrix.*`): their equivalents in Pistage, and how scripts receive
+their values.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,7 @@ def _of_pull(expression: str, variable: str = "") -> PlannedTerm:
     return planned_text(f"{expression} if {_IS_PULL} else ''", variable)
 
 
-#: The names below `github`.
+#: The properties of the `github` context.
 _NAMED: Final[Sequence[tuple[str, Term]]] = (
     ("event_name", PlannedTerm(_EVENT_NAME, "true", True, _EVENTS, variable="GITHUB_EVENT_NAME")),
     ("ref", planned_text(REF, "GITHUB_REF")),
@@ -69,33 +71,39 @@ _CONSTANTS: Final = {
     "github.workspace": ("/workspace", "GITHUB_WORKSPACE"),
 }
 _NO_TOKEN: Final = "steps have no token for GitHub: store one with pistage secret set, and name it in 'secrets'"
-#: A variable means the same in a script as these values would in its place. Options may be several words.
+#: For values that match these patterns, a shell variable behaves the same as the pasted value. Options may consist of
+#: several words.
 _WORD: Final = re.compile(r"[\w./:@+,-]*")
 _OPTIONS: Final = re.compile(r"(?:-[\w./:@+,= -]*)?")
 _OF_SHELL: Final = re.compile(r"""\\[^\0]|<<<|<<-?[ \t]*(['"\\]?)([\w-]+)['"]?|\$?['(]|(?<!\S)#|["`)\n\0]""", re.DOTALL)
 
 
 class WorkflowContexts(Mutable):
-    """The contexts at one place of a workflow. Names are in lower case, since GitHub ignores their case."""
+    """The GitHub Actions contexts that are available at one point in a workflow.
 
-    at: SourcePosition  # for remarks
-    values: Mapping[str, Term] = field(default_factory=dict)  # inputs and outputs of other jobs, by their whole names
+    Names are in lowercase, because GitHub ignores their case.
+    """
+
+    at: SourcePosition  # source position for remarks
+    values: Mapping[str, Term] = field(default_factory=dict)  # inputs and other jobs' outputs, by their full names
     workflow: str = ""
     legs: Sequence[Mapping[str, Any]] = ({},)
-    env: Mapping[str, tuple[str, str]] = field(default_factory=dict)  # names and values as they are written
-    of_job: WorkflowContexts | None = None  # in a step, whose `env` has only its own variables
-    steps: dict[str, bool] = field(default_factory=dict)  # earlier ones by their ids: whether it is a script
+    env: Mapping[str, tuple[str, str]] = field(default_factory=dict)  # names and values as written in the workflow
+    # For a step, the contexts of its job; `env` then holds only the step's own variables.
+    of_job: WorkflowContexts | None = None
+    steps: dict[str, bool] = field(default_factory=dict)  # for the ID of each earlier step, whether it is a script
     env_scripts: str = ""  # the earlier scripts that write to $GITHUB_ENV
-    has_own_script: bool = False  # so far; through the programs that it starts it can change any variable
-    assumed: dict[str, None] | None = None  # if set, variables keep their declared values, and are noted here
+    has_own_script: bool = False  # an earlier step is a user script, whose programs may have changed any variable
+    # If set, variables are assumed to keep their declared values, and are recorded here.
+    assumed: dict[str, None] | None = None
     ports: dict[str, str] = field(default_factory=dict)
 
     def look_up(self, scope: ExpressionScope, tree: Tree) -> Term:
-        """The value of a name."""
+        """Resolve a context reference, such as `github.sha`, to its value."""
         if tree[0] != "name":
             raise NotConvertedError(f"the function {tree[0]} is not converted here: let a script do that")
         path, name = tree[1:], ".".join(tree[1:])
-        if path[0] == "needs":  # the names of outputs have no dashes here
+        if path[0] == "needs":  # output names have no dashes in Pistage
             name = ".".join((*path[:-1], path[-1].replace("-", "_")))
         if path[0] == "matrix":
             values: dict[int, Any] = {job: self.legs[job] for job in scope.jobs}
@@ -156,10 +164,11 @@ def _why_not(name: str) -> str:
 
 
 def converted_script(text: str, scope: ExpressionScope) -> str:
-    """A script, in which variables stand for the expressions. VariesError if only its very text will do for one.
+    """Replace the GitHub expressions in a script with shell variables or constants.
 
-    GitHub pastes values into the script. A variable differs from that only if the value has shell syntax, and such a
-    value is pasted only if the workflow itself has it.
+    GitHub pastes values into the script. A variable behaves differently only if the value contains shell syntax, and
+    such a value is pasted only if it is written in the workflow itself. Raise `VariesError` if a value must be pasted
+    and differs between matrix jobs.
     """
     parts = parts_of(text)
     masked = "".join(part if isinstance(part, str) else "\0" for part in parts)
@@ -193,14 +202,19 @@ def _in_script(term: Term, scope: ExpressionScope, quoting: str, before: str, af
 
 
 def _quoting_in(script: str) -> Iterator[str]:
-    """For each zero in a script: `'` within single quotes, `closed` where no variable can be read, else anything."""
+    """Yield the shell quoting context of each NUL placeholder in a script.
+
+    The context is `'` inside single quotes, `closed` where the shell expands no variables, and any other string
+    elsewhere.
+    """
     stack, documents, at = [""], [], 0
     while found := _OF_SHELL.search(script, at):
         token, at, top = found[0], found.end(), stack[-1]
         if token == "\0":
             yield "closed" if top == "$'" else top
         elif top in {"'", "$'"}:
-            at = found.start() + 1 if top == "'" and len(token) > 1 else at  # nothing escapes or pairs here
+            # No escapes or multi-character tokens inside single quotes.
+            at = found.start() + 1 if top == "'" and len(token) > 1 else at
             stack = stack[:-1] if token == "'" else stack
         elif token == top or (token == ")" and top == "("):
             stack.pop()

@@ -1,6 +1,7 @@
-"""Evaluates the expressions of a workflow as far as possible, and writes the rest as templates or for a shell.
+"""Partial evaluation of GitHub Actions expressions. The parts that cannot be evaluated become templates or shell code.
 
-A value is known now for each matrix job, or when the run is planned, or only while the steps run.
+A value is known either during the import, for each matrix job (`KnownTerm`), or when the run is planned
+(`PlannedTerm`), or only while the steps run (`RunningTerm`).
 """
 
 from __future__ import annotations
@@ -25,8 +26,8 @@ from pistage.core.plans.env_vars import matrix_variable_of
 from pistage.core.values.nodes import shortened
 from pistage.value import Frozen, field, replace
 
-_CHARS_MAX: Final = 4_000  # of a converted expression, in which operands are repeated
-#: Tests of two strings: in a template, where both are in lower case, and in bash.
+_CHARS_MAX: Final = 4_000  # size of a converted expression, which may repeat its operands
+#: String comparisons, each as a template expression (on lowercased operands) and as a bash test.
 _TESTS: Final = {
     "==": ("{} == {}", '[[ "{}" == "{}" ]]'),
     "contains()": ("{1} in {0}", '[[ "{}" == *"{}"* ]]'),
@@ -36,7 +37,10 @@ _TESTS: Final = {
 
 
 class KnownTerm(Frozen, kw_only=False):
-    """A value for each matrix job. `variable` has its text while the step runs."""
+    """A value that is known during the import, for each matrix job.
+
+    `variable`, if set, names the environment variable that holds the value while the step runs.
+    """
 
     values: Mapping[int, Any]
     variable: str = ""
@@ -47,29 +51,39 @@ class KnownTerm(Frozen, kw_only=False):
 
 
 class PlannedTerm(Frozen, kw_only=False):
-    """An expression of Pistage. `cases` has every possible value with its condition, if there are few."""
+    """A value that is known when the run is planned, represented as a Pistage expression.
+
+    If there are only a few possible values, `cases` maps each of them to its condition.
+    """
 
     expression: str
-    truth: str  # the condition that GitHub takes it for true
+    truth: str  # the condition under which GitHub treats the value as true
     is_text: bool = False
     cases: Mapping[Any, str] = field(default_factory=dict)
-    if_true: str = ""  # a shorter expression for that case
+    if_true: str = ""  # a shorter expression that is valid when `truth` holds
     variable: str = ""
 
 
 class RunningTerm(Frozen, kw_only=False):
-    """What only the step's shell knows: a `word` for double quotes, unless it is no string, and a `test` for bash."""
+    """A value that is known only in the step's shell.
+
+    `word` is its shell form for use inside double quotes, or None if the value is not a string. `test` is a bash
+    command that succeeds if the value is true.
+    """
 
     word: str | None
     test: str
-    secret: str = ""  # if it is this secret and nothing else
+    secret: str = ""  # the name of the secret, if the value is exactly one secret
 
 
 Term = KnownTerm | PlannedTerm | RunningTerm
 
 
 class VariesError(NotConvertedError):
-    """One text is needed, and the matrix jobs have several. A step is then written once for each."""
+    """Raised when a single string is required but the value differs between matrix jobs.
+
+    The converter then writes one copy of the step for each value.
+    """
 
     def __init__(self, texts: ByJob) -> None:
         super().__init__("it cannot differ between matrix jobs: write a task for each")
@@ -77,57 +91,63 @@ class VariesError(NotConvertedError):
 
 
 def planned_text(expression: str, variable: str = "") -> PlannedTerm:
-    """A string."""
+    """Return the term for a Pistage expression that evaluates to a string."""
     return PlannedTerm(expression, f"{atom(expression)} != ''", is_text=True, variable=variable)
 
 
 def planned_condition(condition: str) -> PlannedTerm:
-    """A boolean."""
+    """Return the term for a Pistage expression that evaluates to a boolean."""
     return PlannedTerm(condition, condition, cases={True: condition, False: negated(condition)})
 
 
 def running_variable(name: str) -> RunningTerm:
-    """A variable of the step."""
+    """Return the term for an environment variable that the step's shell reads."""
     return RunningTerm(f"${{{name}-}}", f'[[ -n "${{{name}-}}" ]]')
 
 
 class ExpressionScope(Frozen):
-    """A place in a workflow, for some `jobs` of its matrix. `step` gets the variables that a shell needs."""
+    """Evaluates GitHub expressions at one point in a workflow, for the matrix jobs in `jobs`.
+
+    Environment variables that the generated shell code needs are added to `step`.
+    """
 
     conversion: Conversion
     look_up: Callable[[ExpressionScope, Tree], Term]
     rows: MatrixRows = field(default_factory=lambda: MatrixRows([{}]))
     jobs: Sequence[int] = (0,)
     step: Draft = field(default_factory=dict)
-    outcome: str = "success"  # or `failure`, or `cancelled`
+    outcome: str = "success"  # the assumed status of the job: `success`, `failure` or `cancelled`
 
     def constant(self, value: Any) -> KnownTerm:
         return KnownTerm(dict.fromkeys(self.jobs, value))
 
     def terms(self, text: str) -> list[Term]:
-        """The parts of a text."""
+        """Split `text` into literal parts and expressions, and evaluate each."""
         self.conversion.spend(len(text) * len(self.jobs) // 100)
         return [self.constant(part) if isinstance(part, str) else self.evaluate(part) for part in parts_of(text)]
 
     def term(self, text: str) -> Term:
-        """A text as one value. A lone expression keeps its type."""
+        """Evaluate `text` as one value. A string that consists of a single expression keeps that expression's type."""
         terms = self.terms(text)
         return terms[0] if len(terms) == 1 else self.joined(terms)
 
     def texts(self, text: str) -> ByJob:
-        """The text for each job, where no later value will do."""
+        """Evaluate `text` to a string for each matrix job.
+
+        Raise `NotConvertedError` if it is not known during the import.
+        """
         if not isinstance(term := self.term(text), KnownTerm):
             raise NotConvertedError(f"{shortened(text)} is not known before the run: write the value out")
         return term.texts
 
     def text(self, text: str) -> str:
-        """The same where all jobs must have one text."""
+        """Evaluate `text` to one string during the import. Raise `VariesError` if it differs between matrix jobs."""
         if len(set((texts := self.texts(text)).values())) > 1:
             raise VariesError(texts)
         return texts[self.jobs[0]]
 
     def template(self, text: str) -> str:
-        """The text as a template."""
+        """Convert a string with GitHub expressions to a Pistage template."""
         term = self.term(text)
         return self._template(term) if self.is_constant(term) else "".join(map(self._template, self.terms(text)))
 
@@ -138,15 +158,15 @@ class ExpressionScope(Frozen):
         return f"{{{{ {self.planned(term).expression} }}}}"
 
     def is_constant(self, term: Term) -> bool:
-        """Whether it is known, and the same for all jobs."""
+        """Return whether `term` is known during the import and equal for all matrix jobs."""
         return isinstance(term, KnownTerm) and len(set(map(repr, term.values.values()))) == 1
 
     def jobs_with(self, term: KnownTerm) -> list[int]:
-        """The jobs for which the value is true."""
+        """Return the matrix jobs for which `term` is true."""
         return [job for job in self.jobs if is_true(term.values[job])]
 
     def evaluate(self, tree: Tree) -> Term:
-        """The value of an expression."""
+        """Evaluate a parsed GitHub expression as far as possible."""
         name, *operands = tree
         self.conversion.spend(len(self.jobs))
         if name == "value":
@@ -172,7 +192,7 @@ class ExpressionScope(Frozen):
         return self.joined([known.get(part) or self.constant(part) for part in parts if part])
 
     def joined(self, terms: Sequence[Term]) -> Term:
-        """The string that the terms make together."""
+        """Concatenate `terms` into one string term."""
         if len(known := [one.texts for one in terms if isinstance(one, KnownTerm)]) == len(terms):
             self.conversion.spend(sum(len(text) for texts in known for text in texts.values()) // 100)
             return KnownTerm({job: "".join(texts[job] for texts in known) for job in self.jobs})
@@ -216,11 +236,14 @@ class ExpressionScope(Frozen):
         self._check_strings(name, terms)
         one, two = map(self._lower, terms)
         if getattr(first, "variable", "") == "GITHUB_REF" and two.startswith(("'refs/heads", "'refs/tags")):
-            one = ".git.ref | lower"  # shorter, and the same but for the end of a pull request's
+            one = ".git.ref | lower"  # shorter, and differs only in the suffix of a pull request's ref
         return planned_condition(_TESTS[name][0].format(one, two))
 
     def _check_strings(self, name: str, terms: Sequence[Term]) -> None:
-        """GitHub compares anything but two strings as numbers."""
+        """Raise `NotConvertedError` unless this is a supported comparison of strings.
+
+        GitHub compares other types as numbers.
+        """
         values = [value for one in terms if isinstance(one, KnownTerm) for value in one.values.values()]
         are_texts = all(one.is_text for one in terms if isinstance(one, PlannedTerm))
         if name not in _TESTS or not are_texts or not all(isinstance(value, str | None) for value in values):
@@ -248,7 +271,7 @@ class ExpressionScope(Frozen):
         return RunningTerm(None, _TESTS[name][1].format(*map(self.word, terms)))
 
     def planned(self, term: Term) -> PlannedTerm:
-        """The value for a template or a condition."""
+        """Convert `term` to a Pistage expression, for use in a template or a condition."""
         if isinstance(term, RunningTerm):
             raise NotConvertedError("secrets and values of earlier steps are known only in scripts: use it in 'run'")
         if isinstance(term, PlannedTerm):
@@ -268,14 +291,14 @@ class ExpressionScope(Frozen):
         return PlannedTerm(f".matrix.{name}" if name else "".join(cases) + literal(last), truth, is_text)
 
     def test(self, term: Term) -> str:
-        """A command of bash that succeeds if the value is true."""
+        """Return a bash command that succeeds if `term` is true."""
         if isinstance(term, RunningTerm):
             self._bind_secret(term)
             return term.test
         return f'[[ "{self.word(planned_condition(self.planned(term).truth))}" == true ]]'
 
     def word(self, term: Term) -> str:
-        """The value between the double quotes of a shell."""
+        """Return shell code that expands to the value of `term` inside double quotes."""
         if isinstance(term, RunningTerm):
             if term.word is None:
                 raise NotConvertedError(
@@ -297,7 +320,10 @@ class ExpressionScope(Frozen):
         return f"${{{variable}}}"
 
     def set_variable(self, name: str, text: str) -> str:
-        """Give `step` a variable of `env`. Returns the assignment that its script has to export, if any."""
+        """Add the environment variable `name` to `step`.
+
+        If only the shell can compute the value, return the assignment that the script must export. Otherwise return "".
+        """
         term = self.term(text)
         if not isinstance(term, RunningTerm):
             self.step.setdefault("env", {})[name] = self.template(text)
@@ -310,7 +336,7 @@ class ExpressionScope(Frozen):
         return ""
 
     def secret(self, name: str) -> RunningTerm:
-        """The value of `secrets.NAME`."""
+        """Return the term for `secrets.NAME`."""
         return replace(running_variable(f"SECRET_{name.upper().replace('-', '_')}"), secret=name)
 
     def _bind_secret(self, term: RunningTerm) -> None:
@@ -320,7 +346,10 @@ class ExpressionScope(Frozen):
 
 
 def _logic(name: str, left: PlannedTerm, right: PlannedTerm | None = None) -> PlannedTerm:
-    """`&&` and `||` give one of their operands, so `a && 'x' || 'y'` is a choice."""
+    """Convert `!`, `&&` or `||`.
+
+    On GitHub, `&&` and `||` return an operand, so `a && 'x' || 'y'` is a conditional value.
+    """
     if right is None:
         return planned_condition(negated(left.truth))
     truth = (both if name == "&&" else either)([left.truth, right.truth])

@@ -1,4 +1,6 @@
-"""The images that stand in for GitHub's runners: official tags for the versions of set-up actions, and programs."""
+"""Chooses the container images that replace GitHub's hosted runners and `setup-*` actions, and installs missing
+programs.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,7 @@ from typing import Final
 from pistage.core.definition.importers.conversion import NotConvertedError, has_command
 from pistage.core.values.nodes import shortened
 
-#: For each language the image of a job that names no version, and the programs by which a script needs it.
+#: For each language: its default image, and the programs whose use shows that a script needs the language.
 LANGUAGES: Final = {
     "python": ("python:3", "pip3?|pipx|python|python3? -m pip"),
     "node": ("node:lts", "node|npm|npx|yarn|corepack"),
@@ -20,7 +22,7 @@ LANGUAGES: Final = {
     "dotnet": ("mcr.microsoft.com/dotnet/sdk:8.0", "dotnet"),
 }
 _UBUNTU: Final = {"20.04": "focal", "22.04": "jammy", "24.04": "noble", "latest": "noble", "slim": "noble"}
-#: Packages that runners have and images lack, and their programs.
+#: Packages that GitHub's runners have but the images lack, with the programs that each provides.
 _PACKAGES: Final = {
     "cmake": "cmake|ctest",
     "clang": r"clang|clang\+\+",
@@ -36,9 +38,9 @@ _WORDS: Final[Mapping[str, Mapping[str, str]]] = {
     "go": dict.fromkeys(("", "stable"), "1"),
     "ruby": {"ruby": "latest"},
 }
-_PYTHON_RELEASED: Final = 14  # for `3.N-dev` GitHub takes the newest release once there is one
+_PYTHON_RELEASED: Final = 14  # for `3.N-dev`, GitHub uses the newest release once 3.N is released
 _VERSION: Final = re.compile(r"(\^|~|>=|=|v|)\s*(\d{1,4}(?:\.\d{1,4}){0,2})(?:\.[x*]){0,2}", re.ASCII)
-#: Where files name a version; any other file has it alone.
+#: Patterns that find the version in these files. Any other version file contains only the version.
 _IN_FILES: Final = {
     "go.mod": r"(?ms)(?:.*^toolchain go|.*?^go )(\d+\.\d+)",
     "pyproject.toml": r"""(?ms).*?^requires-python *= *["']([^"']+)""",
@@ -47,7 +49,7 @@ _IN_FILES: Final = {
 
 
 def image_of(language: str, version: str) -> str:
-    """The official image with what the set-up action installs for this version."""
+    """Return the official image that matches what a `setup-*` action installs for this language and version."""
     name, _, default = LANGUAGES[language][0].partition(":")
     if language == "python" and (pypy := re.fullmatch(r"pypy-?(\d(?:\.\d+)?)", version)):
         return f"pypy:{pypy[1]}"
@@ -66,14 +68,14 @@ def image_of(language: str, version: str) -> str:
 
 
 def version_in(file: str, text: str | None) -> str:
-    """The version that a file such as `.nvmrc` names."""
+    """Extract the language version from a file such as `.nvmrc`."""
     if found := re.match(_IN_FILES.get(file.rpartition("/")[2], r"\s*(\S+)\s*\Z"), text or ""):
         return found[1]
     raise NotConvertedError(f"no version could be read from {shortened(file)}: set 'image'")
 
 
 def image_of_runner(label: str) -> str | None:
-    """An image of the runner's Ubuntu with Git and compilers; None for Windows and macOS."""
+    """Return an image with the runner's Ubuntu release, Git and compilers, or None for a Windows or macOS runner."""
     if re.search("windows|macos", label, re.IGNORECASE):
         return None
     if not label.lower().startswith("ubuntu-") or label[7:].lower() not in _UBUNTU:
@@ -82,12 +84,15 @@ def image_of_runner(label: str) -> str | None:
 
 
 def languages_in(scripts: str) -> list[str]:
-    """The languages whose programs the scripts start."""
+    """Return the languages whose programs the scripts run."""
     return [name for name, (_, programs) in LANGUAGES.items() if has_command(scripts, programs)]
 
 
 def preparation_for(scripts: str, values: str) -> str:
-    """The commands that give an image what these scripts expect of a runner. `values` are those of their variables."""
+    """Return commands that install the programs and locales that `scripts` expect from a GitHub runner.
+
+    `values` contains the values of the scripts' variables, which are searched too.
+    """
     needed = [
         package
         for package, programs in _PACKAGES.items()

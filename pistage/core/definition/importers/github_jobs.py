@@ -1,4 +1,4 @@
-"""Converts the jobs of a workflow to tasks, each after those that it needs."""
+"""Converts the jobs of a GitHub Actions workflow to tasks, in dependency order."""
 
 from __future__ import annotations
 
@@ -42,18 +42,19 @@ _OF_SERVICE: Final = {"--user": "user", "--shm-size": "shm_size"}
 
 
 class WorkflowJobs(Mutable):
-    """The jobs of one workflow. `contexts` and `defaults` are those of its top."""
+    """Converts the jobs of one GitHub Actions workflow. `contexts` and `defaults` come from the workflow's top level."""
 
     conversion: Conversion
     contexts: WorkflowContexts
     defaults: dict[str, str]
     _tasks: dict[str, Draft] = field(default_factory=dict)
-    _earlier: dict[str, dict[str, None]] = field(default_factory=dict)  # what each needs, also through others
+    # The direct and indirect dependencies of each job.
+    _earlier: dict[str, dict[str, None]] = field(default_factory=dict)
     _conditions: dict[str, tuple[str, str]] = field(default_factory=dict)
     _uploads: list[UploadedArtifact] = field(default_factory=list)
 
     def tasks_of(self, jobs: MapNode) -> dict[str, Draft]:
-        """The tasks, in the order of the file."""
+        """Convert `jobs` and return the tasks in the order of the file."""
         needs = {name: as_texts(as_mapping(job).get("needs")) for name, job in jobs.entries.items()}
         if strange := [one for names in needs.values() for one in names if one not in needs]:
             raise NotConvertedError(f"there is no job '{shortened(strange[0])}'")
@@ -75,11 +76,14 @@ class WorkflowJobs(Mutable):
         return {name: self._tasks[name] for name in jobs.entries if name in self._tasks}
 
     def _passed_on(self, need: str) -> Iterable[str]:
-        """What a job waits for itself because this one is dropped, or runs whether or not those have failed."""
+        """Return the dependencies of the job `need` that its dependents must wait for directly.
+
+        This applies if `need` was dropped, or if it runs even when its own dependencies fail.
+        """
         return self._earlier[need] if self._tasks.get(need, {"when": "always"}).get("when") == "always" else ()
 
     def _convert(self, name: str, node: MapNode, task: Draft, needs: list[str]) -> bool:
-        """Whether anything is left of the job."""
+        """Convert one job into `task`. Return False if nothing remains of the job, so that it should be dropped."""
         if "uses" in node.entries:
             raise NotConvertedError(_HINTS["uses"])
         values = {**self.contexts.values, **self._outputs_of(needs)}
@@ -126,9 +130,14 @@ class WorkflowJobs(Mutable):
     def _set_condition(
         self, name: str, node: MapNode, scope: ExpressionScope, contexts: WorkflowContexts, needs: list[str]
     ) -> None:
-        """GitHub skips a job if one before it is skipped, unless it asks for their states. Pistage does not."""
+        """Convert a job's `if` to `when`, adding the conditions of the jobs that it depends on.
+
+        GitHub skips a job if a dependency is skipped, unless its condition uses a status function. Pistage does not, so
+        the conditions must be repeated.
+        """
         source = as_text(node.get("if"))
-        if not re.search(r"(?i)(?:always|cancelled|failure)\(", source):  # so it runs only if they all succeed
+        # Without a status function, the job runs only if all its dependencies succeed.
+        if not re.search(r"(?i)(?:always|cancelled|failure)\(", source):
             results = {f"needs.{need}.result".lower(): planned_text("'success'") for need in needs}
             contexts.values = {**contexts.values, **results}
         state, term = condition_in(node.get("if"), scope)
@@ -148,7 +157,7 @@ class WorkflowJobs(Mutable):
         scope.step["needs"] = list(dict.fromkeys([*scope.step["needs"], *read]))
 
     def _runners(self, name: str, node: MapNode, scope: ExpressionScope) -> dict[int, str]:
-        """The matrix jobs for Linux, each with the image that is nearest to its runner."""
+        """Map each matrix job that runs on Linux to the image that is closest to its runner."""
         at, images = node.keys.get("runs-on", node), dict.fromkeys(scope.jobs, "buildpack-deps:noble")
         with self.conversion.attempt(scope.step, at, "runs-on"):
             written = [scope.texts(one) for one in as_texts(node.get("runs-on"))]
@@ -172,13 +181,13 @@ def set_variables(node: Node, scope: ExpressionScope, contexts: WorkflowContexts
 
 
 def defaults_in(node: Node) -> dict[str, str]:
-    """`shell` and `working-directory` of `defaults`."""
+    """Return the `shell` and `working-directory` settings in a `defaults` block."""
     run = as_mapping(as_mapping(node, "run").get("run"), "shell", "working-directory")
     return {name: as_text(value) for name, value in run.entries.items()}
 
 
 def drop_permissions(node: Node, conversion: Conversion) -> None:
-    """Steps have no token whose permissions could be set."""
+    """Drop `permissions`, since steps have no GitHub token. A request for an OIDC token becomes a `todo`."""
     if isinstance(node, MapNode) and as_text(node.get("id-token")) == "write":
         raise NotConvertedError("for an OIDC token write 'id_tokens', and let its audience trust Pistage")
     conversion.drop(node, "'permissions': steps have no token for GitHub")
@@ -243,7 +252,7 @@ def _set_container(job: JobDraft, node: Node) -> None:
         raise NotConvertedError("some matrix jobs have no container: write a task for them")
     job.language, job.task["shell"] = "container", "sh"
     if container and (env := container.get("env")):
-        own = {key: dict(job.task.get(key, {})) for key in ("env", "secrets")}  # those of the job win
+        own = {key: dict(job.task.get(key, {})) for key in ("env", "secrets")}  # the job's variables take precedence
         set_variables(env, job.scope, replace(job.contexts))
         for key, values in own.items():
             job.task.get(key, {}).update(values)
@@ -265,7 +274,7 @@ def _add_services(job: JobDraft, node: Node) -> None:
 
 
 def _options(text: str, health: str | None, job: JobDraft, at: Node) -> Draft:
-    """The options of `docker create` as keys of a service."""
+    """Convert the `docker create` options of a GitHub service to the keys of a Pistage service."""
     words: list[str] = [text]
     with suppress(ValueError):
         words = [
@@ -274,7 +283,8 @@ def _options(text: str, health: str | None, job: JobDraft, at: Node) -> Draft:
     made: Draft = {"health": health} if health else {}
     for option, value in zip(words[::2], [*words[1::2], ""], strict=False):
         if option == "--health-cmd":
-            # Without a host these clients ask the temporary server with which the image initialises its data.
+            # Without a host, these clients would reach the temporary server that the image runs while it initializes
+            # its data.
             command = re.sub(r"^(pg_isready|mysqladmin)\b(?!.*(?: -h| --host))", r"\1 -h 127.0.0.1", value)
             made["health"] = escaped(command)
         elif option.startswith("--health-"):
@@ -299,7 +309,10 @@ def _plain(name: str) -> str:
 
 
 def _set_image(job: JobDraft, runners: list[str], node: MapNode) -> None:
-    """A runner has all languages and many programs. An image has one language, and gets the programs that are named."""
+    """Choose the task's image, and add a step that installs the programs that its scripts use.
+
+    A GitHub runner has every language and many programs, whereas an image has only one language.
+    """
     scripts, at = "\n".join(job.scripts), node.keys.get("runs-on", node)
     if job.language != "container":
         languages = list(dict.fromkeys([*filter(None, [job.language]), *languages_in(scripts)]))

@@ -1,4 +1,4 @@
-"""The jobs of a workflow's `strategy.matrix`, by GitHub's rules for `include` and `exclude`."""
+"""Expands a GitHub Actions `strategy.matrix` into matrix jobs, following GitHub's rules for `include` and `exclude`."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from pistage.core.definition.importers.github_syntax import OPERATIONS, text_of,
 from pistage.core.values.nodes import Node
 
 Leg = dict[str, Any]
-_JOBS_MAX: Final = 256  # as at GitHub
+_JOBS_MAX: Final = 256  # GitHub's limit
 _DYNAMIC: Final = "only a matrix that is written out is converted; a list of 'matrix' can be an output of another task"
 
 
 def legs_in(node: Node | None, scope: ExpressionScope) -> list[Leg]:
-    """The values of each job; one job without values if there is no matrix."""
+    """Return the matrix values of each job. Without a matrix, return a single job with no values."""
     if node is None:
         return [{}]
     lists = _evaluated(value_of(node), scope)
@@ -33,7 +33,8 @@ def legs_in(node: Node | None, scope: ExpressionScope) -> list[Leg]:
     original = [leg for leg in combinations if not any(_matches(leg, row) for row in exclude)]
     added = []
     for row in include:
-        # An item extends each combination whose own values it leaves alone. If there is none, it is a job by itself.
+        # An `include` entry extends every combination whose original values it does not change. If there is no such
+        # combination, it becomes a new job.
         extended = [leg for leg in original if _matches(leg, {name: row[name] for name in row if name in lists})]
         for leg in extended:
             leg.update({name: value for name, value in row.items() if name not in lists})
@@ -44,7 +45,7 @@ def legs_in(node: Node | None, scope: ExpressionScope) -> list[Leg]:
 
 
 def row_of(leg: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
-    """The values as strings, with names that variables can have."""
+    """Flatten the values of a matrix job to strings, with keys that are valid variable names."""
     row: dict[str, str] = {}
     for key, value in leg.items():
         name = prefix + re.sub(r"\W|^(?=\d)|(?<=^may_fail)$", "_", key, flags=re.ASCII)

@@ -201,7 +201,7 @@ class Sessions:
         await socket.prepare(request)
         try:
             session = await self._accept(socket, request)
-        except (PistageError, TimeoutError, TypeError) as error:  # TypeError: a text message, or the end of the socket
+        except (PistageError, TimeoutError, TypeError) as error:  # TypeError: text frame, or the socket closed
             if socket.closed:
                 return socket
             goodbye = wire.Goodbye(reason=str(error) or "no hello came", is_taken=isinstance(error, TakenIdError))

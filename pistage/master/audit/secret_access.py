@@ -48,7 +48,7 @@ async def refusal_noted(
     asked: SecretsRequest | RegistryLoginRequest,
     explain: Callable[[Row], Awaitable[Mapping[str, str]]] | None = None,
 ) -> AsyncIterator[None]:
-    """If the block denies a secret to the attempt, add the attempt's project and run to the audit log entry.
+    """Add the attempt's project and run to the audit log entry if the block denies a secret to the attempt.
 
     `explain` returns the reason for each denied secret. Without it, the secret is taken from the error's `secret`
     detail.

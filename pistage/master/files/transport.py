@@ -1,4 +1,4 @@
-"""Blocks between masters, as HTTP requests."""
+"""HTTP transport for transferring artifact and cache blocks between masters."""
 
 from __future__ import annotations
 
@@ -16,27 +16,24 @@ from pistage.wire.stored_files import unpack_digests
 
 BLOCKS_PATH: Final = "/raft/v1/blocks"
 _CONNECT_S: Final = 1.0
-_ANSWER_S: Final = 20.0  # for 4 MiB: a slower master is as good as away
+_ANSWER_S: Final = 20.0  # timeout for a 4 MiB block; a slower master is treated as unavailable
 _MISSING: Final = 404
 
 
 class HttpBlockTransport:
-    """See BlockTransport. Connections stay open."""
+    """A `BlockTransport` that sends HTTP requests over persistent connections."""
 
     def __init__(self, peers: Peers, group_id: str) -> None:
         self._peers, self._group_id = peers, group_id
 
     async def put(self, node_id: str, digest: bytes, data: bytes) -> None:
-        """See BlockTransport."""
         if await self._ask("PUT", node_id, f"/{digest.hex()}", data) is None:
             raise PistageError(Code.UNAVAILABLE, f"master {node_id} stores no files", hint="upgrade it")
 
     async def get(self, node_id: str, digest: bytes) -> bytes | None:
-        """See BlockTransport."""
         return await self._ask("GET", node_id, f"/{digest.hex()}")
 
     async def held(self, node_id: str, digests: Sequence[bytes]) -> Collection[bytes]:
-        """See BlockTransport."""
         return unpack_digests(await self._ask("POST", node_id, "", wire.pack_value(digests)) or b"\x90")
 
     async def _ask(self, method: str, node_id: str, path: str, body: bytes | None = None) -> bytes | None:

@@ -1,6 +1,7 @@
-"""Stores output and artifacts in an object store, through the optional package obstore.
+"""The archive: an object store for the logs and artifacts of old runs, accessed with the optional obstore package.
 
-Every call blocks, so make it in a thread. PistageError `unavailable` if the store does not answer in time.
+Every call is blocking, so run it in a thread. Calls raise PistageError `unavailable` if the store does not respond in
+time.
 """
 
 from __future__ import annotations
@@ -19,13 +20,13 @@ from typing import Any, Final
 from pistage.core import limits
 from pistage.errors import Code, PistageError
 
-_ANSWER: Final = timedelta(seconds=30)  # for a small request
+_ANSWER: Final = timedelta(seconds=30)  # timeout of a small request
 _RETRIES_MAX: Final = 3
-_PATIENCE: Final = timedelta(seconds=60)  # for all retries together
+_PATIENCE: Final = timedelta(seconds=60)  # timeout of all retries together
 _PART_BYTES: Final = 5 * limits.MIB  # the smallest part that S3 accepts
 _PARTS_AT_ONCE: Final = 2
-_PARTS: Final = timedelta(minutes=10)  # for the parts that are sent at the same time: enough at 150 kbit/s
-#: Set this event to stop an upload in this context between two parts: threads cannot be cancelled.
+_PARTS: Final = timedelta(minutes=10)  # timeout of the parts uploaded concurrently; enough at 150 kbit/s
+#: Set this event to abort an upload in this context between two parts. It exists because threads cannot be cancelled.
 STOP_UPLOAD: Final[ContextVar[threading.Event | None]] = ContextVar("STOP_UPLOAD", default=None)
 #: The environment variables from which obstore takes its endpoint.
 _ENDPOINTS: Final = (
@@ -38,13 +39,14 @@ _ENDPOINTS: Final = (
 
 
 class Archive:
-    """The objects below one URL: s3://bucket/prefix, file:///directory, or gs:// and az:// as obstore defines them.
+    """A client for the objects under one URL: s3://bucket/prefix, file:///directory, gs:// or az:// (see obstore).
 
-    Credentials and endpoint come from the environment, as everywhere: AWS_ACCESS_KEY_ID, AWS_ENDPOINT_URL_S3 and so on.
+    Credentials and the endpoint come from the usual environment variables, such as AWS_ACCESS_KEY_ID and
+    AWS_ENDPOINT_URL_S3.
     """
 
     def __init__(self, url: str) -> None:
-        """PistageError `usage` if the package is missing, or the URL is not that of an object store."""
+        """Raise PistageError `usage` if obstore is not installed or `url` is not an object store URL."""
         self.url = url
         self._obstore = _package()
         self._store, self._uploads = self._opened(_ANSWER), self._opened(_PARTS)
@@ -57,7 +59,7 @@ class Archive:
                 client_options=options if "file" not in self.url[:4] else None,
                 retry_config={"max_retries": _RETRIES_MAX, "retry_timeout": _PATIENCE},
             )
-        except Exception as error:  # the package raises many kinds for a bad URL
+        except Exception as error:  # obstore raises many exception types for a bad URL
             raise PistageError(
                 Code.USAGE,
                 f"archive: {self.url} is no object store: {_first_line(error)}",
@@ -65,9 +67,10 @@ class Archive:
             ) from None
 
     def put(self, name: str, path: Path) -> None:
-        """Store the file as an object, replacing any of that name. On return the object is complete.
+        """Upload a file, replacing any object with the same name. The object is complete when this returns.
 
-        FileNotFoundError if there is no such file. Stops between two parts if the event in `STOP_UPLOAD` is set.
+        Raises FileNotFoundError if the file does not exist. Aborts between two parts if the event in `STOP_UPLOAD` is
+        set.
         """
         size = path.stat().st_size
         with self._translating_errors(f"{name} could not be stored"):
@@ -78,12 +81,12 @@ class Archive:
             raise PistageError(Code.UNAVAILABLE, f"the archive {self.url} holds {stored:,} bytes of {name}")
 
     def put_bytes(self, name: str, data: bytes) -> None:
-        """Store a small object, replacing any of that name."""
+        """Upload a small object from memory, replacing any object with the same name."""
         with self._translating_errors(f"{name} could not be stored"):
             self._obstore.put(self._uploads, name, data)
 
     def get(self, name: str) -> bytes | None:
-        """Read a whole object; None if there is none."""
+        """Return the content of an object, or None if it does not exist."""
         with self._translating_errors(f"{name} could not be read"):
             try:
                 return bytes(self._obstore.get(self._uploads, name).bytes())
@@ -91,19 +94,19 @@ class Archive:
                 return None
 
     def objects_below(self, name: str) -> Iterator[tuple[str, float]]:
-        """The objects below `name`: the rest of each one's name, and when it was stored, in seconds since 1970."""
+        """Yield the relative name and modification time (Unix seconds) of each object under the prefix `name`."""
         with self._translating_errors(f"{name} could not be listed"):
             for page in self._obstore.list(self._store, prefix=name):
                 yield from ((one["path"].removeprefix(f"{name}/"), one["last_modified"].timestamp()) for one in page)
 
     def directories_below(self, name: str) -> list[str]:
-        """The names that follow `name` in those of objects, up to the next slash."""
+        """Return the names of the "directories" directly under the prefix `name`."""
         with self._translating_errors(f"{name} could not be listed"):
             found = self._obstore.list_with_delimiter(self._store, prefix=name)["common_prefixes"]
         return [str(one).rpartition("/")[2] for one in found]
 
     def size(self, name: str) -> int | None:
-        """The size of an object; None if there is none."""
+        """Return the size of an object, or None if it does not exist."""
         with self._translating_errors(f"{name} could not be looked at"):
             try:
                 return int(self._obstore.head(self._store, name)["size"])
@@ -111,7 +114,7 @@ class Archive:
                 return None
 
     def read(self, name: str, offset: int, length: int) -> bytes:
-        """Read a part of an object. PistageError `storage` if the object is gone, or ends before that part."""
+        """Read a byte range of an object. Raises PistageError `storage` if the object is missing or too short."""
         if not length:
             return b""
         with self._translating_errors(f"{name} could not be read"):
@@ -119,18 +122,18 @@ class Archive:
                 return bytes(self._obstore.get_range(self._store, name, start=offset, length=length))
             except FileNotFoundError:
                 raise PistageError(Code.STORAGE, f"the archive {self.url} has lost {name}") from None
-            except Exception as error:  # the package has no class for it
+            except Exception as error:  # obstore has no exception class for an invalid range
                 if "range" in str(error).lower() and (self.size(name) or 0) < offset + length:
                     raise PistageError(Code.STORAGE, f"the archive {self.url} has lost the end of {name}") from None
                 raise
 
     def delete(self, name: str) -> None:
-        """Delete an object, if it is there."""
+        """Delete an object if it exists."""
         with self._translating_errors(f"{name} could not be deleted"), suppress(FileNotFoundError):
             self._obstore.delete(self._store, name)
 
     def delete_below(self, name: str) -> int:
-        """Delete every object whose name begins with `name` and a slash; returns how many."""
+        """Delete every object under the prefix `name/`, and return how many were deleted."""
         deleted = 0
         with self._translating_errors(f"{name} could not be deleted"):
             for page in self._obstore.list(self._store, prefix=name):
@@ -146,13 +149,13 @@ class Archive:
             yield
         except PistageError:
             raise
-        except Exception as error:  # those of the package and of the operating system
+        except Exception as error:  # errors from obstore and from the operating system
             raise PistageError(Code.UNAVAILABLE, f"the archive {self.url}: {what}: {_first_line(error)}") from None
 
 
 @lru_cache(maxsize=16)
 def archive_at(url: str) -> Archive:
-    """The archive at a URL, opened once."""
+    """Return a cached `Archive` for a URL."""
     return Archive(url)
 
 
@@ -176,7 +179,7 @@ def _parts(path: Path, stop: threading.Event | None) -> Iterator[bytes]:
 
 
 def _is_plain() -> bool:
-    """Whether the endpoint is set to an http:// address, as for a store on the local network."""
+    """Return whether the configured endpoint uses plain http://, as is common for a store on the local network."""
     return any(os.environ.get(name, "").startswith("http://") for name in _ENDPOINTS)
 
 

@@ -1,8 +1,8 @@
-"""Moves the output of ended runs to an object store.
+"""Log archiving: moves the logs of finished runs to the archive (an object store).
 
-The leader uploads the sealed files and the index of a run, and then records in the state that they are archived. Each
-master keeps the index, and replaces its sealed files, once they are old enough, by stubs that say where the blocks are.
-If no master has the index any more, the leader brings it back from the archive.
+The leader uploads a run's compacted files and index, and then records in the state that they are archived. Each master
+retains the index and, once the compacted files are old enough, replaces them with stubs that point to the archive. If
+no master has the index, the leader restores it from the archive.
 """
 
 from __future__ import annotations
@@ -39,7 +39,10 @@ _CHECK_EVERY_S = 300.0
 
 
 class ArchivableRun(Frozen, kw_only=False):
-    """An ended run with output here. `url` and `place` say where it is archived, and are "" until then."""
+    """A finished run with logs on this master.
+
+    `url` and `place` locate it in the archive, or are "" if it is not archived.
+    """
 
     run_id: str
     finished_at: int  # milliseconds UTC
@@ -48,9 +51,11 @@ class ArchivableRun(Frozen, kw_only=False):
 
 
 class Archiver:
-    """Run `serve` on every master, and `lead` on the leader as well. Both act every few minutes, and after `wake`.
+    """Uploads the logs of finished runs to the archive, and frees their local disk space.
 
-    PistageError `usage` if `url` is not that of an archive. `replication` knows what the other masters have.
+    Run `serve` on every master, and also `lead` on the leader. Both work every few minutes and after `wake`.
+    `replication` is used to find out what the other masters have. The constructor raises PistageError `usage` if `url`
+    is not a valid archive URL.
     """
 
     def __init__(
@@ -65,20 +70,20 @@ class Archiver:
     ) -> None:
         self._replica, self._store, self._directory = replica, store, directory
         self._replication = replication
-        self._lost: set[str] = set()  # runs that the archive has lost, too
+        self._lost: set[str] = set()  # runs whose logs are missing from the archive too
         self._url, self._after_ms = url, int(after_s * 1000)
         self._wake_up = asyncio.Event()
-        self.last_error = ""  # of the last try, "" if it went well
+        self.last_error = ""  # error of the last pass, or "" if it succeeded
         if url:
             Archive(url)
 
     def wake(self) -> None:
-        """Act now instead of waiting for the next time."""
+        """Trigger a pass immediately instead of waiting for the next interval."""
         self._wake_up.set()
         self._wake_up = asyncio.Event()
 
     async def serve(self) -> None:
-        """Replace old archived files by stubs, until cancelled."""
+        """Replace old local log files with stubs once they are archived, until cancelled."""
         while True:
             wake_up = self._wake_up
             try:
@@ -89,11 +94,12 @@ class Archiver:
             await _wait_for(wake_up)
 
     async def lead(self) -> None:
-        """Upload sealed output, and delete dropped output from the archive, until cancelled."""
+        """Upload compacted logs to the archive, and delete dropped logs from it, until cancelled."""
         while True:
             wake_up = self._wake_up
             errors: list[str] = []
-            for work in (self._bring_back, self._delete_dropped, self._upload_sealed):  # each is tried
+            # A failure of one does not skip the others.
+            for work in (self._bring_back, self._delete_dropped, self._upload_sealed):
                 try:
                     await work()
                 except PistageError as refusal:
@@ -118,8 +124,8 @@ class Archiver:
             return
         async with self._replica.reader.single() as snapshot:
             cluster_id = await cluster_queries.cluster_id(snapshot)
-        # Each try has a directory of its own: the thread of a deposed leader, or of a cancelled try, may still write
-        # and delete objects after another upload of the same run has succeeded, and must not touch those.
+        # Each pass uploads to its own directory. The thread of a former leader or of a cancelled pass may still write
+        # and delete objects after another upload of the same run has succeeded, and must not affect that upload.
         place = wire.new_id()
         stored: list[str] = []
         async for runs in self._ended_runs():
@@ -138,23 +144,23 @@ class Archiver:
             stored.clear()
 
     async def _upload(self, name: str, run_id: str) -> bool:
-        """Upload a run if all its attempts are here and sealed; whether it was done."""
+        """Upload a run's logs if all its attempts are present and compacted. Return whether they were uploaded."""
         paths = await asyncio.to_thread(_files_to_upload, self._directory / run_id)
         if not paths:
             return False
         async with self._replica.reader.single() as snapshot:
             printed = await log_queries.attempts_that_printed(snapshot, run_id)
-        if not printed <= {path.stem for path in paths}:  # a new leader may not have all of it yet
+        if not printed <= {path.stem for path in paths}:  # a new leader may not have all the logs yet
             return False
         stop = threading.Event()
         STOP_UPLOAD.set(stop)
         try:
             return await asyncio.to_thread(_upload_files, self._url, name, paths)
         finally:
-            stop.set()  # a master that stops, or leads no longer, must not wait for a slow upload
+            stop.set()  # shutdown or loss of leadership must not wait for a slow upload
 
     async def _bring_back(self) -> None:
-        """Fetch the index of each archived run of which no master has anything."""
+        """Restore the index of each archived run for which no master has any log data."""
         last = ""
         while self._replication is not None:
             async with self._replica.reader.single() as snapshot:
@@ -166,7 +172,7 @@ class Archiver:
                 if row["run_id"] not in self._lost and not await self._replication.readable(row["run_id"]):
                     name = f"{cluster_id}/{row['run_id']}/{row['place']}"
                     await self._bring_back_run(row["run_id"], row["url"], name)
-                    self._replication.drop([row["run_id"]])  # it finds out anew how much there is
+                    self._replication.drop([row["run_id"]])  # forces replication to determine the log's length again
             last = rows[-1]["run_id"]
 
     async def _bring_back_run(self, run_id: str, url: str, name: str) -> None:
@@ -187,7 +193,7 @@ class Archiver:
         if await unconfirmed_restore(self._replica.reader):
             return
         last = ""
-        unreachable: dict[str, PistageError] = {}  # by URL; there may be several archives
+        unreachable: dict[str, PistageError] = {}  # by URL, because there may be several archives
         while True:
             async with self._replica.reader.single() as snapshot:
                 cluster_id = await cluster_queries.cluster_id(snapshot)
@@ -228,7 +234,7 @@ class Archiver:
                         await self._replace_files(run)
                     except PistageError as refusal:
                         log.warning("run=%s archived output stays on this master for now: %s", run.run_id, refusal)
-                        if refusal.code is not Code.STORAGE:  # damage concerns only one file
+                        if refusal.code is not Code.STORAGE:  # damage affects only one file, not the whole archive
                             unreachable.add(run.url)
 
     async def _replace_files(self, run: ArchivableRun) -> None:
@@ -239,16 +245,17 @@ class Archiver:
             name = f"{cluster_id}/{run.run_id}/{run.place}/{path.name}"
             try:
                 stub = await asyncio.to_thread(_stub_if_same, path, run.url, name)
-            except FileNotFoundError:  # the run was removed meanwhile
+            except FileNotFoundError:  # the run was removed in the meantime
                 return
             if stub and await self._store.archive(run.run_id, path.stem, stub):
                 log.info("attempt=%s output is read from the archive from now on", path.stem)
 
 
 def fetch_stubs(url: str, name: str, into: Path) -> None:
-    """Make `into` the directory of the run that is archived as `name`: its index, and a stub for each attempt.
+    """Recreate the log directory of the run archived as `name` at `into`, with its index and a stub per attempt.
 
-    PistageError `storage` if the archive has lost any of it, `unavailable` if it or the disk fails now.
+    Raises PistageError `storage` if the archive has lost any of the files, or `unavailable` if the archive or the disk
+    fails temporarily.
     """
     index = archive_at(url).get(f"{name}/index")
     if index is None:
@@ -275,7 +282,7 @@ def _without_index(directory: Path, rows: Sequence[Row]) -> list[Row]:
 def _files_in(directory: Path) -> list[Path]:
     try:
         return sorted(directory.iterdir())
-    except FileNotFoundError:  # the run was removed meanwhile
+    except FileNotFoundError:  # the run was removed in the meantime
         return []
 
 
@@ -284,7 +291,7 @@ def _sealed_files_in(directory: Path) -> list[Path]:
 
 
 def _files_to_upload(directory: Path) -> list[Path]:
-    """The sealed files and the index of a run; none until all of it is sealed."""
+    """Return the compacted files and the index of a run, or an empty list unless all its attempts are compacted."""
     if any(path.is_dir() for path in _files_in(directory)):
         return []
     attempts = _sealed_files_in(directory)
@@ -292,15 +299,18 @@ def _files_to_upload(directory: Path) -> list[Path]:
 
 
 def _upload_files(url: str, name: str, paths: Sequence[Path]) -> bool:
-    """Upload these files of a run; False if one is gone because it was unsealed, or dropped with the run."""
+    """Upload a run's log files.
+
+    Return False if a file disappeared because it was expanded again or dropped with the run.
+    """
     archive = archive_at(url)
     try:
         for path in paths:
             archive.put(f"{name}/{path.name}", path)
     except (FileNotFoundError, PistageError) as error:
         with contextlib.suppress(PistageError):
-            archive.delete_below(name)  # the directory of this try, where nobody reads
-        # A missing file may be there again by now: then the next try uploads it.
+            archive.delete_below(name)  # this pass's own directory, which has no readers
+        # If a missing file has reappeared, the next pass uploads it.
         if isinstance(error, PistageError) and all(path.exists() for path in paths):
             raise
         return False
@@ -312,9 +322,9 @@ def _delete(url: str, name: str) -> None:
 
 
 def _stub_if_same(path: Path, url: str, name: str) -> bytes:
-    """The stub for a sealed file if the archive has the same output, else b""."""
+    """Return the stub for a compacted file if the archive has the same logs, otherwise b""."""
     stub, stored = stub_of(url, name)
-    # The files need not be equal, only the streams in them: another master may have used another codec.
+    # Compare the streams rather than the files, because another master may have used a different codec.
     if SealedFile.open(path).streams == stored:
         return stub
     log.error("%s differs from %s in the archive, and is kept", path, name)

@@ -1,13 +1,16 @@
-"""Sealed files: all output of an ended attempt, compressed in blocks, written once and readable from any position.
+"""The file format of compacted logs ("sealed" in identifiers).
 
-    magic | blocks, stream after stream | directory | check sum and length of the directory, magic
+A compacted file holds all logs of a finished attempt, compressed in blocks. It is written once and allows random
+access:
 
-The directory lists each stream with its length and SHA-256, and each block of a stream with its position, codec and
-check sum. So every byte of the file is covered by a check sum, and a read touches only the blocks that it needs.
+    magic | blocks, stream after stream | directory | checksum and length of the directory, magic
 
-When a file has been moved to an archive, a stub takes its place: the same without the blocks, but with their address.
+The directory lists each stream with its length and SHA-256, and each block of a stream with its offset, codec and
+checksum. Every byte of the file is thus covered by a checksum, and a read touches only the blocks that it needs.
 
-    magic | lengths of two names, URL of the archive, name in it, directory | check sum and length of these, magic
+When a file is moved to the archive, a stub replaces it. The stub has the file's location instead of the blocks:
+
+    magic | lengths of two names, archive URL, object name, directory | checksum and length of these, magic
 """
 
 from __future__ import annotations
@@ -31,25 +34,27 @@ from pistage.master.state.directories import sync_directory
 from pistage.value import Frozen
 from pistage.wire.codecs import Codec, compress, decompress
 
-BLOCK_BYTES: Final = 256 * limits.KIB  # to read a line takes one block, half a millisecond; double size saves 2 %
+# Reading a line costs one block, or half a millisecond. Doubling the block size would save only 2 % of the space.
+BLOCK_BYTES: Final = 256 * limits.KIB
 _MAGIC = b"sealed1\n"
 _STUB_MAGIC = b"stub..1\n"
 _NAMES = struct.Struct("<HH")
-_STREAM = struct.Struct("<HBxIQ32s")  # step, stream, number of blocks, length, SHA-256; then its blocks
-_BLOCK = struct.Struct("<QIIB")  # offset in the file, length there, its CRC32, codec
+_STREAM = struct.Struct("<HBxIQ32s")  # step, stream, number of blocks, length, SHA-256; followed by the blocks
+_BLOCK = struct.Struct("<QIIB")  # offset in the file, stored length, CRC32, codec
 _TAIL = struct.Struct("<IQ8s")  # CRC32 and length of the directory, magic
 _DIRECTORY_BYTES_MAX = 64 * limits.MIB  # enough for a stream of a terabyte, or for every step that a plan can have
-_SYNC_BYTES = 8 * limits.MIB  # synced in parts, so that other output does not wait long for the disk
-_CACHED_BLOCKS = 64  # 16 MiB, of all files together
+_SYNC_BYTES = 8 * limits.MIB  # sync in increments, so that other log writes do not wait long for the disk
+_CACHED_BLOCKS = 64  # 16 MiB, shared by all files
 _OPEN_FILES = 64
-#: While a reader holds it, no sealed file gives way to plain files: what is not plain is found sealed.
+#: While a reader holds this lock, no compacted file is deleted in favor of plain files. If the reader finds no plain
+#: files, it is therefore certain to find the compacted file.
 UNSEALING: Final = threading.Lock()
 
 StepStream = tuple[str, int]  # step, stream (1 stdout, 2 stderr)
 
 
 class StreamFile(Frozen, kw_only=False):
-    """A stream to be sealed: the first `length` bytes of the plain file at `path`."""
+    """A log stream to compact: the first `length` bytes of the plain file at `path`."""
 
     step: str
     stream: int
@@ -62,7 +67,7 @@ class StreamFile(Frozen, kw_only=False):
 
 
 class SealedStream(Frozen, kw_only=False):
-    """A stream in a sealed file: its length in bytes, and its SHA-256 in hex."""
+    """The length in bytes and the hex SHA-256 of a stream in a compacted file."""
 
     length: int
     sha256: str
@@ -71,16 +76,16 @@ class SealedStream(Frozen, kw_only=False):
 class _StreamEntry(Frozen, kw_only=False):
     length: int
     sha256: bytes
-    blocks: bytes  # as they stand in the directory
+    blocks: bytes  # block entries, as encoded in the directory
 
 
 def write(
     path: Path, sources: Sequence[StreamFile], *, codec: Codec, between: Callable[[], None] = lambda: None
 ) -> dict[StepStream, SealedStream]:
-    """Write a sealed file at `path` and sync it. The caller moves it into place, and syncs the directory.
+    """Write a compacted file at `path` and sync it. The caller must move it into place and sync the directory.
 
-    `between` is called after each block, and may raise to stop the work; then the unfinished file is removed.
-    PistageError `storage` if a plain file is shorter than it should be.
+    `between` is called after each block. It may raise to abort the work, in which case the incomplete file is removed.
+    Raises PistageError `storage` if a plain file is shorter than expected.
     """
     try:
         with _private_file(path) as file:
@@ -142,17 +147,17 @@ class _Writer:
 
 def _compress(codec: Codec, data: bytes) -> tuple[Codec, bytes]:
     packed = compress(codec, data)
-    # Verified at once, because the plain bytes are removed after this.
+    # Verify the compressed data immediately, because the plain files are deleted afterwards.
     if len(packed) >= len(data) or decompress(codec, packed, len(data)) != data:
         return Codec.RAW, data
     return codec, packed
 
 
 class SealedFile:
-    """An open sealed file, or a stub. Any thread may read it; it is closed once the last reader has let go of it."""
+    """A reader for a compacted log file or its stub. It is thread-safe, and closes when the last reference is dropped."""
 
     def __init__(self, path: Path, fd: int) -> None:
-        """See `open`."""
+        """Take ownership of the file descriptor and read the directory. Callers use `open` instead."""
         self.path = path
         self._fd = fd
         self._number = next(_numbers)
@@ -163,26 +168,29 @@ class SealedFile:
 
     @classmethod
     def open(cls, path: Path) -> SealedFile:
-        """Open a file and read its directory. FileNotFoundError if there is none, PistageError `storage` for damage."""
+        """Open a compacted file and read its directory.
+
+        Raises FileNotFoundError if it does not exist, or PistageError `storage` if it is damaged.
+        """
         return cls(path, os.open(path, os.O_RDONLY | os.O_CLOEXEC))
 
     def __del__(self) -> None:
         os.close(self._fd)
 
     def length(self, step: str, stream: int) -> int:
-        """How many bytes of this stream the file has."""
+        """Return the uncompressed length of a stream, or 0 if the file does not contain it."""
         found = self._streams.get((step, stream))
         return found.length if found else 0
 
     @property
     def streams(self) -> Mapping[StepStream, SealedStream]:
-        """The streams in the file."""
+        """Return the length and digest of each stream in the file."""
         return {part: SealedStream(stream.length, stream.sha256.hex()) for part, stream in self._streams.items()}
 
     def read(self, step: str, stream: int, offset: int, length: int) -> bytes:
-        """Read `length` bytes of a stream from `offset` on: fewer at its end, none of a stream that is not in the file.
+        """Read up to `length` bytes of a stream, starting at `offset`.
 
-        PistageError `storage` for damage.
+        Returns b"" if the file does not contain the stream. Raises PistageError `storage` if the file is damaged.
         """
         part = (step, stream)
         found = self._streams.get(part)
@@ -193,7 +201,7 @@ class SealedFile:
         while offset < end:
             number, start = divmod(offset, BLOCK_BYTES)
             stop = min(BLOCK_BYTES, start + end - offset)
-            # A block that is read whole is not needed again soon: it is not cached.
+            # A block that is read completely is unlikely to be needed again soon, so it is not cached.
             is_whole = start == 0 and stop == BLOCK_BYTES
             block = self._block(part, found, number) if is_whole else self._cached_block(part, found, number)
             pieces.append(block if is_whole else block[start:stop])
@@ -201,7 +209,7 @@ class SealedFile:
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     def blocks(self, step: str, stream: int) -> Iterator[bytes]:
-        """Read a stream block by block. PistageError `storage` for damage."""
+        """Yield a stream block by block. Raises PistageError `storage` if the file is damaged."""
         if found := self._streams.get((step, stream)):
             for number in range(len(found.blocks) // _BLOCK.size):
                 yield self._block((step, stream), found, number)
@@ -243,7 +251,7 @@ class SealedFile:
 
 
 class _BlockCache:
-    """The blocks that small reads used last, of all files; any thread may use it."""
+    """A thread-safe LRU cache of decompressed blocks for small reads, shared by all files."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -271,7 +279,7 @@ def _identity(status: os.stat_result) -> tuple[int, int, int, int]:
 
 
 def _read_directory(path: Path, fd: int, size: int) -> tuple[tuple[str, str] | None, bytes]:
-    """Read and verify the directory; for a stub, also the URL of the archive and the name of the object there."""
+    """Read and verify the file's directory. Return it with the archive URL and object name for a stub, or with None."""
     try:
         magic, tail_at = os.pread(fd, len(_MAGIC), 0), size - _TAIL.size
         if tail_at < len(_MAGIC) or magic not in {_MAGIC, _STUB_MAGIC}:
@@ -296,7 +304,7 @@ def _read_directory(path: Path, fd: int, size: int) -> tuple[tuple[str, str] | N
 
 
 def _parse_directory(path: Path, directory: bytes) -> dict[StepStream, _StreamEntry]:
-    """Parse a directory, which may come from another master: each stream must have all of its blocks."""
+    """Parse a file's directory and check that each stream has all its blocks, since it may come from another master."""
     streams: dict[StepStream, _StreamEntry] = {}
     at = 0
     while len(directory) - at >= _STREAM.size:
@@ -319,9 +327,10 @@ def _damaged(path: Path | str, what: str) -> PistageError:
 
 
 def unseal(path: Path, directory: Path) -> None:
-    """Replace a sealed file by its plain files in `directory`, durably. A crash leaves the one or the others, whole.
+    """Durably expand a compacted file into plain files in `directory`, and delete it.
 
-    PistageError `storage` for damage, OSError if the disk is full: then nothing has changed.
+    A crash leaves either the compacted file or the plain files complete. Raises PistageError `storage` if the file is
+    damaged, or OSError if the disk is full; nothing has changed in that case.
     """
     fresh = directory.with_name(f"{directory.name}.unsealing")
     shutil.rmtree(fresh, ignore_errors=True)
@@ -342,7 +351,7 @@ def unseal(path: Path, directory: Path) -> None:
     except BaseException:
         shutil.rmtree(fresh, ignore_errors=True)
         raise
-    if directory.exists():  # left by a crash before they were removed; the sealed file is whole
+    if directory.exists():  # plain files left by a crash during compaction; the compacted file is complete
         shutil.rmtree(directory)
     fresh.rename(directory)
     sync_directory(directory.parent)
@@ -352,9 +361,10 @@ def unseal(path: Path, directory: Path) -> None:
 
 
 def stub_of(url: str, name: str) -> tuple[bytes, Mapping[StepStream, SealedStream]]:
-    """Make the stub of a sealed file in the archive at `url`, from the directory there; returns also its streams.
+    """Build a stub from the directory of a compacted file in the archive at `url`. Return the stub and the streams.
 
-    PistageError `storage` if the file is missing or damaged there, `unavailable` if the archive does not answer.
+    Raises PistageError `storage` if the archived file is missing or damaged, or `unavailable` if the archive does not
+    respond.
     """
     archive = archive_at(url)
     at = (archive.size(name) or 0) - _TAIL.size
@@ -372,7 +382,7 @@ def stub_of(url: str, name: str) -> tuple[bytes, Mapping[StepStream, SealedStrea
 
 
 class OpenFiles:
-    """Keeps sealed files open between reads; any thread may use it."""
+    """A thread-safe LRU cache of open compacted log files."""
 
     def __init__(self, files_max: int = _OPEN_FILES) -> None:
         self._files_max = files_max
@@ -380,7 +390,7 @@ class OpenFiles:
         self._files: OrderedDict[Path, SealedFile] = OrderedDict()
 
     def at(self, path: Path) -> SealedFile | None:
-        """The file that is at `path` now; None if there is none. PistageError `storage` for damage."""
+        """Return the compacted file currently at `path`, or None. Raises PistageError `storage` if it is damaged."""
         try:
             with self._lock:
                 file = self._files.get(path)
@@ -399,7 +409,7 @@ class OpenFiles:
         return file
 
     def forget(self, path: Path) -> None:
-        """Close the file at `path`, or all files below that directory, each once nobody reads it any more."""
+        """Evict the file at `path`, or all files under that directory. Each is closed once its last reader is done."""
         with self._lock:
             for one in [one for one in self._files if one == path or path in one.parents]:
                 del self._files[one]

@@ -1,8 +1,8 @@
-"""Compresses the output of ended attempts, each into one sealed file; a background task of every master.
+"""Log compaction ("sealing" in identifiers): compresses the logs of each finished attempt into one file.
 
-The output is first compared with the lengths and SHA-256 sums that the agent reported: if some of it is missing,
-sealing waits, and damage is repaired from another master or logged. The plain files are removed only after the sealed
-file has been read back and synced.
+It runs in the background on every master. The logs are first compared with the lengths and SHA-256 digests that the
+agent reported. If data is missing, compaction waits; damage is repaired from another master or logged. The plain files
+are deleted only after the compacted file has been read back and synced.
 """
 
 from __future__ import annotations
@@ -41,29 +41,29 @@ from pistage.wire import codecs
 
 log = logging.getLogger(__name__)
 
-_DELAY_S = 10.0  # after the end of an attempt: replication is a moment behind, and its followers still read
-_UNREPORTED_WAIT_MS = 3_600_000  # a lost agent that comes back still delivers output that it had not reported
-_PAUSE_S, _PAUSE_MAX_S = 10.0, 3_600.0  # before another try; doubled each time
-_SCAN_EVERY_S = 3_600.0  # finds attempts that were unsealed, or did not fit in the queue
-_WAITING_MAX = 10_000  # attempts in the queue; the next scan finds those beyond
+_DELAY_S = 10.0  # delay after an attempt finishes, because replication lags and live readers are still active
+_UNREPORTED_WAIT_MS = 3_600_000  # a lost agent that returns may still deliver logs that it had not reported
+_PAUSE_S, _PAUSE_MAX_S = 10.0, 3_600.0  # retry delay, doubled after each failure
+_SCAN_EVERY_S = 3_600.0  # the scan finds attempts that were expanded again or overflowed the queue
+_WAITING_MAX = 10_000  # maximum queue length; the next scan finds the remaining attempts
 _ATTEMPTS_AT_ONCE = 64  # their steps are read from the state with one query
 _ROWS_AT_ONCE = 500
 _CHECK_EVERY_S = 60.0
-_TURN_S = 0.02  # of work between two pauses of the same length
+_TURN_S = 0.02  # work for this long, then pause for the same time
 T = TypeVar("T")
 
 
 class SealOutcome(StrEnum):
-    """The result of trying to seal an attempt."""
+    """The result of trying to compact an attempt's logs."""
 
     SEALED = "sealed"
-    LATER = "later"  # some output is missing so far, or changed meanwhile
-    DAMAGED = "damaged"  # the output is not what its agent reported
-    NOTHING = "nothing"  # there is nothing to seal
+    LATER = "later"  # some log data is still missing, or changed in the meantime
+    DAMAGED = "damaged"  # the logs differ from what the agent reported
+    NOTHING = "nothing"  # there is nothing to compact
 
 
 class _EndedAttempt(Frozen, kw_only=False):
-    """An attempt that is over, with the length and the SHA-256 of each stream that its agent reported."""
+    """A finished attempt, with the length and SHA-256 that its agent reported for each log stream."""
 
     id: str
     run_id: str
@@ -72,22 +72,28 @@ class _EndedAttempt(Frozen, kw_only=False):
 
     @property
     def has_printed(self) -> bool:
-        """Whether its agent reported any output."""
+        """Return whether the agent reported any log output."""
         return any(length for length, _ in self.reported.values())
 
     def is_complete(self, streams: Mapping[StepStream, Stream], now: int) -> bool:
-        """Whether no more output is expected: all that was reported is here, and the time for other output is over."""
+        """Return whether no more log data is expected.
+
+        All reported data must have arrived. If there are unreported streams, the wait for them must have expired too.
+        """
         if any(streams.get(part, Stream()).end != length for part, (length, _) in self.reported.items()):
             return False
         return streams.keys() <= self.reported.keys() or now >= self.finished_at + _UNREPORTED_WAIT_MS
 
     def differs(self, part: StepStream, stream: Stream, sha256: str) -> bool:
-        """Whether the stored bytes are known not to be the printed ones; with a gap in the stream nobody can tell."""
+        """Return whether the stored stream is known to differ from what the step printed.
+
+        A stream with a gap cannot be verified.
+        """
         return part in self.reported and stream.last_gap is None and self.reported[part][1] != sha256
 
 
 class _Throttle(Mutable, kw_only=False):
-    """Lets background work use half a core at most, and ends it when the master stops. Call it between parts."""
+    """Limits background work to half a core, and aborts it when the master stops. Call it between units of work."""
 
     stopping: threading.Event
     since: float = field(default_factory=time.monotonic)
@@ -105,7 +111,10 @@ class _StoppingError(Exception):
 
 
 class Sealer:
-    """Seals ended attempts. Pass it each applied outcome, run `serve` on every master, and call `close` after it."""
+    """Compacts the logs of finished attempts.
+
+    Pass every applied outcome to `on_applied`, run `serve` on every master, and call `close` afterwards.
+    """
 
     def __init__(
         self,
@@ -121,27 +130,27 @@ class Sealer:
         self._thread = ThreadPoolExecutor(1, "sealing")
         self._stopping = threading.Event()
         self._due: list[tuple[float, str]] = []  # a heap of (monotonic seconds, attempt id)
-        self._pauses: dict[str, float] = {}  # attempt -> seconds to wait after the next failure, for all in the heap
+        self._pauses: dict[str, float] = {}  # next retry delay in seconds, for each attempt in the heap
         self._has_queued, self._has_room = asyncio.Event(), asyncio.Event()
         self._codec = codecs.available()[-1]
-        self.damaged: dict[str, bool] = {}  # damaged attempts -> whether no other master can repair them
+        self.damaged: dict[str, bool] = {}  # for each damaged attempt, True if no other master can repair it
         self.sealed_count = 0
 
     def on_applied(self, outcome: Outcome) -> None:
-        """Queue the attempts that this outcome has ended."""
+        """Queue the attempts that finished in this outcome for compaction."""
         for change in outcome.changes:
             if isinstance(change, AttemptEnded):
                 self._enqueue(change.attempt_id, self._delay_s)
 
     async def serve(self) -> None:
-        """Seal attempts, until cancelled."""
+        """Compact the logs of finished attempts, until cancelled."""
         await self._in_thread(self._remove_leftovers)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._scan_periodically())
             tasks.create_task(self._seal_due())
 
     def close(self) -> None:
-        """Stop the thread and wait for it, which takes a moment."""
+        """Stop the worker thread and wait briefly for it to exit."""
         self._stopping.set()
         self._thread.shutdown()
 
@@ -184,7 +193,7 @@ class Sealer:
 
     def _reschedule(self, attempt_id: str, outcome: SealOutcome) -> None:
         pause_s = self._pauses.pop(attempt_id)
-        # Output that never arrives must not block the queue for ever: such an attempt is left to the next scan.
+        # Logs that never arrive must not occupy the queue forever, so such an attempt is left to the next scan.
         if outcome is SealOutcome.LATER and pause_s < _PAUSE_MAX_S:
             self._pauses[attempt_id] = min(2 * pause_s, _PAUSE_MAX_S)
             heapq.heappush(self._due, (time.monotonic() + pause_s, attempt_id))
@@ -198,7 +207,7 @@ class Sealer:
             await asyncio.sleep(_SCAN_EVERY_S)
 
     async def _scan(self) -> None:
-        """Queue every attempt that has ended and is not sealed."""
+        """Queue every finished attempt whose logs are not compacted yet."""
         gone = set(self.damaged)
         async with contextlib.aclosing(self._store.run_ids()) as pages:
             async for run_ids in pages:
@@ -230,10 +239,13 @@ class Sealer:
         for path in self._directory.glob("*.mending"):
             shutil.rmtree(path, ignore_errors=True)
 
-    # --- sealing ------------------------------------------------------------------------------------------------
+    # --- compaction ---
 
     async def seal_ended(self, attempt_ids: Sequence[str]) -> dict[str, SealOutcome]:
-        """Seal those of these attempts that have ended and are complete. PistageError if the master is stopping."""
+        """Compact those of the given attempts that have finished and whose logs are complete.
+
+        Raises PistageError if the master is stopping.
+        """
         outcomes = dict.fromkeys(attempt_ids, SealOutcome.NOTHING)
         async with self._reader().single() as snapshot:
             rows = await log_queries.reported_streams(snapshot, attempt_ids)
@@ -250,13 +262,15 @@ class Sealer:
         directory = self._directory / run_id
         if not directory.exists():
             return {}
-        # Looked at before the lengths, so that later writes are noticed when the plain files are replaced.
+        # Record the files' state before reading the lengths, so that later writes are detected when the files are
+        # replaced.
         seen = {attempt.id: await asyncio.to_thread(files_seen, directory / attempt.id) for attempt in attempts}
         outcomes: dict[str, SealOutcome] = {}
         rest: list[_EndedAttempt] = []
         for attempt in attempts:
             files = seen[attempt.id]
-            # Plain files beside a sealed file were left by a crash; beside a stub they are output that came late.
+            # Plain files next to a compacted file were left by a crash. Next to a stub, they are logs that arrived
+            # later.
             if files and run_index.sealed_path(directory, attempt.id).exists():
                 is_done = await self._store.seal(run_id, attempt.id, None, files)
                 outcomes[attempt.id] = SealOutcome.SEALED if is_done else SealOutcome.LATER
@@ -284,7 +298,7 @@ class Sealer:
                     continue
                 stream = streams.setdefault(record.key, Stream())
                 if not record.is_sound or not stream.is_followed_by(record):
-                    break  # left by a crash; cut off when the run is opened
+                    break  # left by a crash; truncated when the run is opened
                 stream.add(record)
                 if number % 1024 == 0:
                     throttle()
@@ -315,17 +329,20 @@ class Sealer:
         fresh: Path,
         instead: Mapping[StepStream, Path],
     ) -> tuple[SealOutcome, Collection[StepStream]]:
-        """Write a sealed file from the plain files, or those in `instead`; returns also which streams are damaged."""
+        """Write a compacted file from the plain files, or from their replacements in `instead`.
+
+        Returns the outcome and the damaged streams.
+        """
         plain = self._directory / attempt.run_id / attempt.id
         sources = [
             StreamFile(*part, instead.get(part, plain / f"{part[0]}.{part[1]}"), stream.kept)
-            for part, stream in sorted(streams.items())  # sorted, to be the same file on every master
+            for part, stream in sorted(streams.items())  # sorted, so that every master writes the same file
             if stream.kept
         ]
         where = f"run={attempt.run_id} attempt={attempt.id}"
         try:
             if shutil.disk_usage(self._directory).free < sum(source.length for source in sources):
-                return SealOutcome.LATER, ()  # until the plain files are gone, running steps would have no room
+                return SealOutcome.LATER, ()  # the temporary copy would leave no disk space for running steps
             throttle = _Throttle(self._stopping)
             sealed = await self._in_thread(
                 lambda: compacted_file.write(fresh, sources, codec=self._codec, between=throttle)
@@ -347,7 +364,7 @@ class Sealer:
     async def _seal_repaired(
         self, attempt: _EndedAttempt, streams: Mapping[StepStream, Stream], fresh: Path, damaged: Collection[StepStream]
     ) -> SealOutcome:
-        """Replace the damaged streams by those of another master, if these are what was printed, and seal."""
+        """Compact an attempt with its damaged streams fetched from another master, if those match the reported digests."""
         into, where = self._directory / f"{attempt.id}.mending", f"run={attempt.run_id} attempt={attempt.id}"
         is_hopeless = True
         try:
@@ -385,6 +402,6 @@ def _ended_attempt(rows: Sequence[Row]) -> _EndedAttempt:
     reported: dict[StepStream, tuple[int, str]] = {}
     for row in rows:
         for number, name in ((1, "stdout"), (2, "stderr")):
-            if row[f"{name}_sha256"]:  # an interrupted step has none
+            if row[f"{name}_sha256"]:  # an interrupted step reports no digest
                 reported[row["step"], number] = (row[f"{name}_bytes"], row[f"{name}_sha256"])
     return _EndedAttempt(rows[0]["id"], rows[0]["run_id"], rows[0]["finished_at"] or 0, reported)

@@ -1,4 +1,7 @@
-"""Decides which followers get new output at once: as many as an acknowledgement needs. The others get it later."""
+"""Chooses which followers receive new log data immediately: only as many as an acknowledgement needs.
+
+The remaining followers receive it later.
+"""
 
 from __future__ import annotations
 
@@ -8,21 +11,24 @@ from typing import Final
 from pistage.master.logs.follower_feed import FollowerFeed, ReplicatedRun
 from pistage.value import Mutable, field
 
-#: Copies beyond the required number only help after a loss, so they wait until the run is quiet, but no longer than
-#: this. To feed one follower less lets two cores carry a fifth more output.
+#: Replicas beyond the required number help only after a failure, so they wait until the run is quiet, but no longer
+#: than this. Feeding one follower fewer raises log throughput on two cores by a fifth.
 _BEHIND_MAX_S: Final = 15.0
 _QUIET_S: Final = 0.5
 
 
 class FeedPolicy(Mutable, kw_only=False):
-    """The feeds of one term, by the id of their follower. Call `offer_postponed` a few times a second."""
+    """Decides when each follower is sent log data during one Raft term. `feeds` is keyed by follower id.
 
-    slow_follower_s: float  # without progress; then the other followers are fed as well
+    Call `offer_postponed` a few times a second.
+    """
+
+    slow_follower_s: float  # after this long without progress, the other followers are fed too
     feeds: dict[str, FollowerFeed] = field(default_factory=dict)
     _postponed: dict[str, tuple[ReplicatedRun, float]] = field(default_factory=dict)
 
     def offer(self, run: ReplicatedRun, others_needed: int, voters: frozenset[str]) -> None:
-        """Send new output of the run to `others_needed` of these voters, and postpone the other followers."""
+        """Send the run's new log data to `others_needed` of the voters, and postpone the other followers."""
         first = self._first_followers(run, others_needed, voters)
         for node_id, feed in self.feeds.items():
             if run.position_of(node_id).next >= run.count:
@@ -33,13 +39,13 @@ class FeedPolicy(Mutable, kw_only=False):
                 self._postponed.setdefault(run.run_id, (run, time.monotonic()))
 
     def offer_all(self, run: ReplicatedRun) -> None:
-        """Bring every follower up to date with the run."""
+        """Send every follower the log data of the run that it lacks."""
         self._postponed.pop(run.run_id, None)
         for feed in self.feeds.values():
             feed.offer(run)
 
     def offer_postponed(self) -> None:
-        """Send postponed output of runs that are quiet, slow to be acknowledged, or overdue."""
+        """Send the postponed log data of runs that are quiet, slow to be acknowledged, or overdue."""
         now = time.monotonic()
         for run, since in list(self._postponed.values()):
             is_slow = (
@@ -51,13 +57,17 @@ class FeedPolicy(Mutable, kw_only=False):
                 self.offer_all(run)
 
     def forget(self, run_id: str) -> None:
-        """Send nothing more of this run."""
+        """Stop sending this run's logs to any follower."""
         self._postponed.pop(run_id, None)
         for feed in self.feeds.values():
             feed.forget(run_id)
 
     def _first_followers(self, run: ReplicatedRun, others_needed: int, voters: frozenset[str]) -> set[str]:
-        """The followers to feed at once: spread over the runs, and failing ones only if there are too few others."""
+        """Return the followers to feed immediately.
+
+        The choice varies by run to spread the load. Failing followers are included only if there are too few healthy
+        ones.
+        """
         healthy = sorted(node_id for node_id, feed in self.feeds.items() if node_id in voters and not feed.last_error)
         if len(healthy) < others_needed:
             return set(self.feeds)

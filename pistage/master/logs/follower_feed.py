@@ -1,7 +1,7 @@
-"""Sends output to one other master, and tracks how far each master has the output of each run.
+"""Sends logs to one follower, and tracks how much of each run's logs each master has.
 
-A feed sends the records that its follower lacks, in batches read from the files, never from memory. While one batch
-is on its way the next one grows, so under load a single fsync on the follower covers many frames.
+A feed sends the records that its follower lacks, in batches that are read from the files, never from memory. While one
+batch is in flight the next one grows, so under load a single fsync on the follower covers many frames.
 """
 
 from __future__ import annotations
@@ -25,32 +25,35 @@ log = logging.getLogger(__name__)
 
 COPY_BYTES: Final = 4 * limits.MIB
 RUNS_AT_ONCE: Final = 64
-_ANSWER_S = 15.0  # 4 MiB over a slow line, and its fsync
+_ANSWER_S = 15.0  # enough for 4 MiB over a slow link, plus the fsync
 
 
 class ReplicationTiming(Frozen):
-    """How long replication waits, in seconds."""
+    """Timeouts and intervals of log replication, in seconds."""
 
-    append_timeout_s: float = 5.0  # then a frame is refused; its sender keeps it, and tries again
+    append_timeout_s: float = 5.0  # after this, a frame is rejected; the agent retains it and retries
     check_interval_s: float = 0.25  # between checks of members, overdue frames and postponed feeds
     retry_s: float = 0.3
-    stragglers_s: float = 0.3  # for the other masters, once enough have answered
-    slow_follower_s: float = 1.0  # without progress, after which the other followers are fed as well
-    backoff_first_s: float = 0.1  # before a refused batch is sent again; doubled up to `backoff_max_s`
+    stragglers_s: float = 0.3  # extra wait for the remaining masters once enough have responded
+    slow_follower_s: float = 1.0  # after this long without progress, the other followers are fed too
+    backoff_first_s: float = 0.1  # delay before resending a rejected batch; doubles up to `backoff_max_s`
     backoff_max_s: float = 2.0
-    sweep_interval_s: float = 60.0  # between two comparisons of all output with the same follower
-    sweep_check_s: float = 5.0  # between looks for a follower that is due
+    sweep_interval_s: float = 60.0  # between full log comparisons with the same follower
+    sweep_check_s: float = 5.0  # between checks for a follower whose comparison is due
 
 
 class ReplicationTransport(Protocol):
-    """Carries requests to other masters."""
+    """Sends log replication requests to other masters."""
 
     async def ask(self, node_id: str, question: CopyQuestion, timeout_s: float) -> CopyAnswer:
-        """The answer. PistageError: the refusal of that master, or `unavailable` if it does not answer."""
+        """Send a request to a master and return its response.
+
+        Raises the PistageError that the master returns, or `unavailable` if it does not respond.
+        """
 
 
 class UnstoredFrame(Frozen, kw_only=False):
-    """A frame that waits in memory until its run is open; refused after `deadline` (monotonic seconds)."""
+    """A log frame that waits in memory until its run is open. It is rejected after `deadline` (monotonic seconds)."""
 
     frame: OutputFrame | OutputGap
     answer: asyncio.Future[Appended]
@@ -58,7 +61,10 @@ class UnstoredFrame(Frozen, kw_only=False):
 
 
 class UnreplicatedFrame(Frozen, kw_only=False):
-    """A frame that is durable here, and waits `since` then (monotonic seconds) for enough other masters."""
+    """A log frame that is durable locally and waits for enough replicas.
+
+    `since` is when it was stored (monotonic seconds).
+    """
 
     appended: Appended
     answer: asyncio.Future[Appended]
@@ -66,17 +72,20 @@ class UnreplicatedFrame(Frozen, kw_only=False):
 
 
 class FollowerPosition(Mutable, kw_only=False):
-    """How far a follower is in a run: it holds `match` records durably, and is sent record `next` next (§5.3)."""
+    """A follower's progress in a run's log, as in Raft §5.3.
+
+    `match` is the number of records that it has stored durably, and `next` is the next record to send.
+    """
 
     next: int
     match: int = 0
 
 
 class ReplicatedRun(Mutable, kw_only=False):
-    """A run as the leader of one term sees it.
+    """The leader's replication state for one run's logs, during one Raft term.
 
-    It is `caught_up` once everything that earlier leaders acknowledged is here. The first write of the term then makes
-    it `is_open`: its barrier is in the index, and it is sent to the followers.
+    `caught_up` is set once this master has everything that previous leaders acknowledged. The first write of the term
+    then sets `is_open`: the term's barrier record is in the index, and the run is sent to the followers.
     """
 
     run_id: str
@@ -84,27 +93,30 @@ class ReplicatedRun(Mutable, kw_only=False):
     is_written: bool = False
     is_open: bool = False
     is_catching_up: bool = False
-    count: int = 0  # records, durable here
-    found_count: int = 0  # records that were here once it had caught up
+    count: int = 0  # records that are durable on this master
+    found_count: int = 0  # records on this master when it had caught up
     replicated_count: int = 0  # records that enough masters have
-    writing_count: int = 0  # frames on their way to the disk
+    writing_count: int = 0  # frames being written to disk
     stored_at: float = 0.0  # when the last frame became durable here, monotonic seconds
-    replicated_at: float = 0.0  # when `replicated_count` last rose
+    replicated_at: float = 0.0  # when `replicated_count` last increased
     unstored: deque[UnstoredFrame] = field(default_factory=deque)
     unreplicated: deque[UnreplicatedFrame] = field(default_factory=deque)
     positions: dict[str, FollowerPosition] = field(default_factory=dict)
 
     @property
     def is_idle(self) -> bool:
-        """Whether no frame and no task is waiting for this run."""
+        """Return whether the run has no pending frames and is not catching up."""
         return not (self.unstored or self.unreplicated or self.writing_count or self.is_catching_up)
 
     def position_of(self, node_id: str) -> FollowerPosition:
-        """How far that master is: assumed to be at the end until its first answer."""
+        """Return a follower's progress. Until its first response, it is assumed to need no earlier records."""
         return self.positions.setdefault(node_id, FollowerPosition(self.count))
 
     def acknowledge(self, needed: int, voters: frozenset[str]) -> bool:
-        """Acknowledge the frames that `needed` masters have, including this one; whether there was any progress."""
+        """Acknowledge the frames that `needed` masters, including this one, have stored.
+
+        Return whether there was progress.
+        """
         counts = sorted(
             (position.match for node_id, position in self.positions.items() if node_id in voters), reverse=True
         )
@@ -121,7 +133,7 @@ class ReplicatedRun(Mutable, kw_only=False):
 
 
 class FollowerFeed:
-    """Feeds one follower. Run `serve` while the follower is a member and the term lasts."""
+    """Sends log records to one follower. Run `serve` while the follower is a member and the Raft term lasts."""
 
     def __init__(
         self,
@@ -135,8 +147,8 @@ class FollowerFeed:
     ) -> None:
         self.node_id = node_id
         self.due: dict[str, ReplicatedRun] = {}
-        self.last_error = ""  # why the follower accepts nothing, "" if it does
-        self.compared_at = float("-inf")  # when all output was last compared, monotonic seconds
+        self.last_error = ""  # why the follower rejects logs, or "" if it accepts them
+        self.compared_at = float("-inf")  # time of the last full comparison, in monotonic seconds
         self._term, self._store, self._transport, self._on_match = term, store, transport, on_match
         self._timing = timing
         self._has_due = asyncio.Event()
@@ -144,16 +156,16 @@ class FollowerFeed:
         self._sent_alone = ""
 
     def offer(self, run: ReplicatedRun) -> None:
-        """Send the follower what it lacks of this run."""
+        """Queue a run, so that the follower is sent the records that it lacks."""
         self.due[run.run_id] = run
         self._has_due.set()
 
     def forget(self, run_id: str) -> None:
-        """Send nothing more of this run."""
+        """Stop sending this run's logs."""
         self.due.pop(run_id, None)
 
     async def serve(self) -> None:
-        """Send the runs in `due`, until cancelled."""
+        """Send the logs of the runs in `due`, until cancelled."""
         wait_s = self._timing.backoff_first_s
         while True:
             await self._has_due.wait()
@@ -175,7 +187,7 @@ class FollowerFeed:
         if not self.last_error:
             log.warning("master=%s does not accept output: %s", self.node_id, refusal)
         self.last_error = str(refusal)
-        self.compared_at = float("-inf")  # it may miss output meanwhile: compare again soon
+        self.compared_at = float("-inf")  # the follower may miss logs in the meantime, so compare again soon
         if refusal.code is Code.INVALID:
             # One bad run must not stop the others: send the runs one by one to find it, then skip it.
             if self._sends_singly:
@@ -184,9 +196,9 @@ class FollowerFeed:
 
     def _next_runs(self) -> list[ReplicatedRun]:
         if self._sends_singly:
-            self._sent_alone = next(iter(self.due))  # `due` may change before the answer comes
+            self._sent_alone = next(iter(self.due))  # `due` may change before the response arrives
             return [self.due[self._sent_alone]]
-        # First the runs with frames that wait for an acknowledgement, then as many of the others as fit.
+        # Runs with frames that await an acknowledgement go first. Other runs fill the rest of the batch.
         live = [run for run in self.due.values() if run.unreplicated][:RUNS_AT_ONCE]
         rest = (run for run in self.due.values() if not run.unreplicated)
         return [*live, *(run for run, _ in zip(rest, range(RUNS_AT_ONCE - len(live)), strict=False))]
@@ -203,7 +215,7 @@ class FollowerFeed:
                 log.error("run=%s cannot be replicated: %s", run.run_id, damage)
                 self.forget(run.run_id)
                 continue
-            if start < count and not batch.records:  # its output was dropped meanwhile
+            if start < count and not batch.records:  # the run's logs were dropped in the meantime
                 self.forget(run.run_id)
                 continue
             sent.append((run, batch))
@@ -235,5 +247,5 @@ class FollowerFeed:
 
 
 def deadline_in(seconds: float) -> float:
-    """The monotonic time in so many seconds."""
+    """Return the monotonic time that is `seconds` from now."""
     return time.monotonic() + seconds

@@ -1,6 +1,6 @@
-"""Summaries of a run's index, one for each 1,024 records, to find a position in the output without reading them all.
+"""Summaries of a run's log index, one per 1,024 records, for seeking in the logs without reading every record.
 
-The file `blocks` is only a cache: whatever is missing or damaged in it is computed from the index.
+The `blocks` file that stores them is only a cache: missing or damaged summaries are recomputed from the index.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ _STREAM = struct.Struct("<16sHBxIQ")  # attempt, step, stream, lines, bytes
 
 
 class Amount(Mutable, kw_only=False):
-    """Stored bytes, and the newlines in them."""
+    """A number of stored log bytes, and the number of newlines in them."""
 
     size: int = 0
     lines: int = 0
 
 
 class IndexBlock(Mutable, kw_only=False):
-    """How much consecutive records hold of each stream, and when the first and the last was printed (ms UTC)."""
+    """A summary of consecutive index records: the data per stream, and the earliest and latest timestamp (ms UTC)."""
 
     at_min: int = 1 << 63
     at_max: int = 0
@@ -38,7 +38,7 @@ class IndexBlock(Mutable, kw_only=False):
     gaps: int = 0
 
     def add(self, record: FrameRecord) -> None:
-        """Count a record."""
+        """Add a record to the summary."""
         if record.is_barrier:
             return
         self.at_min, self.at_max = min(self.at_min, record.at), max(self.at_max, record.at)
@@ -51,7 +51,7 @@ class IndexBlock(Mutable, kw_only=False):
 
 
 def block_of(records: Iterable[FrameRecord]) -> IndexBlock:
-    """The summary of these records."""
+    """Return the summary of these index records."""
     block = IndexBlock()
     for record in records:
         block.add(record)
@@ -59,7 +59,7 @@ def block_of(records: Iterable[FrameRecord]) -> IndexBlock:
 
 
 def pack(block: IndexBlock, check: int) -> bytes:
-    """Encode a block for the file; `check` is the CRC32 of all records of the index up to the last in the block."""
+    """Encode a summary for the file. `check` is the CRC32 of all index records up to the last one that it covers."""
     streams = b"".join(
         _STREAM.pack(_bytes_of(attempt_id), int(step), stream, amount.lines, amount.size)
         for (attempt_id, step, stream), amount in block.streams.items()
@@ -69,17 +69,17 @@ def pack(block: IndexBlock, check: int) -> bytes:
 
 
 def read(path: Path) -> list[IndexBlock]:
-    """The blocks in the file, up to the first that is damaged or cut off; none if there is no file."""
+    """Return the summaries in the file, up to the first damaged or truncated one. A missing file counts as empty."""
     return list(each(path))
 
 
 def each(path: Path) -> Iterator[IndexBlock]:
-    """Like `read`, one block at a time: with thousands of streams a block is as large as its records."""
+    """Yield the summaries one at a time, to save memory: with thousands of streams, one is as large as its records."""
     return (block for block, _, _ in each_checked(path))
 
 
 def each_checked(path: Path) -> Iterator[tuple[IndexBlock, int, bytes]]:
-    """Each block in the file, with the CRC32 of all records up to its last, and its encoded form."""
+    """Yield each summary in the file, with the CRC32 of all index records up to its last, and its encoded form."""
     try:
         with path.open("rb") as file:
             while len(head := file.read(_HEAD.size)) == _HEAD.size:

@@ -1,4 +1,4 @@
-"""Compares what two masters have: finds runs whose output differs from their inventories, a page at a time."""
+"""Compares the log inventories of two masters, one page at a time, to find the runs whose logs differ."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from pistage.wire.log_replication import Extent
 
 
 def differing_runs(ours: Sequence[Extent], theirs: Sequence[Extent], page_runs: int) -> tuple[dict[str, int], str]:
-    """The runs that differ, newest first, with the number of their records at the other master.
+    """Return the runs whose logs differ, newest first, each with its record count on the other master.
 
-    Both pages list up to `page_runs` runs, the newest first. The second value is the `before` of the next page, or ""
-    if this was the last.
+    Both pages list up to `page_runs` runs, newest first. The second return value is the `before` cursor of the next
+    page, or "" if this was the last page.
     """
     pages = [{extent.run_id: extent.rank for extent in extents} for extents in (ours, theirs)]
-    # A full page says nothing about runs older than its last one.
+    # A full page gives no information about runs older than its last entry.
     bound = max((min(page) for page in pages if len(page) == page_runs), default="")
     known = sorted(pages[0].keys() | pages[1].keys(), reverse=True)
     found = [run_id for run_id in known if run_id >= bound and len({page.get(run_id, (0, 0)) for page in pages}) > 1]

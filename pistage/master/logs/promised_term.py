@@ -1,4 +1,4 @@
-"""The highest term that this master has promised to accept output in, kept in the file `term` across restarts."""
+"""Persists the Raft term below which this master has promised to reject replicated logs, in the file `term`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pistage.master.state.directories import sync_directory
 
 
 def promised_term(directory: Path) -> int:
-    """Read the promised term; 0 if there was none yet. PistageError `storage` if the file is damaged."""
+    """Return the promised Raft term, or 0 if there is none. Raises PistageError `storage` if the file is damaged."""
     path = directory / "term"
     try:
         return int(path.read_text())
@@ -21,7 +21,7 @@ def promised_term(directory: Path) -> int:
 
 
 def write_promise(directory: Path, term: int) -> None:
-    """Replace the promised term durably. OSError if the disk refuses."""
+    """Durably replace the promised Raft term. Raises OSError if the write fails."""
     fresh = directory / "term.new"
     with fresh.open("w") as file:
         file.write(f"{term}\n")

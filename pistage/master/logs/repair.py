@@ -1,4 +1,4 @@
-"""Repairs damaged output: fetches an attempt's files from another master that has the same index."""
+"""Repair of damaged logs: fetches an attempt's log files from another master that has the same index."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _FETCH_S = 15.0
 
 
 class RepairGroup(Protocol):
-    """What a repair needs to know of the masters' group; a Replica provides it."""
+    """The cluster information that log repair needs. `Replica` implements it."""
 
     @property
     def node_id(self) -> str: ...
@@ -33,24 +33,24 @@ class RepairGroup(Protocol):
 
 
 class OutputRepair:
-    """Fetches output from other masters, to compare and replace what is damaged below `directory`."""
+    """Fetches logs from other masters, to replace damaged files under `directory`."""
 
     def __init__(self, group: RepairGroup, transport: ReplicationTransport, directory: Path) -> None:
         self._group, self._transport, self._directory = group, transport, directory
 
     @property
     def sources(self) -> Sequence[str]:
-        """The masters to ask, in order; none while there is no leader."""
+        """Return the masters to try, in order. The list is empty while there is no leader."""
         group = self._group
         if group.leader is None:
             return ()
-        # The leader first, as it has the most.
+        # Try the leader first, because it has the most data.
         return sorted(set(group.membership.members) - {group.node_id}, key=lambda node_id: node_id != group.leader)
 
     async def fetch(self, node_id: str, run_id: str, attempt_id: str, into: Path) -> None:
-        """Create the directory `into` with the plain files of an attempt as that master has them.
+        """Fetch an attempt's logs from the master `node_id` as plain files, into the new directory `into`.
 
-        PistageError if that master does not answer, has another index than this one, or lacks some of the output.
+        Raises PistageError if that master does not respond, has a different index, or lacks some of the data.
         """
         try:
             await self._fetch(node_id, run_id, attempt_id, into)
@@ -63,7 +63,8 @@ class OutputRepair:
         start, end = await asyncio.to_thread(_range_of, index, attempt_id)
         while start < end:
             before = run_index.read_raw(index, start - 1, 1) if start else b""
-            # The master that answers promises this term, which is that of the leader: it refuses only older leaders.
+            # The responding master promises this term. That is harmless: it is the leader's term, so only older leaders
+            # are rejected.
             question = Fetch(self._group.term, run_id, start, before)
             answer = await self._transport.ask(node_id, question, _FETCH_S)
             assert isinstance(answer, Fetched)
@@ -78,13 +79,13 @@ def _create_empty(directory: Path) -> None:
 
 
 def _range_of(index: Path, attempt_id: str) -> tuple[int, int]:
-    """The number of the attempt's first record, and of the one behind its last."""
+    """Return the half-open range of index record numbers that covers all records of the attempt."""
     numbers = [number for number, record in enumerate(run_index.all_records(index)) if record.attempt_id == attempt_id]
     return (numbers[0], numbers[-1] + 1) if numbers else (0, 0)
 
 
 def _write_attempt(answer: Fetched, index: Path, start: int, attempt_id: str, into: Path) -> int:
-    """Append the attempt's part of an answer to its files; returns how many records the answer had."""
+    """Append the attempt's data in a fetch response to its files. Return the number of records in the response."""
     count = len(answer.records) // RECORD_BYTES
     if not answer.fit.is_taken or not count or run_index.read_raw(index, start, count) != answer.records:
         raise PistageError(Code.UNAVAILABLE, f"its index differs from record {start} on")
@@ -99,7 +100,7 @@ def _write_attempt(answer: Fetched, index: Path, start: int, attempt_id: str, in
 
 
 def _write_archived(stub: bytes, into: Path) -> None:
-    """Write the attempt's files from the archive."""
+    """Download the archived logs that a stub points to, and write them as plain files."""
     (into / "stub").write_bytes(stub)
     unseal(into / "stub", into / "whole")
     for path in (into / "whole").iterdir():

@@ -1,8 +1,8 @@
-"""Replication of output between masters: a frame is acknowledged once enough of them have it, and outlives the leader.
+"""Log replication between masters: a frame is acknowledged once enough masters have it, so it survives the leader.
 
-Output does not go through the Raft log. The index of each run is a log of its own, which is kept equal on the masters
-by the same rules, with the leader's term in each record. `replication_leader` is the leader's part; the answers of the
-other masters, and the HTTP requests between them, are here.
+Step logs do not go through the Raft log. Instead, each run's index is a replicated log of its own, which follows the
+same rules as Raft, with the leader's term in each record. `replication_leader` implements the leader's side. This
+module has the follower's side and the HTTP transport.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from pistage.wire.log_replication import (
 log = logging.getLogger(__name__)
 
 OUTPUT_PATH: Final = "/raft/v1/output"
-BODY_BYTES_MAX: Final = 4 * COPY_BYTES  # the output of a batch, its records, and one more frame
+BODY_BYTES_MAX: Final = 4 * COPY_BYTES  # a batch's data, its records, and one extra frame
 _CONNECT_S = 1.0
 _ANSWER_S = 10.0
 _AGAIN_S = 1.0
@@ -55,7 +55,11 @@ _BEGIN_S = 1.0
 
 
 class OutputReplication:
-    """Replicates output while this master leads (`lead`), and answers the leader while another one does (`answer`)."""
+    """The entry point of log replication on one master.
+
+    `lead` replicates logs while this master is the leader. `answer` serves the leader's requests while it is a
+    follower.
+    """
 
     def __init__(
         self,
@@ -74,18 +78,23 @@ class OutputReplication:
         self._began = asyncio.Event()
 
     async def append(self, run_id: str, frame: OutputFrame | OutputGap) -> asyncio.Future[Appended]:
-        """Accept a frame, waiting while the disk is behind. The future is done once the frame may be acknowledged.
+        """Accept a log frame, waiting if the disk is behind.
 
-        A PistageError, raised here or by the future, is temporary: the sender keeps the frame and tries again.
+        Return a future that completes when it may be acknowledged.
+
+        A PistageError from this call or from the future is temporary: the sender retains the frame and retries.
         """
         if self._leader is None:
             raise deposed()
         return await self._leader.append(run_id, frame)
 
     async def readable(self, run_id: str) -> int:
-        """How many records of the run may be shown to readers: a change of leader may still take back those beyond.
+        """Return how many of the run's records may be shown to readers.
 
-        PistageError `unavailable` if this master does not lead, or cannot find out now whether it lacks any.
+        A leader change may still discard later records.
+
+        Raises PistageError `unavailable` if this master is not the leader, or cannot currently determine whether it
+        lacks records.
         """
         try:
             async with asyncio.timeout(_BEGIN_S):  # a leader that was just elected needs a moment
@@ -96,12 +105,12 @@ class OutputReplication:
         return await self._leader.readable(run_id)
 
     def drop(self, run_ids: Sequence[str]) -> None:
-        """Stop replicating these runs, whose output is dropped."""
+        """Stop replicating these runs, because their logs were dropped."""
         if self._leader is not None:
             self._leader.drop(run_ids)
 
     async def lead(self) -> None:
-        """Replicate output in every term that this master leads, until cancelled."""
+        """Replicate logs during every term in which this master is the leader, until cancelled."""
         while True:
             while not self._group.is_leading:
                 await self._group.until_role_changes()
@@ -136,7 +145,7 @@ class OutputReplication:
         await leader.serve()
 
     async def answer(self, question: CopyQuestion) -> CopyAnswer:
-        """Answer a request of the leader. PistageError `conflict` if its term is over."""
+        """Handle a replication request from the leader. Raises PistageError `conflict` if its term is outdated."""
         if question.term < self._group.term:
             raise PistageError(Code.CONFLICT, f"the masters are in term {self._group.term}")
         try:
@@ -163,13 +172,12 @@ class OutputReplication:
 
 
 class HttpReplicationTransport:
-    """Sends each request as an HTTP POST, over connections that stay open."""
+    """A `ReplicationTransport` that sends each request as an HTTP POST over persistent connections."""
 
     def __init__(self, peers: Peers, group_id: str) -> None:
         self._peers, self._group_id = peers, group_id
 
     async def ask(self, node_id: str, question: CopyQuestion, timeout_s: float) -> CopyAnswer:
-        """See ReplicationTransport."""
         url = self._peers.url_of(node_id)
         if url is None:
             raise PistageError(Code.UNAVAILABLE, f"the address of master {node_id} is not known")

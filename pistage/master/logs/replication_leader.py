@@ -1,9 +1,9 @@
-"""Replicates output for one leadership term: catches up with a quorum, then acknowledges replicated frames.
+"""The leader's side of log replication: catches up with a quorum, then acknowledges frames once they are replicated.
 
-With n voters and r copies of each record, any n - r + 1 voters include one that has any given acknowledged record. So
-the leader asks that many what they have. Each of them first promises to refuse earlier leaders, and the index with the
-highest last term, and the longest among those, holds everything that was acknowledged. (§5.4.1 elects the candidate
-with such a log; here the leader is given, and copies what it lacks.)
+With n voters and r replicas of each record, any n - r + 1 voters include at least one that has any given acknowledged
+record. The leader therefore queries that many voters. Each first promises to reject earlier leaders. Among their
+indexes, the longest of those with the highest last term contains everything that was acknowledged. (Raft §5.4.1 elects
+the candidate with such a log. Here the leader is already chosen, so it copies what it lacks.)
 """
 
 from __future__ import annotations
@@ -59,12 +59,12 @@ _UNSTORED_BYTES_MAX = 64 * limits.MIB
 _RUNS_MAX = 4096
 _SWEEP_PAUSE_S = 0.05
 _SWEPT_AT_ONCE = 64
-#: Which of these runs have had their output dropped, by the state.
+#: Returns those of the given runs whose logs have been dropped, according to the state.
 FindDroppedRuns = Callable[[Sequence[str]], Awaitable[Collection[str]]]
 
 
 class ReplicationGroup(Protocol):
-    """What replication needs to know of the masters' group; a Replica provides it."""
+    """The cluster information that log replication needs. `Replica` implements it."""
 
     @property
     def node_id(self) -> str: ...
@@ -79,7 +79,7 @@ class ReplicationGroup(Protocol):
 
 
 class ReplicationLeader:
-    """Replicates output in one term of this master. Run `serve` while the term lasts, then call `close`."""
+    """Replicates logs during one of this master's terms as leader. Run `serve` while the term lasts, then call `close`."""
 
     def __init__(
         self,
@@ -107,7 +107,10 @@ class ReplicationLeader:
     # --- for the sessions and readers ---------------------------------------------------------------------------
 
     async def append(self, run_id: str, frame: OutputFrame | OutputGap) -> asyncio.Future[Appended]:
-        """Accept a frame; the future is done once it is replicated, or raises PistageError if that fails for now."""
+        """Accept a log frame, and return a future that completes once the frame is replicated.
+
+        The future raises PistageError if replication fails temporarily.
+        """
         run = self._run_of(run_id)
         self._has_frames.set()
         answer: asyncio.Future[Appended] = asyncio.get_running_loop().create_future()
@@ -122,7 +125,7 @@ class ReplicationLeader:
         return answer
 
     async def readable(self, run_id: str) -> int:
-        """How many records of the run may be read: those found when it caught up, and those replicated since."""
+        """Return how many of the run's records may be read: those found when catching up, plus those replicated since."""
         run = self._run_of(run_id)
         if not run.caught_up.is_set():
             self._request_survey(run)
@@ -136,14 +139,14 @@ class ReplicationLeader:
         return max(run.found_count, run.replicated_count)
 
     def drop(self, run_ids: Sequence[str]) -> None:
-        """Stop replicating these runs, whose output is dropped."""
+        """Stop replicating these runs, because their logs were dropped."""
         for run_id in run_ids:
             self._feed_policy.forget(run_id)
             if (run := self._runs.get(run_id)) and run.is_idle and run_id not in self._to_survey:
                 del self._runs[run_id]
 
     def close(self) -> None:
-        """End the term: refuse all waiting frames, and wake the readers."""
+        """Finish the term: reject all waiting frames and wake the readers."""
         self.is_closed = True
         for run in self._runs.values():
             for unstored in run.unstored:
@@ -155,7 +158,7 @@ class ReplicationLeader:
         self._runs.clear()
 
     async def serve(self) -> None:
-        """Replicate, until cancelled."""
+        """Run the replication tasks until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._follow_membership())
             tasks.create_task(self._survey_runs())
@@ -264,7 +267,7 @@ class ReplicationLeader:
                 await self._pause(self._timing.check_interval_s)
 
     async def _pause(self, seconds: float) -> None:
-        """Wait so long; in a group of one, until that changes."""
+        """Sleep for `seconds`. In a single-master cluster, wait for a role or membership change instead."""
         if self._others:
             await asyncio.sleep(seconds)
         else:
@@ -283,7 +286,7 @@ class ReplicationLeader:
         return run
 
     def _evict_idle_runs(self) -> None:
-        """Forget some idle runs. If a follower still lacks some of their output, the next sweep finds out."""
+        """Evict some idle runs from memory. If a follower still lacks some of their logs, the next sweep detects that."""
         idle = [run_id for run_id, run in self._runs.items() if run.is_idle and run_id not in self._to_survey]
         for run_id in idle[: _RUNS_MAX // 4]:
             del self._runs[run_id]
@@ -314,7 +317,10 @@ class ReplicationLeader:
                         group.create_task(self._catch_up(run, ours[run.run_id], known))
 
     async def _survey(self, run_ids: Sequence[str]) -> tuple[_Found, Mapping[str, _Found]]:
-        """How much this master and the others have of these runs; PistageError if too few of the others answer."""
+        """Return how much of these runs' logs this master and each other master have.
+
+        Raises PistageError if too few other masters respond.
+        """
         ours = {extent.run_id: extent for extent in await self._store.survey(self.term, run_ids)}
         needed = len(self._voters) - self._needed + 1 - (self._group.node_id in self._voters)
         answers = await self._ask_all(Survey(self.term, tuple(run_ids)), needed)
@@ -328,7 +334,7 @@ class ReplicationLeader:
         return ours, theirs
 
     async def _ask_all(self, question: CopyQuestion, needed: int) -> dict[str, CopyAnswer]:
-        """Ask every other master; once `needed` voters have answered, wait only a moment longer for the rest."""
+        """Send a request to all other masters. Once `needed` voters have responded, wait only briefly for the rest."""
         answers: dict[str, CopyAnswer] = {}
 
         async def ask(node_id: str) -> None:
@@ -383,7 +389,7 @@ class ReplicationLeader:
             self._unstored_bytes -= len(unstored.frame.data)
 
     async def _fetch_missing(self, run_id: str, node_id: str, target: Extent, start: int) -> Extent:
-        """Copy what this master lacks of a run, or has differently, from the master that has most of it."""
+        """Copy a run's missing or diverging records from the master that has the most up-to-date log."""
         log.info("run=%s term=%d copying missing output from master=%s", run_id, self.term, node_id)
         while True:
             before = (await self._store.read_batch(run_id, start, start, COPY_BYTES)).before
@@ -405,7 +411,7 @@ class ReplicationLeader:
     # --- anti-entropy -------------------------------------------------------------------------------------------
 
     async def _sweep(self) -> None:
-        """Compare all output with each follower now and then, the newest runs first, and repair what differs."""
+        """Periodically compare all logs with each follower, newest runs first, and repair any differences."""
         while True:
             for feed in list(self._feed_policy.feeds.values()):
                 if time.monotonic() - feed.compared_at > self._timing.sweep_interval_s:
@@ -423,7 +429,7 @@ class ReplicationLeader:
             assert isinstance(answer, Extents)
             ours = await self._store.inventory(before, LISTED_AT_ONCE)
             differing, before = differing_runs(ours, answer.extents, LISTED_AT_ONCE)
-            # Dropped output that only one of the two has removed so far must not come back.
+            # Do not restore dropped logs that only one of the two masters has deleted so far.
             dropped = await self._dropped(list(differing)) if differing else ()
             for run_id, count in differing.items():
                 if run_id not in dropped:
@@ -439,7 +445,7 @@ class ReplicationLeader:
             await asyncio.sleep(_SWEEP_PAUSE_S)
         run = self._run_of(run_id)
         position = run.position_of(feed.node_id)
-        if has_lost and run.is_open:  # it has less than it acknowledged: its disk was replaced or damaged
+        if has_lost and run.is_open:  # the follower has less than it acknowledged: its disk was replaced or damaged
             log.warning("run=%s master=%s has lost output: sending it again", run_id, feed.node_id)
             position.match = position.next = count
         if not run.is_open:
@@ -452,5 +458,5 @@ _Found = Mapping[str, Extent]
 
 
 def deposed() -> PistageError:
-    """The refusal of a master that does not lead, or not yet."""
+    """Return the error for a master that is not, or not yet, the leader."""
     return PistageError(Code.UNAVAILABLE, "this master does not lead now", hint="it continues with the next leader")

@@ -1,4 +1,4 @@
-"""Applies the retention of output: the leader decides which runs lose theirs, and every master removes the files."""
+"""Log retention: the leader decides which runs lose their logs, and every master deletes the files."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ log = logging.getLogger(__name__)
 
 _CHECK_EVERY_S = 60.0
 _SWEEP_EVERY_S = 600.0
-_RETRY_S = 60.0  # after a removal that failed
-_DUE_MAX = 10_000  # runs in the queue; if there are more, a sweep finds them all
+_RETRY_S = 60.0  # retry delay after a failed deletion
+_DUE_MAX = 10_000  # maximum queue length; above it, a full sweep finds the runs instead
 
 
 class OutputRetention:
-    """Drops output that is too old or too much. Run `serve` while this master leads.
+    """Drops logs that exceed the retention limits on age, count or size. Run `serve` while this master is the leader.
 
-    `earliest_ms` returns a time (ms UTC) that has passed for certain, however wrong the clocks are.
+    `earliest_ms` returns a time (ms UTC) that has certainly passed, however wrong the clocks are.
     """
 
     def __init__(self, replica: Replica, earliest_ms: Callable[[], int]) -> None:
@@ -39,7 +39,7 @@ class OutputRetention:
         self._wake_up = asyncio.Event()
 
     def wake(self) -> None:
-        """Check now: the retention settings have changed, or a run is not pinned any more."""
+        """Trigger a check immediately, because the retention settings changed or a run was unpinned."""
         self._wake_up.set()
 
     async def serve(self) -> None:
@@ -48,7 +48,7 @@ class OutputRetention:
             self._wake_up.clear()
             try:
                 await self._check()
-            except PistageError as refusal:  # this master does not lead any more, or has no majority now
+            except PistageError as refusal:  # leadership or quorum was lost
                 log.info("retention: %s", refusal)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_CHECK_EVERY_S):
@@ -74,7 +74,9 @@ class OutputRetention:
     async def _decide(
         self, pipeline: Pipeline, settings: RetentionSettings, now: int, drops: list[Drop], *, is_untrusted: bool
     ) -> None:
-        """Add to `drops` the runs of the pipeline that lose their output; propose them whenever a command is full."""
+        """Append to `drops` the pipeline's runs whose logs must be dropped, proposing a command whenever a batch is
+        full.
+        """
         retention, last = settings.of(pipeline), None
         kept = Kept(runs=0, output_bytes=0)
         if retention.runs_max is not None or retention.bytes_max is not None:
@@ -105,10 +107,10 @@ def _may_exceed(settings: RetentionSettings, pipeline: Pipeline, oldest: int, no
 
 
 class OutputRemover:
-    """Removes dropped output from the disk. Run `serve` on every master.
+    """Deletes dropped logs from the disk. Run `serve` on every master.
 
-    Output that was dropped while the master was down, or according to a snapshot of the state, is found by a sweep at
-    the start and every ten minutes.
+    A sweep at startup and every ten minutes finds logs that were dropped while the master was down, or by a change that
+    arrived in a Raft snapshot.
     """
 
     def __init__(self, replica: Replica, store: OutputStore, replication: OutputReplication) -> None:
@@ -129,7 +131,7 @@ class OutputRemover:
         self._has_due.set()
 
     async def serve(self) -> None:
-        """Remove dropped output, until cancelled."""
+        """Delete dropped logs, until cancelled."""
         while True:
             self._has_due.clear()
             try:
@@ -164,7 +166,7 @@ class OutputRemover:
 
 
 def dropped_runs_by(replica: Replica) -> FindDroppedRuns:
-    """A function that finds, by the state of this master, which of some runs have had their output dropped."""
+    """Return a function that looks up in this master's state which of the given runs have had their logs dropped."""
 
     async def dropped(run_ids: Sequence[str]) -> Collection[str]:
         async with replica.reader.single() as snapshot:

@@ -1,4 +1,4 @@
-"""The output of a run as one tar archive, for backups: made while the run is written to or sealed, and unpacked."""
+"""Packs a run's logs into a tar archive for backups, and unpacks them. Packing is safe during writes and compaction."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ _MEMBER: Final = re.compile(r"index|[0-9a-z]{26}(\.sealed|\.stub|/\d+\.[12])")
 
 
 def pack_run(directory: Path, count: int) -> Generator[bytes, None, None]:
-    """The first `count` records of a run and their output, in pieces. Each step blocks. Close it when done.
+    """Yield chunks of a tar archive with the run's first `count` index records and their log data.
 
-    Output is written before its record, so the files have at least as much as these records say.
+    Each iteration blocks, and the caller must close the generator. Log data is written before its record, so the files
+    contain at least what these records describe.
     """
     with suppress(FileNotFoundError), (directory / "index").open("rb") as index:
         yield from _member("index", index, min(count * RECORD_BYTES, os.fstat(index.fileno()).st_size))
@@ -32,7 +33,10 @@ def pack_run(directory: Path, count: int) -> Generator[bytes, None, None]:
 
 
 def _attempt(directory: Path, attempt_id: str) -> Iterator[bytes]:
-    """The files of an attempt. If they are replaced meanwhile, what has replaced them follows, and counts."""
+    """Yield tar members for an attempt's log files.
+
+    If the files are compacted or archived in the meantime, their replacement follows in the tar and takes precedence.
+    """
     plain = [f"{attempt_id}/{name}" for name in _names_in(directory / attempt_id)]
     for names in (plain, [f"{attempt_id}.sealed"], [f"{attempt_id}.stub"]):
         try:
@@ -66,7 +70,7 @@ def _member(name: str, file: BinaryIO, size: int) -> Iterator[bytes]:
 
 
 def unpack_run(packed: Path, directory: Path) -> None:
-    """Write the files of an archive of `pack_run` to a new directory. PistageError `invalid` for another archive."""
+    """Extract an archive from `pack_run` into a new directory. Raises PistageError `invalid` for any other archive."""
     try:
         with tarfile.open(packed, "r:") as archive:
             for member in archive:

@@ -1,7 +1,7 @@
-"""Expands groups into the steps of a plan: follows each `dep`, renders templates, assigns steps to containers.
+"""Expansion of tasks into the steps of a plan: follows each `dep`, renders templates and assigns steps to containers.
 
-A `dep` is replaced by the steps of the action that it names. The keys beside the `dep`, among them `with` and `image`,
-override the action's own; settings of the caller's group and definition apply where the action has none.
+A `dep` is replaced by the steps of the action that it names. Keys on the `dep` step, including `with` and `image`,
+override the action's own. Settings of the caller's task and file apply where the action has none.
 """
 
 from __future__ import annotations
@@ -63,12 +63,12 @@ from pistage.core.values.nodes import MapNode, Node, ScalarNode, below, shortene
 from pistage.core.values.text import with_newlines
 from pistage.value import Frozen, Mutable, field, replace
 
-#: Keys of a step that runs something itself, and what to do where an action is used.
+#: Keys that are not valid on a `dep` step, each with a hint on what to do instead.
 _ALONE = {"cache": "write it in the steps of the action", "settings": "give parameters to the action by 'with'"}
 
 
 class Surroundings(Frozen, kw_only=False):
-    """What a step inherits from its place: settings, images, the container of the step before it, and its task."""
+    """The context that a step inherits: settings, images, the previous step's container, and its task's builder."""
 
     base: SharedSettings
     images: InheritedImages
@@ -77,17 +77,17 @@ class Surroundings(Frozen, kw_only=False):
 
 
 class Expanded(Frozen, kw_only=False):
-    """A group's steps, the container of the last one, the group's settings and its `when`."""
+    """The result of expanding a task: its steps, the last step's container, its settings and its evaluated `when`."""
 
     children: tuple[PlanNode, ...]
     exit: LeftContainer
     settings: SharedSettings
     verdict: ConditionResult
-    image: str | None = None  # for its first step
+    image: str | None = None  # default image for the first step
 
 
 class Expander(Mutable, kw_only=False):
-    """Expands the groups of one document, and collects the volumes, networks and missing images of the plan."""
+    """Expands the tasks of one pipeline file, and collects the plan's volumes, networks and missing images."""
 
     library: Library
     renderer: Renderer
@@ -95,13 +95,13 @@ class Expander(Mutable, kw_only=False):
     volumes: dict[str, Volume] = field(default_factory=dict)
     networks: dict[str, Network] = field(default_factory=dict)
     images_missing: list[str] = field(default_factory=list)
-    used: dict[str, UsedParameters] = field(default_factory=dict)  # by the actions that were met
+    used: dict[str, UsedParameters] = field(default_factory=dict)  # parameters read by each action encountered
     action_uses: list[ActionUse] = field(default_factory=list)
-    actions_with_images: set[str] = field(default_factory=set)  # they take none from a caller
+    actions_with_images: set[str] = field(default_factory=set)  # actions that take no image from a caller
     declared_in: dict[Storage, tuple[str, ...]] = field(default_factory=dict)
 
     def settled(self, use: Use) -> Use:
-        """`use` with its definition's settings rendered; also collects the volumes and networks that it declares."""
+        """Return `use` with its file's top-level settings rendered, and collect its declared volumes and networks."""
         report = use.definition.report
         if not use.definition.settings.entries:
             return use
@@ -115,7 +115,7 @@ class Expander(Mutable, kw_only=False):
         return replace(use, own=use.asking(read_settings(node, report, SETTINGS_AT[Where.DEFINITION])))
 
     def group(self, use: Use, group: GroupSource, task: TaskBuilder) -> Expanded:
-        """Expand a group. `use` must come from `settled`."""
+        """Expand the steps of one task in the source. `use` must come from `settled`."""
         report = use.definition.report
         if task.takes_matrix and len(use.chain) == 1:
             names = LateNames(needs={}, matrix=names_in_matrix(group.matrix))
@@ -136,7 +136,7 @@ class Expander(Mutable, kw_only=False):
         if use.skip_reason is None:
             task.add_constraints(own.constraints, use.conditions)
         self._ask_for_approval(use, group, task)
-        if group.deploys is not None and use.skip_reason is None:  # that of an action becomes its caller's, too
+        if group.deploys is not None and use.skip_reason is None:  # an action's `deploys` also applies to its caller
             environment = deploys_field(report, self.renderer.node(group.deploys, use.scope, report, Special.LATE))
             task.add_environment(environment, *(use.caller or (report, group.node)))
         settings = own.over(use.far)
@@ -152,7 +152,7 @@ class Expander(Mutable, kw_only=False):
         return Expanded(tuple(children), previous or LeftContainer(context=UNKNOWN), settings, verdict, first.fallback)
 
     def _ask_for_approval(self, use: Use, group: GroupSource, task: TaskBuilder) -> None:
-        """An action's approval becomes that of its caller's task, unless the plan skips the action."""
+        """Add the approval of `group` to the task being built, unless it belongs to an action that the plan skips."""
         report = use.definition.report
         approval = approval_field(
             report,
@@ -163,7 +163,7 @@ class Expander(Mutable, kw_only=False):
             task.add_approval(approval, *(use.caller or (report, group.node)))
 
     def _images_of(self, use: Use, group: GroupSource) -> InheritedImages:
-        """Images for the first step of a group: the one beside the `dep`, else the one of the group or definition."""
+        """Return the images for a task's first step: the image on the `dep` step, else that of the task or the file."""
         for node in (group.image, use.definition.image):
             if node is not None:
                 own = self._image(node, use.scope, use)
@@ -182,7 +182,7 @@ class Expander(Mutable, kw_only=False):
             return self._dep(use, step, spot)
         return self._run(use, step, spot)
 
-    # --- a step that runs something ------------------------------------------------------------------------
+    # --- steps that run a command ---
 
     def _run(self, use: Use, step: StepSource, spot: Surroundings) -> tuple[PlanNode | None, LeftContainer]:
         report = use.definition.report
@@ -273,7 +273,7 @@ class Expander(Mutable, kw_only=False):
             image = "" if language is None else language.image
             return spot.task.new_context(image, settings, language=program.language)
         if step.node.get("script") is not None:
-            return UNKNOWN  # said of the script
+            return UNKNOWN  # already reported for the script
         _, at = use.caller or (report, step.node)
         self.images_missing.append(str(at.path))
         return spot.task.new_context(self.library.default_image, settings, language=SHELL)
@@ -316,7 +316,7 @@ class Expander(Mutable, kw_only=False):
     def _verdict(self, use: Use, step: StepSource) -> ConditionResult:
         return evaluate_when(step.node.get("when"), use.scope, self.renderer, use.definition.report)
 
-    # --- a step that uses an action ------------------------------------------------------------------------
+    # --- steps that call an action ---
 
     def _dep(self, use: Use, step: StepSource, spot: Surroundings) -> tuple[PlanNode | None, LeftContainer]:
         assert step.dep is not None, "a step without a dep was expanded as one"
@@ -343,7 +343,7 @@ class Expander(Mutable, kw_only=False):
         )
 
     def _body(self, use: Use, task: TaskBuilder) -> tuple[PlanNode, LeftContainer]:
-        """The steps of an action, and the container that they leave."""
+        """Expand an action, and return its steps and the container in which they end."""
         injected = self.renderer.scripts.injected
         count, use = len(injected), self.settled(use)
         definition, first = use.definition, task.next_number
@@ -365,7 +365,7 @@ class Expander(Mutable, kw_only=False):
     def _use_of(
         self, use: Use, step: StepSource, spot: Surroundings, definition: Definition | None, verdict: ConditionResult
     ) -> Use | None:
-        """The use of an action by a `dep`, with the keys beside the `dep` rendered in the caller's scope."""
+        """Build the call site for a `dep` step, rendering the step's keys in the caller's scope."""
         report = use.definition.report
         scope = replace(use.scope, is_skipped=use.scope.is_skipped or verdict.skip_reason is not None)
         assert step.dep is not None, "a step without a dep was expanded as one"
@@ -422,9 +422,10 @@ class Expander(Mutable, kw_only=False):
         )
 
     def _check_usage(self, report: DocumentReport, with_: MapNode, used: UsedParameters, action: str = "") -> None:
-        """Report parameters in a `with` that nothing uses.
+        """Report unused parameters in a `with`.
 
-        For a step, only slips of a used name are reported: its command may read variables that its text does not name.
+        For a step, only probable typos of a used name are reported, because its command may read variables that do not
+        appear in its source.
         """
         for name, near in used.unused(with_.entries):
             if near is not None or action:
@@ -448,8 +449,12 @@ class Expander(Mutable, kw_only=False):
 def matrix_of(
     group: GroupSource, scope: Scope, report: DocumentReport, renderer: Renderer
 ) -> tuple[Matrix | None, tuple[LateValue, ...]]:
-    """The matrix of a group, and those of its lists that are known late. None if there is none, or after an error."""
-    scope = replace(scope, late=scope.late and replace(scope.late, matrix=frozenset()))  # a list cannot name itself
+    """Return a task's matrix and the matrix lists that are runtime expressions.
+
+    The matrix is None if the task has none, or after an error.
+    """
+    # A list cannot refer to the matrix.
+    scope = replace(scope, late=scope.late and replace(scope.late, matrix=frozenset()))
     matrix, lists = MatrixReader(report, renderer, scope).read(group.matrix)
     return matrix and replace(matrix, max_parallel=group.max_parallel, fail_fast=group.fail_fast), lists
 
@@ -460,7 +465,7 @@ def _workspace_of(
     if task.checkout is not None and asked is Workspace.OWN:
         message = "a checkout needs one workspace for all containers of the task, not 'workspace: own'"
         report.error(group.node, "own-workspace", message, "remove 'workspace: own', or write 'checkout: false'")
-    # A plugin works on the files that the steps before it have left.
+    # A plugin works on the files produced by earlier steps.
     has_files = task.checkout is not None or any(step.node.get("settings") is not None for step in group.steps)
     kept = {"artifacts": group.artifacts, "files": group.files, "reports": group.reports}
     return workspace_with_files(asked or (Workspace.SHARED if has_files else None), kept, report)
@@ -475,7 +480,7 @@ def _with(conditions: tuple[LateString, ...], verdict: ConditionResult) -> tuple
 
 
 def default_name(step: Step) -> str:
-    """A name for a step that has none: the first line of what it runs."""
+    """Return the name for an unnamed step: the first line of its command or script."""
     text = " ".join((*(step.entrypoint or ()), *(step.command or ())))
     if step.script is not None or step.program is not None:
         text = step.script or (step.program.text if step.program else "")

@@ -1,4 +1,4 @@
-"""The dependency graph of groups or tasks: cycles, layers, upstream tasks, and tasks that share an agent."""
+"""The dependency graph of tasks: cycle detection, layers, upstream tasks, and co-located tasks ("gangs")."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ Needs = Mapping[str, tuple[str, ...]]
 
 
 def needs_of(groups: Iterable[GroupSource], report: DocumentReport) -> Needs:
-    """The groups that each group needs. Unknown names and cycles are reported and left out."""
+    """Return the dependencies of each task. Unknown names and cycles are reported and omitted."""
     return checked_needs({group.name: group.needs for group in groups}, report, "task")
 
 
 def checked_needs(asked: Mapping[str, Sequence[ScalarNode]], report: DocumentReport, what: str) -> Needs:
-    """The names that each name needs, without duplicates. Unknown names and cycles are reported and left out."""
+    """Validate and deduplicate the dependencies of each name. Unknown names and cycles are reported and omitted."""
     needs: dict[str, tuple[str, ...]] = {}
     for name, nodes in asked.items():
         known = []
@@ -45,7 +45,10 @@ def checked_needs(asked: Mapping[str, Sequence[ScalarNode]], report: DocumentRep
 
 
 def _circle(needs: Needs) -> list[str] | None:
-    """The names of a cycle, with the first one repeated at the end. Iterative, since graphs may be deep."""
+    """Return the names in a dependency cycle, with the first repeated at the end, or None.
+
+    The search is iterative, since graphs may be deep.
+    """
     done: set[str] = set()
     for start in needs:
         path: dict[str, list[str]] = {}
@@ -66,7 +69,7 @@ def _circle(needs: Needs) -> list[str] | None:
 
 
 def layers_of(needs: Needs) -> list[list[str]]:
-    """The names in layers, each of which needs only names of earlier layers."""
+    """Sort the names into layers, so that each depends only on names in earlier layers."""
     level: dict[str, int] = {}
     waiting = dict(needs)
     while waiting:
@@ -79,12 +82,12 @@ def layers_of(needs: Needs) -> list[list[str]]:
 
 
 def upstream_of(name: str, needs: Needs) -> frozenset[str]:
-    """Everything that `name` needs, directly or indirectly."""
+    """Return the direct and indirect dependencies of `name`."""
     return all_upstream_of([name], needs)
 
 
 def all_upstream_of(names: Iterable[str], needs: Needs) -> frozenset[str]:
-    """Everything that one of `names` needs, directly or indirectly."""
+    """Return the direct and indirect dependencies of all `names`."""
     found: set[str] = set()
     pending = [need for name in names for need in needs[name]]
     while pending:
@@ -96,7 +99,10 @@ def all_upstream_of(names: Iterable[str], needs: Needs) -> frozenset[str]:
 
 
 def with_needs_past_skipped(tasks: Sequence[Task]) -> tuple[Task, ...]:
-    """Tasks that need a task skipped by the plan also need what that one needs, since it does not wait itself."""
+    """Make each task that needs a skipped task also need that task's dependencies.
+
+    A task that the plan skips does not wait for its dependencies, so the order would otherwise be lost.
+    """
     skipped = {task.name: task.needs for task in tasks if task.skip_reason is not None}
     if not skipped:
         return tuple(tasks)
@@ -115,7 +121,10 @@ def with_needs_past_skipped(tasks: Sequence[Task]) -> tuple[Task, ...]:
 
 
 def gangs_of(tasks: Sequence[Task]) -> dict[str, str]:
-    """Gangs by task name: tasks, or legs of one, that share networks or volumes are a gang, which runs on one agent."""
+    """Map task names to the ids of their groups of co-located tasks.
+
+    Tasks, or the matrix jobs of one task, that share networks or volumes must run on the same agent.
+    """
     owner = {task.name: task.name for task in tasks}
 
     def root(name: str) -> str:

@@ -1,4 +1,4 @@
-"""Warns of steps that would run in another container than their author thinks."""
+"""Warnings about steps that would run in a different container than their author expects."""
 
 from __future__ import annotations
 
@@ -14,8 +14,11 @@ _CLONE: Final = "Clone Repository"
 
 
 def check_image_is_used(group: GroupSource, task: Task, image: str | None, report: DocumentReport) -> None:
-    """Warn if the `image` of a group or its definition is lost: a first `dep` has its own, and steps go on in that."""
-    is_complete = len(group.steps) == len(task.body.children)  # else an action is missing
+    """Warn if the `image` of a task or file is unused because the first step calls an action with its own image.
+
+    The following steps then continue in the action's container.
+    """
+    is_complete = len(group.steps) == len(task.body.children)  # otherwise an action is missing
     if image is None or not is_complete or group.steps[0].dep is None or group.steps[0].node.get("image"):
         return
     images = {context.id: context.image for context in task.contexts}
@@ -35,7 +38,7 @@ def check_image_is_used(group: GroupSource, task: Task, image: str | None, repor
 
 
 def check_clone_is_seen(group: GroupSource, task: Task, report: DocumentReport) -> None:
-    """Warn if the step after a clone starts a container of its own, which has none of its files."""
+    """Warn if the step after a clone starts a new container, which lacks the cloned files."""
     if task.shares_workspace or len(group.steps) != len(task.body.children):
         return
     contexts = {context.id: context for context in task.contexts}

@@ -1,4 +1,4 @@
-"""Converts the text of another tool's file to pipeline files, each of which passes `lint` or has a `todo`."""
+"""Entry point of `pistage import`: converts another tool's file to pipeline files that pass `lint` or have a `todo`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ _CRON_LINES_MAX: Final = 1_000
 
 
 class ImportedFile(Frozen):
-    """A pipeline file. `name` is that of a crontab's command, and empty where the original file gives the name."""
+    """A pipeline file produced by an import.
+
+    `name` is derived from the command of a crontab line. It is empty if the name comes from the original file.
+    """
 
     name: str
     text: str
@@ -37,7 +40,7 @@ class ImportedFile(Frozen):
 
 
 def imported(text: str, origin: str, *, read: FileReader, machine: CronMachine) -> list[ImportedFile]:
-    """Convert the file `origin`. PistageError `invalid` if it is of no tool that has a converter."""
+    """Convert `text`, the content of the file `origin`. Raise PistageError `invalid` if its format is unsupported."""
     if len(text) > limits.DOCUMENT_BYTES_MAX or (is_crontab(text) and text.count("\n") > _CRON_LINES_MAX):
         raise PistageError(Code.INVALID, f"{origin} is too large to be converted", hint="split it up")
     if is_crontab(text):
@@ -61,7 +64,7 @@ def imported(text: str, origin: str, *, read: FileReader, machine: CronMachine) 
 
 
 def _checked(name: str, draft: Draft, conversion: Conversion, origin: str) -> ImportedFile:
-    """What `lint` refuses in the result is left to do, too."""
+    """Lint a converted draft, add each error to its `todo`, and return the resulting file."""
     draft.setdefault("name", shortened(origin.rpartition("/")[2].partition(".")[0]) or "CI")
     errors = [one for one in lint(yaml_of(draft, []), actions=None).errors if one.code != "todo"]
     remarks = list({(one.kind, one.message): one for one in reversed(conversion.remarks)}.values())

@@ -1,7 +1,7 @@
-"""Checks the parameters given to a run, or in a `with` beside a `dep`, against the inputs of the definition.
+"""Validation of the parameters passed to a run, or to an action in `with`, against the declared inputs.
 
-A definition without `inputs` accepts everything. Faults are reported at the place where the value was given. The value
-of such an input then counts as not known yet, so that one mistake causes one finding.
+A file without `inputs` accepts any parameters. Errors are reported where the value was supplied. An invalid value then
+counts as unknown, so that one mistake causes only one diagnostic.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ _STORED = f"{{{FROM_SECRET}: NAME}}"
 
 
 def admit_to_run(inputs: Inputs | None, given: Scope, report: DocumentReport, renderer: Renderer) -> Scope:
-    """The scope of the root document: the given values, converted to the types of its inputs, and defaults.
+    """Return the scope of the root file: the supplied values, converted to the input types, and the defaults.
 
-    In lint, where no parameters are given, required inputs are added to the parameters needed.
+    Lint supplies no parameters, so required inputs are recorded as needed instead.
     """
     if inputs is None:
         return given
@@ -62,9 +62,10 @@ def admit_to_run(inputs: Inputs | None, given: Scope, report: DocumentReport, re
 
 
 def with_text_inputs(inputs: Inputs | None, admitted: Scope, *, is_manual: bool) -> Scope:
-    """The root scope of a commit's file, which knows the free text that a starter gave, or may give if it `is_manual`.
+    """Mark the free-text inputs in the root scope of a repository's file.
 
-    So a file that misuses such an input fails at its first push, and not at its first release.
+    These are the inputs that the user who started the run supplied or, with `is_manual`, could supply. A file that uses
+    such an input unsafely therefore fails on its first push rather than on its first release.
     """
     declared = {} if inputs is None else inputs.entries
     names = frozenset(name for name, one in declared.items() if is_manual and one.domain.is_free_text)
@@ -73,9 +74,10 @@ def with_text_inputs(inputs: Inputs | None, admitted: Scope, *, is_manual: bool)
 
 
 def refuse_added_lines(inputs: Inputs | None, admitted: Scope, report: DocumentReport) -> None:
-    """For a run with `compat: github`, whose scripts write NAME=$TEXT to $GITHUB_ENV: a further line sets any variable.
+    """Reject free-text inputs that could inject variables into $GITHUB_ENV in a run with `compat: github`.
 
-    The `echo` of some shells makes a line break of a backslash and what follows it.
+    Scripts write NAME=$TEXT to that file, so an extra line could set any variable. Backslashes are rejected too,
+    because `echo` in some shells turns escape sequences into line breaks.
     """
     for name, value in _given_texts(inputs, admitted).items():
         if any("\n" in text or "\\" in text for text in texts_in(value)):
@@ -85,7 +87,7 @@ def refuse_added_lines(inputs: Inputs | None, admitted: Scope, report: DocumentR
 
 
 def _given_texts(inputs: Inputs | None, admitted: Scope) -> dict[str, Value]:
-    """The free texts that a starter has chosen. A default is the author's."""
+    """Return the free-text values chosen by the user who started the run. Defaults come from the author."""
     defaults = {} if inputs is None else {name: one.default for name, one in inputs.entries.items()}
     return {
         name: one.value for name, one in admitted.entries.items() if one.input_text and one.value != defaults.get(name)
@@ -93,7 +95,7 @@ def _given_texts(inputs: Inputs | None, admitted: Scope) -> dict[str, Value]:
 
 
 def _with_times(inputs: Inputs, given: Scope, renderer: Renderer) -> Scope:
-    """The scope with the defaults that are a part of the logical date. They are checked like given values."""
+    """Add the defaults that come from the logical date to the scope. They are validated like supplied values."""
     dated = [one for one in inputs.entries.values() if one.of_schedule and one.name not in given.entries]
     return given.with_entries(
         {
@@ -120,7 +122,10 @@ def admit_to_action(
     with_: Node | None,
     dep: Node,
 ) -> Scope:
-    """The scope of the action `name`, which `dep` uses. `given` has the values of `with_`, which stands beside it."""
+    """Return the scope of the action `name`, after validating the values from the `dep` step's `with`.
+
+    `given` holds the rendered values of `with_`.
+    """
     if inputs is None:
         return given
 
@@ -143,7 +148,7 @@ def _refuse_plain_secrets(
     why: str,
     hint: str = f"write {_STORED} for a stored secret, or take it from a secret input",
 ) -> None:
-    """Refuse values of secret inputs that stand where they can be read."""
+    """Reject plaintext values for secret inputs, since others could read them."""
     for name, one in inputs.entries.items():
         entry = given.entries.get(name)
         if one.is_secret and entry and not entry.is_unknown and not isinstance(entry.value, SecretText):
@@ -152,7 +157,7 @@ def _refuse_plain_secrets(
 
 
 def _with_hidden_secrets(inputs: Inputs, admitted: Scope) -> Scope:
-    """The scope with the values of secret inputs marked, and of whatever came from a secret."""
+    """Mark the values of secret inputs as secret in the scope."""
     secret = frozenset(name for name, one in inputs.entries.items() if one.is_secret)
     if not secret:
         return admitted
@@ -166,7 +171,7 @@ def _with_hidden_secrets(inputs: Inputs, admitted: Scope) -> Scope:
 
 
 def check_scheduled(inputs: Inputs | None, node: Node | None, report: DocumentReport, renderer: Renderer) -> None:
-    """Check the `with` of each schedule against the inputs. Others may still be given when the schedule is set."""
+    """Validate each schedule's `with` against the inputs. Missing inputs may be supplied when the schedule is set."""
     if inputs is None:
         return
     for item in node.items if isinstance(node, ListNode) else (node,):
@@ -212,7 +217,8 @@ def _admitted(
             entries[name] = (
                 replace(was_given, value=values[name]) if was_given else ScopedParameter(values[name], origin)
             )
-            if values[name] == one.default or (one.domain.items or one.domain).options:  # the author chose it
+            # A value chosen by the author is trusted.
+            if values[name] == one.default or (one.domain.items or one.domain).options:
                 entries[name] = replace(entries[name], foreign=())
             elif not _takes_any_text(one):
                 foreign = tuple(replace(text, is_restricted=True) for text in entries[name].foreign)
@@ -238,7 +244,7 @@ def _valid_values(
     *,
     whose: str = "",
 ) -> Mapping[str, Value]:
-    """The valid values of inputs, given or default. Every fault is reported with `tell`."""
+    """Return the valid supplied and default values of the inputs. Each error is passed to `tell`."""
     if not inputs.is_sound:
         return {}
     try:
@@ -254,7 +260,7 @@ def _valid_values(
 
 
 def _chars_to_match(inputs: Inputs, given: Mapping[str, Value]) -> int:
-    """The length of all texts that patterns will be matched against."""
+    """Return the total length of the strings that will be matched against patterns."""
     matched = [name for name, one in inputs.entries.items() if one.domain.is_matched and name in given]
     return sum(chars_in(given[name]) for name in matched)
 
@@ -270,7 +276,7 @@ def _path(path: Path, fault: InputFault) -> Path:
 
 
 def _place_in(node: Node, fault: InputFault) -> Node:
-    """The place of the faulty value, as exactly as the document has it; for an unknown name that of its key."""
+    """Return the node closest to an invalid value, or the node of the key if the input is unknown."""
     for part in fault.at:
         if isinstance(node, MapNode) and isinstance(part, str) and part in node.entries:
             if fault.code == "unknown-input":

@@ -1,7 +1,7 @@
-"""Decides which uses of actions are isolated from their callers. Only those get the secrets that are bound to them.
+"""Checks that an action is isolated from its caller. Only an isolated action gets the secrets that are bound to it.
 
-A caller that shares a container, a volume, a network, a service, a cache or variables with an action could read its
-secrets there, or change what runs with them.
+A caller that shares a container, volume, network, service, cache or variables with an action could read the action's
+secrets, or change the code that runs with them.
 """
 
 from __future__ import annotations
@@ -14,12 +14,16 @@ from pistage.core.plans.plan import Context, Step, Task
 from pistage.core.values.nodes import shortened
 from pistage.value import Frozen, replace
 
-#: A volume or a network: which of the two, and its name.
+#: The kind ("volume" or "network") and name of a shared resource.
 Storage = tuple[str, str]
 
 
 class ActionUse(Frozen):
-    """The `steps` that a `dep` has become in a task, by their numbers, and what its caller has `given` to them."""
+    """One call of an action within a task.
+
+    `steps` are the numbers of the steps that the call expanded to. `given` describes what the caller passed that breaks
+    isolation, or is empty.
+    """
 
     action: str
     task: str
@@ -30,11 +34,11 @@ class ActionUse(Frozen):
 def with_isolation_checked(
     tasks: tuple[Task, ...], uses: Sequence[ActionUse], declared_in: Mapping[Storage, tuple[str, ...]]
 ) -> tuple[Task, ...]:
-    """The tasks, whose secrets know their action only where that is isolated.
+    """Return the tasks with the action removed from every secret of a call that is not isolated.
 
-    `declared_in` has, for each volume and network that is declared, the actions that led to its declaration.
+    `declared_in` maps each declared volume and network to the chain of actions that declared it.
     """
-    shared: dict[str, dict[tuple[str, str], str]] = {}  # by task, and by step and action
+    shared: dict[str, dict[tuple[str, str], str]] = {}  # keyed by task, then by (step, action)
     asking = {secret.action for task in tasks for step in task.steps() for secret in step.secrets}
     for action in asking - {""}:
         own = [use for use in uses if use.action == action]
@@ -58,14 +62,14 @@ def _unbound(shared: Mapping[tuple[str, str], str], step: Step) -> Step:
 
 
 class _Others:
-    """All of a plan that is not a use of one action with nothing but parameters."""
+    """The steps and resources of a plan that lie outside the parameter-only calls of one action."""
 
     def __init__(self, tasks: Sequence[Task], uses: Sequence[ActionUse], declared: set[Storage]) -> None:
         own = {(use.task, str(number)) for use in uses if not use.given for number in use.steps}
         self._tasks = {task.name: task for task in tasks}
         self._steps = {task.name: {step.id: step for step in task.steps()} for task in tasks}
         self._contexts = {task.name: {context.id: context for context in task.contexts} for task in tasks}
-        self._entered: dict[str, set[str]] = {task.name: set() for task in tasks}  # the containers of other steps
+        self._entered: dict[str, set[str]] = {task.name: set() for task in tasks}  # containers used by other steps
         self._caching: set[str] = set()  # tasks in which another step has a cache
         self._storage = set(declared)
         for name, steps in self._steps.items():
@@ -75,7 +79,7 @@ class _Others:
             self._storage.update(self._storage_in(name, self._entered[name]))
 
     def shared_with(self, use: ActionUse) -> str:
-        """What a use shares with them, to follow the name of its action; "" if nothing."""
+        """Describe what a call shares with the rest of the plan, as a phrase to follow the action's name, or ""."""
         steps = [step for number in use.steps if (step := self._steps[use.task].get(str(number))) is not None]
         contexts = {step.context for step in steps}
         if not contexts.isdisjoint(self._entered[use.task]):

@@ -1,4 +1,4 @@
-"""What a run on a laptop leaves out: steps that need secrets of a cluster, and tasks that `--only` does not ask for."""
+"""Skipping of steps and tasks in local runs: steps that need unavailable secrets, and tasks not selected by `--only`."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from pistage.value import replace
 
 
 def within_secrets(planned: Planned, known: Container[str], reserved: Container[str] = ()) -> Planned:
-    """The plan, whose steps are skipped if they need another secret than the `known` ones; with a warning for each.
+    """Skip the steps that need a secret that is not in `known`, and add a warning for each missing secret.
 
-    The `reserved` ones are not among those: they exist, but for runs of repositories alone. PistageError `invalid` if
-    that skips a task of `--only`.
+    `reserved` secrets are not in `known`: they exist, but only for runs of repositories. Raise PistageError `invalid`
+    if a task selected by `--only` is skipped as a result.
     """
     tasks, warnings = [], {}
     for task in planned.plan.tasks:
@@ -35,16 +35,19 @@ def within_secrets(planned: Planned, known: Container[str], reserved: Container[
         reasons = {step_id: _reason(name, reserved) for step_id, name in lacking.items()}
         tasks.append(_without(task, reasons, is_all=len(lacking) == len(live)) if lacking else task)
     plan = replace(planned.plan, tasks=with_needs_past_skipped(tasks))
-    for name in plan.only:  # else the run would pass without the task that it is for
+    for name in plan.only:  # otherwise the run would pass without the requested task
         _chosen(plan, with_plain_spaces(name))
     return replace(planned, plan=plan, findings=(*planned.findings, *warnings.values()))
 
 
 def with_only(plan: Plan, names: Sequence[str]) -> Plan:
-    """The plan that skips all but these tasks or legs (`test:3.12`) and what they need. PistageError `invalid`."""
+    """Skip everything except the named tasks or matrix jobs (`test:3.12`) and their dependencies.
+
+    Raise PistageError `invalid` if a name is unknown or its task is skipped.
+    """
     if not names:
         return plan
-    labels: dict[str, list[str | None]] = {}  # None is the whole task
+    labels: dict[str, list[str | None]] = {}  # None selects the whole task
     for name in names:
         task, label = _chosen(plan, with_plain_spaces(name))
         labels.setdefault(task.name, []).append(label)
@@ -63,7 +66,7 @@ def with_only(plan: Plan, names: Sequence[str]) -> Plan:
 
 
 def _chosen(plan: Plan, name: str) -> tuple[Task, str | None]:
-    """The task that a name means, and the label if it is that of a leg."""
+    """Resolve a name from `--only` to a task and, if it names a matrix job, to that job's label."""
     found = (one for one in plan.tasks if name == one.name or (one.matrix and name.startswith(f"{one.name}:")))
     if (task := max(found, key=lambda one: len(one.name), default=None)) is None:
         hint = f"there are {', '.join(one.name for one in plan.tasks[:20])}{', …' * (len(plan.tasks) > 20)}"

@@ -1,4 +1,4 @@
-"""Checks the legs of matrices as far as they are known before the run, which makes them only when they are due."""
+"""Plan-time checks of matrix jobs, as far as they are known. The run creates the jobs only when they are due."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ from pistage.core.values.parameters import loads
 def check_legs(
     tasks: Sequence[Task], places: Mapping[str, SourcePosition], report: DocumentReport, *, tries_values: bool
 ) -> None:
-    """Report more legs than a matrix or a run can have. `tries_values`: also warn of a leg whose values would fail."""
+    """Report a matrix or a run with too many matrix jobs.
+
+    With `tries_values`, also warn about a job whose expressions would fail to evaluate.
+    """
     unskipped = (task for task in tasks if task.skip_reason is None)
     matrices = [
         (task, task.matrix, late) for task in unskipped if task.matrix and (late := _late_lists(task)) is not None
@@ -41,16 +44,19 @@ def check_legs(
             return
         elif tries_values and work <= 2 * limits.RUN_TASKS_MAX:
             _try_values(task, at, report)
-        if work > COMBINATIONS_MAX:  # counting takes too long: the run tells of the others
+        if work > COMBINATIONS_MAX:  # counting would take too long; the run reports the rest
             return
 
 
 def _late_lists(task: Task) -> dict[str, list[str]] | None:
-    """One item for each list that is known late, the least that gives legs. None if `exclude` may take any away."""
+    """Return a one-item placeholder for each runtime list, which is the minimum that yields any jobs.
+
+    Return None if `exclude` could remove an unknown number of jobs.
+    """
     assert task.matrix is not None, "only a matrix has lists"
     names = {one.name for one in task.late if one.kind is LateKind.MATRIX}
     excluded = [value for row in loads(task.matrix.exclude) for value in row.values()]
-    if (names and excluded) or "" in excluded:  # so lint has a parameter that it does not know
+    if (names and excluded) or "" in excluded:  # "" marks a parameter that is unknown in lint
         return None
     return {name: [""] for name, _ in task.matrix.lists if name in names}
 

@@ -1,4 +1,4 @@
-"""Reports what a group of an action cannot do where the action is used by a `dep`, as a part of its caller's task."""
+"""Errors for features that an action cannot use when it is called with `dep` and inlined into its caller's task."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ def check_nested_group(
     action: str,
     task: TaskBuilder,
 ) -> None:
-    """Report it at the `dep` of the root definition, the `caller`.
+    """Report the features of an action's task that do not work inside the calling `task`.
 
-    `own` are the settings of the group, `far` those of the caller, whose `task` it is a part of.
+    Diagnostics point to `caller`, the `dep` step in the root file. `own` holds the settings of the action's task, and
+    `far` those of the caller.
     """
     report, at = caller
     name = shortened(action, 40)

@@ -1,4 +1,4 @@
-"""Reports groups that would run at another time than their author thinks."""
+"""Diagnostics for tasks that would run at a different time than their author expects."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _LIKE_A_CONDITION: Final = re.compile(r"(?:not |\{\{ ?)?\.[^\W\d][\w.]*\s+(?:[=!
 
 
 def check_indentation(definition: Definition) -> None:
-    """Report a `needs` or `when` that has slid into the `env` or `with` above it, and so holds nothing back."""
+    """Report a `needs` or `when` that is indented into the preceding `env` or `with`, where it has no effect."""
     names = {group.name for group in definition.groups}
     holders = [("env", group.settings.get("env")) for group in definition.groups]
     for step in (step for group in definition.groups for step in group.steps):
@@ -23,7 +23,7 @@ def check_indentation(definition: Definition) -> None:
         for key in ("needs", "when"):
             if isinstance(holder, MapNode) and _is_own_key(key, holder.get(key), names, is_variable=label == "env"):
                 if any(one.path == str(holder.keys[key].path) for one in definition.report.lint_report.findings):
-                    continue  # `check_values` reports the names that nothing refers to
+                    continue  # `check_values` already reported this unreferenced name
                 message = f"'{key}' is inside '{label}', where it has no effect"
                 hint = f"indent it as far as '{label}'"
                 definition.report.slip(holder.keys[key], "too-deep", message, hint, effect="")
@@ -38,7 +38,7 @@ def _is_own_key(key: str, value: Node | None, groups: set[str], *, is_variable: 
 
 
 def check_that_they_wait(definition: Definition, tasks: Sequence[Task]) -> None:
-    """Warn of groups for a failure or for the end that need no other: they do not wait for any."""
+    """Warn about tasks with `when: failure` or `when: always` but no `needs`, since they wait for no other task."""
     if len(tasks) == 1:
         return
     needed = {name for task in tasks for name in task.needs}

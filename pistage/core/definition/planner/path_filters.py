@@ -1,4 +1,4 @@
-"""Decides what `paths` skips: only what has passed, in its last run, with the same definition and the same files."""
+"""Path filters (`paths`): a task is skipped only if its last run passed with the same definition and the same files."""
 
 from __future__ import annotations
 
@@ -20,25 +20,29 @@ from pistage.value import Frozen, replace
 
 _SHORT_COMMIT_CHARS: Final = 7
 _DIGEST_BYTES: Final = 16
-_READ_BY_GIT: Final = ("**/.gitattributes", ".gitmodules")  # they shape a checkout
+_READ_BY_GIT: Final = ("**/.gitattributes", ".gitmodules")  # these files affect the content of a checkout
 
 
 class LastResult(Frozen):
-    """The last run in which a task, or a whole file, was to run on a ref. Its files are the same in `commit`."""
+    """The result of the last run on a ref in which a task, or a whole file, was due to run.
+
+    The files that the result depends on are the same in `commit`.
+    """
 
     run_id: str
-    title: str  # of the run
+    title: str  # the run's title
     commit: str
     definitions: Set[str]
-    has_passed: bool  # it has succeeded, and nobody had a shell in the run
-    was_not_needed: bool = False  # its condition was false while the run went on, and nobody had a shell in the run
-    unsuccessful: Set[str] = frozenset()  # the tasks of the run that have not succeeded, unless they were not needed
+    has_passed: bool  # succeeded, and no debug shell was opened in the run
+    was_not_needed: bool = False  # its runtime condition was false, and no debug shell was opened in the run
+    unsuccessful: Set[str] = frozenset()  # tasks of the run that did not succeed, except those that were not needed
 
 
 def fingerprints_of(plan: Plan, paths: Mapping[str, NameFilter]) -> tuple[Fingerprint, ...]:
-    """The fingerprints of the plan of a commit. `paths` are by task, and by `WHOLE_FILE`.
+    """Compute the fingerprints of a commit's plan. `paths` is keyed by task name or `WHOLE_FILE`.
 
-    That of a task covers the tasks whose data it gets, directly or not: it has passed with what these made.
+    A task's fingerprint also covers the tasks from which it gets data, directly or indirectly, because it passed with
+    the data that they produced.
     """
     if not paths:
         return ()
@@ -59,15 +63,15 @@ def fingerprints_of(plan: Plan, paths: Mapping[str, NameFilter]) -> tuple[Finger
 
 
 def commits_to_compare(plan: Plan, results: Mapping[str, LastResult]) -> list[str]:
-    """The commits whose differences from that of the plan `with_skips` needs."""
+    """Return the commits that must be compared with the plan's commit before calling `with_skips`."""
     return sorted({last.commit for one in plan.fingerprints if (last := _of_same_definition(one, results))})
 
 
 def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str, Commit]) -> Plan:
-    """The plan with its tasks skipped, and its fingerprints marked, where a last result holds for its commit.
+    """Skip the tasks whose last result is still valid for the plan's commit, and mark their fingerprints.
 
-    `since` has the commit of the plan for each of `commits_to_compare`, with the files that differ between the two.
-    A skipped task leaves nothing, so tasks run for those that need their data.
+    For each of `commits_to_compare`, `since` holds the plan's commit with the files that differ between the two. A
+    skipped task produces no data, so a task still runs if a task that runs needs its data.
     """
     flow, filters = DataFlow.of(plan), {one.task: NameFilter(one.paths) for one in plan.fingerprints if one.paths}
     holding = _holding(plan, flow, filters, results, since)
@@ -87,7 +91,7 @@ def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str
 
 
 def skip_reason_of(fingerprint: Fingerprint, last: LastResult) -> str:
-    """Why something is skipped, with the run that this relies on."""
+    """Return the skip reason for a path filter, which names the earlier run that the skip relies on."""
     return f"no changed file fits {NameFilter(fingerprint.paths)} since it passed in {last.title}"
 
 
@@ -98,7 +102,11 @@ def _holding(
     results: Mapping[str, LastResult],
     since: Mapping[str, Commit],
 ) -> dict[str, LastResult]:
-    """The last results that are no failures, with the same definition and files, also in their sources of data."""
+    """Return the last results that are still valid.
+
+    A result is valid if it is not a failure and the definitions and files of the task and its data sources are
+    unchanged.
+    """
     changes = {commit: ChangedFiles(one) for commit, one in since.items()}
 
     @cache
@@ -107,11 +115,14 @@ def _holding(
         return changes[commit].reason_to_skip(files) is not None
 
     def compared_for(name: str) -> frozenset[str]:
-        """A task without `paths` runs in any case, so only the files of its sources count."""
+        """Return the tasks whose files to compare. A task without `paths` always runs, so only its sources count."""
         return flow.all_sources_of({name} - {WHOLE_FILE}) | ({name} & filters.keys())
 
     def required_for(name: str) -> frozenset[str]:
-        """Return the tasks that must have succeeded too. With `may_fail` or `when: always`, a result outlasts them."""
+        """Return the tasks that must also have succeeded.
+
+        With `may_fail` or `when: always`, a task can pass even though they failed.
+        """
         if name == WHOLE_FILE:
             return flow.all_sources_of(flow.tasks) | {task.name for task in flow.tasks.values() if task.deploys}
         return flow.all_sources_of({name})
@@ -131,14 +142,20 @@ def _files_without_paths(task: Task) -> NameFilter:
 
 
 def _of_same_definition(fingerprint: Fingerprint, results: Mapping[str, LastResult]) -> LastResult | None:
-    """The last result, unless it is a failure or of another definition. That of a file may have had further tasks."""
+    """Return the last result, unless it failed or has a different definition.
+
+    The result of a whole file may include additional tasks.
+    """
     last = results.get(fingerprint.task)
     is_good = last is not None and (last.has_passed or last.was_not_needed)
     return last if last is not None and is_good and last.definitions >= set(fingerprint.definitions) else None
 
 
 def _digest(plan: Plan, task: Task, *paths: NameFilter | None) -> str:
-    """The id of the commit is left out: a task that names an image after it would otherwise never be skipped."""
+    """Hash the definition of a task, excluding the commit id.
+
+    Otherwise a task that names an image after the commit would never be skipped.
+    """
     assert plan.git is not None, "only the plan of a commit has paths"
     commit = plan.git.commit
     definition = (
@@ -165,12 +182,15 @@ def _joins(task: Task, network: str) -> bool:
 
 
 class DataFlow(Frozen):
-    """Among the `tasks` that the plan does not skip. Outputs have defaults for a skipped task; files have none."""
+    """The flow of files and outputs between the `tasks` that the plan does not skip.
+
+    The two are tracked separately because the outputs of a skipped task have defaults, while its files do not.
+    """
 
     tasks: Mapping[str, Task]
     files: Needs
     outputs: Needs
-    sources: Needs  # both
+    sources: Needs  # union of `files` and `outputs`
 
     @staticmethod
     def of(plan: Plan) -> DataFlow:
@@ -181,26 +201,27 @@ class DataFlow(Frozen):
         return DataFlow(tasks=tasks, files=files, outputs=outputs, sources=sources)
 
     def all_sources_of(self, names: Iterable[str]) -> frozenset[str]:
-        """The tasks whose data these get, directly or indirectly."""
+        """Return the tasks from which `names` get data, directly or indirectly."""
         return all_upstream_of(names, self.sources)
 
 
 def volumes_of(task: Task) -> set[str]:
-    """The names of the volumes that a task mounts."""
+    """Return the names of the volumes that a task mounts."""
     return {mount.source for one in task.containers for mount in one.mounts if mount.kind == "volume"}
 
 
 def _files_from(task: Task, tasks: Mapping[str, Task], volumes: Sequence[Volume]) -> Iterator[str]:
-    """The tasks whose artifacts it begins with, or whose volumes it goes on with, whenever its run reaches it."""
+    """Yield the tasks whose artifacts or volumes `task` needs whenever the run reaches it."""
     names = {one.task for one in task.files}
     for volume in volumes_of(task) - {one.name for one in volumes if one.is_external}:
         names.update(_last_with(volume, task, tasks))
-    asked = _read_by([one for one in task.late if one.kind is LateKind.WHEN and not one.at])  # it asks whether they ran
+    # The task's condition checks whether these ran.
+    asked = _read_by([one for one in task.late if one.kind is LateKind.WHEN and not one.at])
     yield from () if task.when is When.FAILURE else (names - asked) & tasks.keys()
 
 
 def _last_with(volume: str, task: Task, tasks: Mapping[str, Task]) -> Iterator[str]:
-    """The nearest tasks before this one that mount the volume."""
+    """Yield the nearest upstream tasks that mount `volume`."""
     seen, waiting = set(task.needs), list(task.needs)
     while waiting:
         before = tasks.get(waiting.pop())

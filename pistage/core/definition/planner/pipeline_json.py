@@ -1,4 +1,4 @@
-"""Plans the pipeline JSON dialect: tasks with dependencies, in which each step has a container of its own."""
+"""Planner for pipeline JSON, the dialect with `pipelineTasks` in which each step has its own container."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ _TASK_SETTINGS: Final = (
 
 
 def plan_pipeline(root: MapNode, report: DocumentReport, given: Scope, renderer: Renderer) -> PlanParts | None:
-    """Plan a pipeline document. It has no templates: steps get inputs and parameters as variables only."""
+    """Plan a pipeline JSON file. It has no templates: steps get inputs and parameters only as variables."""
     root = with_first_spellings(report, root, PIPELINE_SPELLINGS)
     pipeline_name = _name(root, report)
     check_keys(report, root, PIPELINE)
@@ -110,7 +110,10 @@ def plan_pipeline(root: MapNode, report: DocumentReport, given: Scope, renderer:
 
 
 def _name(root: MapNode, report: DocumentReport) -> str | None:
-    """The name. It may be absent, as in older documents of the original project, unless a trigger is kept under it."""
+    """Read the pipeline's name.
+
+    It may be absent, as in older files of the original project, unless a trigger must be stored under it.
+    """
     if any(root.get(key) is not None for key in ("name", "crontab", "after")):
         return name_field(report, root.get("name"), root)
     report.warn(root, "no-name", f"there is no 'name': the run is called '{NAMELESS}'", "begin with 'name: …'")
@@ -118,7 +121,7 @@ def _name(root: MapNode, report: DocumentReport) -> str | None:
 
 
 def _task_nodes(root: MapNode, report: DocumentReport) -> dict[str, MapNode]:
-    """The tasks by name."""
+    """Return the nodes of the tasks, keyed by name."""
     found: dict[str, MapNode] = {}
     node = root.entries["pipelineTasks"]
     items = list_field(report, node, "pipelineTasks", "a list of tasks")
@@ -165,7 +168,7 @@ class _Pipeline(Frozen, kw_only=False):
     def task(
         self, name: str, node: MapNode, needs: tuple[str, ...], far: SharedSettings, late: LateNames | None
     ) -> Task:
-        """One task: its steps in order. `late` are the outputs that its texts can name."""
+        """Plan one task and its steps. `late` holds the outputs that its runtime expressions can read."""
         report = self.report
         matrix, lists = self._matrix(node, late)
         node = self._with_late_texts(node, ("agent",), late)
@@ -185,7 +188,7 @@ class _Pipeline(Frozen, kw_only=False):
         body = SequenceBlock(name=name, children=tuple(step for step in made if step is not None))
         contexts = tuple(builder.contexts)
         check_growth(report, own.retry, name, contexts)
-        parameters = builder.shared_parameters()  # before the late values, to which these may add
+        parameters = builder.shared_parameters()  # must precede reading `builder.late`, which this may extend
         task = Task(
             name=name,
             body=body,
@@ -207,7 +210,7 @@ class _Pipeline(Frozen, kw_only=False):
     def with_files(
         self, task: Task, node: MapNode, needed: Mapping[str, frozenset[str]], late: LateNames | None
     ) -> Task:
-        """The task with the files that it keeps, and those that it begins with."""
+        """Return the task with its artifacts to upload, its files to download, its reports and its `reuse`."""
         node = self._with_late_texts(node, ("artifacts", "reports"), late)
         kept = self._files_reader().of_group(node.get("artifacts"), node.get("files"), node.get("reports"), needed)
         late_values = (*task.late, *kept.late)
@@ -307,9 +310,10 @@ def _files_of(task: MapNode) -> dict[str, Node | None]:
 
 
 def _when(node: MapNode, report: DocumentReport) -> When:
-    """When a step runs. `onFailure: true` also runs it after a failure, and with `onSuccess: false` only then.
+    """Convert a step's `onSuccess` and `onFailure` to a `When`.
 
-    `onSuccess: false` on its own has no effect: documents of the original project have it on steps that must run.
+    `onFailure: true` also runs the step after a failure, and with `onSuccess: false` only after a failure. `onSuccess:
+    false` alone has no effect, because files of the original project set it on steps that must run.
     """
     is_on_success = boolean_field(report, node.get("onSuccess"), "onSuccess", default=True)
     is_on_failure = boolean_field(report, node.get("onFailure"), "onFailure")
@@ -319,7 +323,7 @@ def _when(node: MapNode, report: DocumentReport) -> When:
 
 
 def _environment(node: MapNode, report: DocumentReport) -> dict[str, str]:
-    """The variables of `environmentString` and of `environment`, which wins."""
+    """Merge the variables of `environmentString` and `environment`. The latter takes precedence."""
     found: dict[str, str] = {}
     for item in list_field(report, node.get("environmentString"), "environmentString", "a list of NAME=value"):
         text = text_field(report, item, "an item of environmentString")
@@ -334,7 +338,10 @@ def _environment(node: MapNode, report: DocumentReport) -> dict[str, str]:
 
 
 def _auth(node: Node | None, report: DocumentReport) -> RegistryAuth | None:
-    """Credentials for a registry; None, also for `{}`, pulls anonymously. Findings never quote what was written."""
+    """Read registry credentials. None, which is also returned for `{}`, means an anonymous pull.
+
+    Diagnostics never quote the values.
+    """
     mapping = node if isinstance(node, MapNode) else None
     if node is not None and mapping is None:
         report.error(node, "wrong-kind", "authConfig must be a mapping", "give it username, password and serveraddress")

@@ -1,4 +1,4 @@
-"""The parts of a plan, as planned by either dialect."""
+"""The intermediate result that the planners of both dialects produce, from which the plan is assembled."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pistage.value import Frozen, field
 
 
 class PlanParts(Frozen):
-    """The tasks of a document, and what they share."""
+    """The planned tasks of a pipeline file, with their shared networks, volumes and run settings."""
 
     tasks: tuple[Task, ...]
     needs: Needs
@@ -25,4 +25,4 @@ class PlanParts(Frozen):
     schedules: Schedules = field(default_factory=dict)
     start_node: ScalarNode | None = None
     images_missing: tuple[str, ...] = ()
-    paths: Mapping[str, NameFilter] = field(default_factory=dict)  # by task, and by WHOLE_FILE
+    paths: Mapping[str, NameFilter] = field(default_factory=dict)  # keyed by task name or WHOLE_FILE

@@ -1,7 +1,7 @@
-"""Checks the size of a plan before it is expanded.
+"""Size check for a plan before its actions are expanded.
 
-An action that uses another one twice doubles the steps at each level, so sixteen small documents could ask for 65,536
-steps. Here each action is counted once, and the sums need no expansion.
+An action that calls another twice doubles the steps at each level, so sixteen small files could produce 65,536 steps.
+This check counts each action once and adds up the totals without expanding anything.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ from pistage.core.definition.source.parsing import Definition
 from pistage.core.values.nodes import ScalarNode
 from pistage.value import Frozen, Mutable, field
 
-NODES_MAX = 500_000  # keys and values in all documents that expansion visits, counted once for each use
+NODES_MAX = 500_000  # keys and values that expansion may visit in all files, counted once per call
 
 
 class Count(Frozen, kw_only=False):
-    """The size of one use of a definition: its steps, and the keys and values that expansion visits."""
+    """The size of one call of a pipeline file: its steps, and the keys and values that expansion visits."""
 
     steps: int
     nodes: int
 
 
 class Counter(Mutable, kw_only=False):
-    """Counts the steps of definitions, each action once."""
+    """Counts the steps that a pipeline file expands to, caching the count of each action."""
 
     library: Library
     _counts: dict[str, Count] = field(default_factory=dict)

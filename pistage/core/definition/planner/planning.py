@@ -1,4 +1,4 @@
-"""Makes a plan of a document, or reports every error in it; lint does the same without parameters."""
+"""Entry points of the planner: `make_plan` turns a pipeline file into a plan, and `lint` checks it without parameters."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ _WRONG_TYPE = re.compile(" must be (?:an?|true or false)[ ,]")
 
 
 class Planned(Frozen):
-    """A plan, the warnings about its document, and the secret values by the names that stand for them in the plan."""
+    """The result of planning: the plan, its warnings, and the secret values keyed by their placeholders in the plan."""
 
     plan: Plan
     findings: tuple[Finding, ...]
@@ -76,17 +76,17 @@ class Planned(Frozen):
 
 
 class Lint(Frozen):
-    """The result of checking a document without running it.
+    """The result of checking a pipeline file without running it.
 
-    `normalised` is its text after repairs (see `core.values.yaml.repairs`), None if it needed none. `images_missing`
-    has the paths of steps that start a container without an image. `schedules`, `afters` and `events` are its
-    triggers.
+    `normalised` is the source after repairs (see `core.values.yaml.repairs`), or None if it needed none.
+    `images_missing` has the paths of steps that start a container without an image. `schedules`, `afters` and `events`
+    are the file's triggers.
     """
 
     findings: tuple[Finding, ...]
     normalised: str | None = None
-    is_read: bool = True  # false if it is neither YAML nor JSON
-    is_cut: bool = False  # there were so many errors that the check stopped
+    is_read: bool = True  # false if the file is neither YAML nor JSON
+    is_cut: bool = False  # the check stopped at the error limit
     name: str | None = None
     dialect: str | None = None
     parameters_needed: tuple[str, ...] = ()
@@ -102,7 +102,7 @@ class Lint(Frozen):
 
     @property
     def is_ok(self) -> bool:
-        """Whether there are no errors; warnings do not count."""
+        """Return whether there are no errors. Warnings do not count."""
         return not self.errors
 
 
@@ -131,24 +131,24 @@ def make_plan(
     now_ms: int = 0,
     rejects_unknown_keys: bool = False,
 ) -> Planned:
-    """Plan a document; PistageError `invalid` has every finding in its details.
+    """Plan a pipeline file. Raise PistageError `invalid`, with all diagnostics in its details, if it has errors.
 
-    `actions` looks up an action by name; `parameters` are given to the run; `start_node` overrides the document's.
-    `languages` are those of scripts, `default_image` is for steps without an image; "" leaves them to agents without
-    containers.
-
-    `is_stored`: the document was accepted before, so probable mistakes in it are warnings only. `is_unattended`: the
-    same holds for the parameters. Without `may_share` the plan can be read by masters of every released version.
-
-    With `names_secrets`, a parameter can be `{from_secret: NAME}`. With `keeps_parameters` secret ones must be, since
-    the parameters are stored as they are. `secret_suffix` ends the name of the secret for a value that was given.
-    Unless every master `knows_approvals`, they are errors. `foreign` names the parameters that come from a runner or a
-    payload: they are errors where they would become code; with a `commit`, wherever they could choose it.
-
-    With a `commit` the text is its file `commit.git.file`, whose mistakes are errors in any case. The plan has the
-    facts and its tasks a checkout; whether the event fits `on` is not asked. If it `has_fingerprints`, `with_skips` can
-    apply its `paths`. Only masters of version 5 can read a plan that `has_caption`. The logical date is
-    `scheduled`, else `now_ms`: see `_Planner.dated`. `rejects_unknown_keys` is for strict projects.
+    - `actions` looks up an action by name. `parameters` are the run's parameters. `start_node` overrides the file's.
+    - `languages` are the script languages. `default_image` is for steps without an image; "" leaves those steps to
+      agents without containers.
+    - `is_stored`: the file was already accepted, so probable mistakes in it are only warnings. `is_unattended` extends
+      this to the parameters. `rejects_unknown_keys` is for strict projects.
+    - Without `may_share`, masters of every released version can read the plan. A plan with `has_caption` needs masters
+      of version 5. Approvals are errors unless every master `knows_approvals`.
+    - With `names_secrets`, a parameter can be `{from_secret: NAME}`. With `keeps_parameters`, secret parameters must
+      have that form, since parameters are stored unchanged. `secret_suffix` returns the suffix of the secret name for a
+      supplied value.
+    - `foreign` names the parameters that come from a user with the runner role or from a payload. Using them as code is
+      an error. With a `commit`, so is any use that could select code.
+    - With a `commit`, `text` is its file `commit.git.file`, and probable mistakes are always errors. The plan gets the
+      Git context and its tasks get a checkout. The event is not matched against `on`. With `has_fingerprints`,
+      `with_skips` can apply the file's `paths`.
+    - The logical date is `scheduled`, or else `now_ms` (see `_Planner.dated`).
     """
     is_stored = (is_stored or is_unattended) and commit is None
     lint_report = LintReport(is_stored=is_stored, homes=HOMES, rejects_unknown_keys=rejects_unknown_keys)
@@ -180,12 +180,11 @@ def lint(
     foreign: Collection[str] = (),
     rejects_unknown_keys: bool = False,
 ) -> Lint:
-    """Check a document before its parameters are known. With `actions` None no action is found.
+    """Check a pipeline file before its parameters are known. If `actions` is None, no action is resolved.
 
-    `given` names parameters that runs will get. The other options are as for `make_plan`.
-
-    A document whose `on` has events is checked as the file of a repository. So is any with a `commit`, of which only
-    the files count: the findings hold for every event.
+    `given` names the parameters that runs will receive. The other options are the same as for `make_plan`. A file with
+    events in `on`, or with a `commit`, is checked as the file of a repository. Only the commit's files are used, so the
+    diagnostics apply to every event.
     """
     lint_report = LintReport(
         is_stored=is_stored and commit is None, homes=HOMES, rejects_unknown_keys=rejects_unknown_keys
@@ -227,7 +226,10 @@ def _holds_for_any_date(error: Finding) -> bool:
 
 
 def document_name(text: str | bytes) -> str:
-    """The name under which a document would be registered; PistageError `invalid` if it has errors of its own."""
+    """Return the name under which a file would be registered. Raise PistageError `invalid` if the file has errors.
+
+    The actions that it calls are not checked.
+    """
     result = lint(text, actions=None)
     if result.errors or result.name is None:
         lint_report = LintReport()
@@ -270,7 +272,7 @@ class _Planner:
     def plan(
         self, text: str | bytes, parameters: Mapping[str, object], start_node: str | None, names: Collection[str] = ()
     ) -> Plan | None:
-        """The plan, or None. The caller must check the report for errors in either case."""
+        """Return the plan, or None. In either case, the caller must check the report for errors."""
         try:
             self.document = read_document(
                 text, self.lint_report, bytes_max=self._bytes_max, may_be_foreign=True, parse=self.library.parse
@@ -298,15 +300,16 @@ class _Planner:
             return None
 
     def dated(self, plan: Plan) -> Plan:
-        """The plan with its logical date if it depends on that. Otherwise it serves for any time: `Plan.for_time`.
+        """Add the logical date to the plan if it depends on that date.
 
-        A file with a schedule that runs for the present always has it, since scripts in images may read the variables.
+        Otherwise the plan is valid for any time (see `Plan.for_time`). A file with a schedule that is run for the
+        present time always gets the date, since scripts inside images may read its variables.
         """
         is_dated = self.renderer.is_dated or names_schedule(plan)
         return replace(plan, scheduled=self.renderer.time) if is_dated or (self.now_ms and self.schedules) else plan
 
     def _list_changes(self, documents: Mapping[MapNode, OtherTool], report: DocumentReport) -> None:
-        """Report all that pipelines of other tools have to change."""
+        """Report all the changes needed to port pipelines written for other tools."""
         from pistage.core.definition.importers.porting import draft_of  # noqa: PLC0415 - definitions do not need it
 
         self.renderer.is_strict = self.library.is_strict = False
@@ -325,14 +328,14 @@ class _Planner:
             self.lint_report.sort()
 
     def _note_name(self, root: MapNode) -> None:
-        """Keep the name, for lint and to detect actions that depend on this document. The dialect checks it."""
+        """Record the name, for lint and to detect actions that call this file. The dialect's parser validates it."""
         self.name = name_field(LintReport().for_document(), root.get("name"), root)
         if root.get("name") is None and self.library.commit is not None:
             self.name = name_by_file(self.library.commit.git.file)
         self.library.root_name = self.name or ""
 
     def _note_repository(self, root: MapNode, report: DocumentReport) -> None:
-        """Find out whether the document is the file of a repository, and refuse what such a file cannot have."""
+        """Determine whether this is the file of a repository, and reject the keys that such a file cannot have."""
         commit, is_strict = self.library.commit, self.renderer.is_strict
         on = parts_of_on(root)[0] if self.dialect == "pistages" and not report.forgives_slips else None
         if commit is None and (on is None or is_strict):
@@ -347,7 +350,7 @@ class _Planner:
             report.error(root, "pipeline-in-repository", message, "write its tasks under 'tasks'")
 
     def _note_time(self, root: MapNode) -> None:
-        """Give a run that is for no scheduled time the present as its logical date."""
+        """Use the current time as the logical date of a run that is not scheduled."""
         if self.renderer.is_strict and self.renderer.time is None:
             found = schedules_field(LintReport().for_document(), root.get("schedule"), "", has_group=False)
             self.renderer.time = logical_time(next(iter(found.values()), None), self.now_ms)
@@ -374,7 +377,7 @@ class _Planner:
         return Scope(entries, open_names=self.foreign)
 
     def _check_usage(self, root: MapNode, report: DocumentReport, names: Collection[str]) -> None:
-        """Report parameters that nothing uses. With `inputs`, parameters are checked against these instead."""
+        """Report unused parameters. If the file has `inputs`, parameters are validated against those instead."""
         if self.dialect is None or root.get("inputs") is not None:
             return
         check_given(root, names, self.renderer, report.warn if self._is_unattended else report.error, report.warn)
@@ -388,7 +391,7 @@ class _Planner:
     def _parts_of_pistages(self, root: MapNode, report: DocumentReport, given: Scope) -> PlanParts | None:
         commit, name = self.library.commit, self.name
         if commit is None and self.library.is_of_repository:
-            name = name or NAMELESS  # it will be called like its file
+            name = name or NAMELESS  # a run will take its name from the file name
         definition = parse_pistages(root, report, default_name=name, file="" if commit is None else commit.git.file)
         if definition is None:
             return None
@@ -470,10 +473,10 @@ class _Planner:
 
 
 def _guarded(planner: _Planner, plan: Plan, actions: Actions, *, has_fingerprints: bool) -> Plan:
-    """The plan with what decides which secrets it gets, and which results `paths` may rely on."""
+    """Add the plan's safeguards: restrict its secrets if a parameter is used as code, and add path fingerprints."""
     commit = planner.library.commit
     code = next((one for one in planner.renderer.scripts.injected if one.giver is not Giver.CALLER), None)
-    if code is not None:  # the run is no registered action, not even if its text becomes one later
+    if code is not None:  # never treat the run as a registered action, even if this source is registered later
         why = f"the value of '{shortened(code.name, 40)}' is code: shell syntax in a script, or an image"
         plan = with_exposed_secrets(plan if actions(plan.name) is None else without_caches(plan), why)
     if has_fingerprints and commit is not None and commit.git.event is not GitEvent.LOCAL and not commit.git.is_of_tag:
@@ -491,17 +494,20 @@ def _planned(planner: _Planner, plan: Plan) -> Planned:
 
 
 def _plan_fields(root: MapNode, report: DocumentReport, dialect: str) -> dict[str, Any]:
-    """The values of the keys that set a field of the plan itself, by the names of these fields."""
+    """Return the values of the keys that set fields of the plan itself, keyed by field name."""
     return {key.sets[1]: value for key, value in read_keys(report, root, OF_PLAN[dialect]) if key.sets}
 
 
 def _of_commit(plan: Plan, commit: Commit) -> Plan:
-    """The plan with the facts. Its secrets are exposed: a file is no registered action, even with the text of one."""
+    """Add the commit's Git context to the plan, and mark its secrets as exposed.
+
+    A repository's file never counts as a registered action, even if it has the same source as one.
+    """
     return replace(with_exposed_secrets(plan), name=run_name(commit.git, plan.name), git=commit.git)
 
 
 def _has_no_start(root: MapNode, commit: Commit) -> bool:
-    """Whether a pipeline has inputs, though it has no trigger and no other file names it."""
+    """Return whether a pipeline has inputs but no trigger, and no other file mentions it."""
     if root.get("inputs") is None or parts_of_on(root)[0] is not None or root.get("schedule") is not None:
         return False
     file = commit.git.file
@@ -514,7 +520,7 @@ def _start_of(parts: PlanParts) -> tuple[str | None, SourcePosition]:
 
 
 def _used_networks(tasks: tuple[Task, ...], declared: Mapping[str, Network]) -> tuple[Network, ...]:
-    """The declared networks, and undeclared ones that a step joins."""
+    """Return the declared networks and the undeclared networks that a step joins."""
     used = [joined.network for task in tasks for context in task.contexts for joined in context.networks]
     implicit = {name: Network(name=name) for name in used if name not in declared}
     return (*declared.values(), *implicit.values())

@@ -1,9 +1,9 @@
-"""Computes how much a task reserves on its agent: the most that its containers need at one time.
+"""Computation of the resources that a task reserves on its agent: the peak total of its concurrent containers.
 
-A container exists from its first step to its last, not counting skipped steps. The steps of a sequence run one after
-another; branches of a parallel block, and an async step with all that follows it in its sequence, are assumed to run at
-the same time. CPU, memory and GPUs each count at their own peak, so the reservation is never too small.
-Services exist all the time. Shared memory is a part of a memory limit, and is reserved by itself where there is none.
+A container exists from its first step to its last, ignoring skipped steps. The steps of a sequence run one after
+another. The branches of a parallel block are assumed to overlap, as is an async step with the rest of its sequence. The
+peaks of CPU, memory and GPUs are computed separately, so the reservation is never too small. Services exist for the
+whole task. Shared memory is part of a container's memory limit, and is reserved separately if there is no limit.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pistage.core.plans.plan import Block, Context, Node, ParallelBlock, Resourc
 
 
 def reservation_of(body: Block, contexts: tuple[Context, ...], services: Collection[Service] = ()) -> Resources:
-    """The reservation of a task; None for resources that no container asks for."""
+    """Return the resources to reserve for a task. A resource that no container requests is None."""
 
     def peak_of(weigh: Callable[[Context | Service], int]) -> int:
         weights = {context.id: weigh(context) for context in contexts if weigh(context)}
@@ -33,14 +33,14 @@ def _weight(names: frozenset[str], weights: dict[str, int]) -> int:
 
 
 def _held(node: Node, weights: dict[str, int]) -> frozenset[str]:
-    """The containers in `weights` that `node` uses."""
+    """Return the containers in `weights` that `node` uses."""
     if isinstance(node, Step):
         return frozenset({node.context} & weights.keys() if node.skip_reason is None else ())
     return frozenset().union(*(_held(child, weights) for child in node.children))
 
 
 def _peak(node: Node, weights: dict[str, int]) -> frozenset[str]:
-    """The containers that exist at the peak of `node`."""
+    """Return the containers that exist when `node` uses the most resources."""
     match node:
         case Step():
             return _held(node, weights)
@@ -54,8 +54,8 @@ def _peak_in_order(node: Block, weights: dict[str, int]) -> frozenset[str]:
     uses = [_held(child, weights) for child in node.children]
     last = {name: index for index, names in enumerate(uses) for name in names}
     worst: frozenset[str] = frozenset()
-    reused: frozenset[str] = frozenset()  # used before, and needed again
-    running: frozenset[str] = frozenset()  # of async steps, until the end of the sequence
+    reused: frozenset[str] = frozenset()  # containers used earlier and needed again later
+    running: frozenset[str] = frozenset()  # containers of async steps, which last until the sequence ends
     for index, child in enumerate(node.children):
         moment = _peak(child, weights) | reused | running
         worst = max(worst, moment, key=lambda names: _weight(names, weights))

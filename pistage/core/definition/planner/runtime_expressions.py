@@ -1,4 +1,4 @@
-"""Evaluates the late values of a task, once everything that it needs has ended."""
+"""Evaluation of a task's runtime expressions and matrix jobs, once all of its dependencies have finished."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ from pistage.value import Frozen, replace
 
 
 class NeededTask(Frozen):
-    """A task that another needs: how it ended, and the JSON of the outputs that it left."""
+    """A finished dependency of a task: its final state and its outputs as JSON."""
 
     name: str
     state: State
     declared: tuple[Output, ...] = ()
     outputs: str = ""
-    legs: tuple[EndedLeg, ...] | None = None  # of a matrix, in its order
+    legs: tuple[EndedLeg, ...] | None = None  # the matrix jobs, in matrix order
 
 
 class EndedLeg(Frozen):
-    """A leg of a task that another needs: the JSON of its values and of the outputs that it left."""
+    """A finished matrix job of a dependency: its matrix values, its state and its outputs. Values are JSON."""
 
     matrix: str
     state: State
@@ -45,16 +45,16 @@ class EndedLeg(Frozen):
 
 
 class ResolvedTask(Frozen):
-    """The late values of a task in the order of its plan, and the constraints among them; or why it is skipped."""
+    """The evaluated runtime expressions of a task in plan order, with the resulting agent constraints or skip reason."""
 
     values: tuple[str, ...] = ()
     constraints: tuple[Constraint, ...] = ()
     skip_reason: str | None = None
-    legs: tuple[ResolvedLeg, ...] | None = None  # of a matrix
+    legs: tuple[ResolvedLeg, ...] | None = None  # the matrix jobs, if the task has a matrix
 
 
 class ResolvedLeg(Frozen):
-    """One leg of a matrix: a short name, its values as JSON, and all that a task has."""
+    """One matrix job: its short label, its matrix values as JSON, and its evaluated runtime expressions."""
 
     label: str
     matrix: str
@@ -63,11 +63,11 @@ class ResolvedLeg(Frozen):
 
 
 class ResolutionError(Exception):
-    """A late value cannot be made, so the task fails. The message says why."""
+    """A runtime expression cannot be evaluated, so the task fails. The message gives the reason."""
 
 
 def resolved(task: Task, needed: Sequence[NeededTask]) -> ResolvedTask:
-    """The late values of `task`; ResolutionError if one of them cannot be made."""
+    """Evaluate the runtime expressions of `task`. Raise ResolutionError if one of them fails."""
     evaluation = LateEvaluation({"needs": {one.name: _values_of(one) for one in needed}})
     if task.matrix is not None:
         return _with_legs(task, task.matrix, evaluation, needed)
@@ -75,7 +75,7 @@ def resolved(task: Task, needed: Sequence[NeededTask]) -> ResolvedTask:
 
 
 def _values_of(needed: NeededTask) -> Value:
-    """What `.needs.NAME` stands for."""
+    """Return the value of `.needs.NAME` for a dependency."""
     if needed.legs is None:
         return {"outputs": with_defaults(needed.declared, needed.outputs)}
     return {
@@ -129,7 +129,10 @@ def _reads_matrix(one: LateValue) -> bool:
 def _reasons_to_skip(
     late: Iterable[LateValue], known: Mapping[str, str], evaluation: LateEvaluation, needed: Sequence[NeededTask]
 ) -> dict[str, str]:
-    """Why places are skipped, beside those that are `known` to be; "" is the task. The first false condition counts."""
+    """Evaluate conditions, and return the skip reasons by step id, including those already `known`.
+
+    The key "" represents the task. The first false condition provides the reason.
+    """
     reasons = dict(known)
     for one in late:
         is_open = one.kind is LateKind.WHEN and one.at not in reasons and "" not in reasons
@@ -139,7 +142,7 @@ def _reasons_to_skip(
 
 
 def _resolved(task: Task, evaluation: LateEvaluation, needed: Sequence[NeededTask]) -> ResolvedTask:
-    """Conditions come first: nothing is evaluated that only skipped steps would get."""
+    """Evaluate a task's expressions, conditions first, so that values used only by skipped steps are not evaluated."""
     planned = {step.id: step.skip_reason for step in task.steps() if step.skip_reason is not None}
     skipped = _reasons_to_skip(task.late, planned, evaluation, needed)
     if "" in skipped:
@@ -169,7 +172,7 @@ def _is_shared_parameter(one: LateValue) -> bool:
 
 
 def _checked(one: LateValue, text: str) -> str:
-    """The text as its place takes it."""
+    """Validate and normalize an evaluated string for its use, such as an image name or a cache key."""
     if one.kind is LateKind.IMAGE and not can_be_image(text := strip_invisible(text)):
         raise ResolutionError(f"{shortened(text)!r} cannot be the name of an image")
     if one.kind is LateKind.ENV and bytes_of(f"{one.name}={text}") > limits.WORD_BYTES_MAX:

@@ -1,4 +1,4 @@
-"""Collects the containers, step ids and sidecars of a task under construction, and bounds the size of the plan."""
+"""Builder for a task's containers, step ids and services, and the budget that limits the size of a plan."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ from pistage.core.plans.shared_parameters import SharedParameters, size_of
 from pistage.core.values.nodes import SourcePosition, shortened
 from pistage.value import Mutable, field, replace
 
-_STEP_BYTES = 400  # of a step in JSON, before its own texts
+_STEP_BYTES = 400  # JSON size of a step, excluding its strings
 _Constraints = tuple[Constraint | LateConstraint, ...]
 _HINT = "keep it in a file"
 
 
 class Arguments(Mutable, kw_only=False):
-    """Checks the steps of a plan. Parameters that steps share are measured once."""
+    """Checks that the arguments and variables of steps are within process limits. Shared parameters are measured once."""
 
     _measured: dict[int, tuple[tuple[Parameter, ...], int]] = field(default_factory=dict)
 
     def check(self, step: Step, report: DocumentReport, at: SourcePosition) -> None:
-        """Report what is too long in `step`. A parameter only counts if the step reads its variable."""
+        """Report arguments and variables of `step` that are too long. A parameter counts only if the step reads it."""
         texts = (*step.env.values(), *(step.entrypoint or ()), *(step.command or ()), step.script or "")
         if self._bytes_in(step.parameters) + sum(map(bytes_of, texts)) <= limits.WORD_BYTES_MAX or step.skip_reason:
             return
@@ -61,15 +61,15 @@ class Arguments(Mutable, kw_only=False):
 
 
 class Budget(Mutable, kw_only=False):
-    """How much a plan may still grow. Spent during expansion, so that a small document cannot make a huge plan."""
+    """The remaining size allowance of a plan. Expansion spends it, so that a small file cannot produce a huge plan."""
 
     steps: int = limits.PLAN_STEPS_MAX
     bytes: int = limits.PLAN_BYTES_MAX
-    may_share: bool = True  # every master knows tasks that keep the parameters which their steps share
+    may_share: bool = True  # every master supports storing the steps' shared parameters in the task
     arguments: Arguments = field(default_factory=Arguments)
 
     def spend_step(self, step: Step, report: DocumentReport, at: SourcePosition) -> None:
-        """Count a step; StopError, after an error, if the plan becomes too large."""
+        """Charge a step to the budget. Report an error and raise StopError if the plan becomes too large."""
         self.steps -= 1
         texts = (
             step.name,
@@ -112,19 +112,19 @@ def _late_agent(constraint: Constraint | LateConstraint, at: str = "") -> LateVa
 
 
 class TaskBuilder(Mutable, kw_only=False):
-    """Collects the parts of a task that its steps need."""
+    """Collects the containers, services, constraints and runtime expressions of a task while its steps are expanded."""
 
     budget: Budget
     name: str = ""
-    outputs: frozenset[str] = frozenset()  # the names of those that the task declares
+    outputs: frozenset[str] = frozenset()  # names of the outputs that the task declares
     artifacts: frozenset[str] = frozenset()
     has_reports: bool = False
     has_reuse: bool = False
-    actions_with_effects: list[str] = field(default_factory=list)  # those that it calls
+    actions_with_effects: list[str] = field(default_factory=list)  # called actions that declare `effects`
     checkout: Checkout | None = None
-    retry: Retry = field(default_factory=Retry)  # unless its settings have one
-    takes_matrix: bool = False  # from the action that is all of the task
-    matrix: tuple[Matrix | None, tuple[LateValue, ...]] = (None, ())  # with the lists that are known late
+    retry: Retry = field(default_factory=Retry)  # the default, if the task's settings have no `retry`
+    takes_matrix: bool = False  # the matrix comes from the action that is the task's only step
+    matrix: tuple[Matrix | None, tuple[LateValue, ...]] = (None, ())  # the matrix and its runtime lists
     contexts: list[Context] = field(default_factory=list)
     services: dict[str, Service] = field(default_factory=dict)
     constraints: dict[Constraint, None] = field(default_factory=dict)
@@ -137,16 +137,19 @@ class TaskBuilder(Mutable, kw_only=False):
 
     @property
     def next_number(self) -> int:
-        """The number that the next step will have as its id."""
+        """Return the number that will be the next step's id."""
         return self._steps + 1
 
     def next_id(self) -> str:
-        """The id of the next step: "1", "2", … in the order of the document."""
+        """Allocate the id of the next step: "1", "2", … in file order."""
         self._steps += 1
         return str(self._steps)
 
     def sharing(self, step: Step, around: tuple[Parameter, ...], report: DocumentReport, at: SourcePosition) -> Step:
-        """The step without the parameters that its task keeps for all steps. `around` are those visible to the step."""
+        """Move the parameters that all steps share from `step` to the task, and return the reduced step.
+
+        `around` holds the parameters visible to the step.
+        """
         self.budget.arguments.check(step, report, at)
         if not self.budget.may_share:
             return step
@@ -162,9 +165,9 @@ class TaskBuilder(Mutable, kw_only=False):
         return step
 
     def task_fields(self, settings: SharedSettings) -> dict[str, Any]:
-        """The fields of the task that come from its settings, by name."""
+        """Return the task fields that come from its settings, keyed by field name."""
         fields = settings.fields_of(Task)
-        if not self.budget.may_share:  # the first release knows only one time for all clean-ups
+        if not self.budget.may_share:  # the first release has one fixed timeout for all cleanups
             fields.pop("cleanup_s", None)
         return fields | {
             "retry": settings.retry.task if settings.retry else self.retry,
@@ -196,7 +199,7 @@ class TaskBuilder(Mutable, kw_only=False):
         return context.id
 
     def add_late_values(self, step: Step, conditions: Iterable[LateString]) -> Step:
-        """Note the late values of a step; returns it with their templates as plain texts."""
+        """Record the runtime expressions of a step, and return the step with their templates as plain strings."""
         self.late += [LateValue(kind=LateKind.WHEN, at=step.id, text=condition.late) for condition in conditions]
         self.late += _late_in(LateKind.ENV, step.id, step.env)
         env = {name: str(value) for name, value in step.env.items()}
@@ -211,7 +214,7 @@ class TaskBuilder(Mutable, kw_only=False):
         return Cache(key=str(cache.key), paths=paths, files=files)
 
     def shared_parameters(self) -> tuple[Parameter, ...]:
-        """The parameters that the task keeps for its steps. Call it once, when all steps are made."""
+        """Return the parameters that the task stores for all its steps. Call this once, after all steps are built."""
         return self._with_plain_texts(self.shared.parameters, "")
 
     def _with_plain_texts(self, parameters: tuple[Parameter, ...], at: str) -> tuple[Parameter, ...]:
@@ -220,9 +223,9 @@ class TaskBuilder(Mutable, kw_only=False):
         return tuple(replace(one, value=str(one.value)) for one in parameters) if late else parameters
 
     def add_constraints(self, constraints: _Constraints | None, conditions: tuple[LateString, ...] = ()) -> None:
-        """Add constraints on the agent. It must meet those of all steps, since a task runs on one agent.
+        """Add agent constraints. A task runs on one agent, which must satisfy the constraints of all its steps.
 
-        Those of a step with late `conditions` wait for `settle_constraints`.
+        Constraints of a step with runtime `conditions` are deferred until `settle_constraints`.
         """
         if constraints and conditions:
             self._conditional.append((constraints, conditions))
@@ -235,9 +238,10 @@ class TaskBuilder(Mutable, kw_only=False):
                 self.late += [] if value in self.late else [value]
 
     def settle_constraints(self) -> None:
-        """Make constraints depend on the conditions of their steps. Call it once, when all steps are made.
+        """Make the deferred constraints depend on their steps' conditions. Call this once, after all steps are built.
 
-        With volumes or networks they count in any case: another task may choose the agent before conditions are known.
+        In a task with volumes or networks they always apply, because another task may select the agent before the
+        conditions are known.
         """
         containers: list[Context | Service] = [*self.contexts, *self.services.values()]
         mounts = (mount for one in containers for mount in one.mounts)
@@ -251,7 +255,7 @@ class TaskBuilder(Mutable, kw_only=False):
             self.late += [_late_agent(one, at) for one in constraints]
 
     def add_approval(self, approval: Approval | None, report: DocumentReport, at: SourcePosition) -> None:
-        """Make the whole task wait for an approval: its own, or that of an action which it uses."""
+        """Make the whole task wait for an approval, which is either its own or that of a called action."""
         if approval is None or approval == self._approval:
             return
         if self._approval is not None:
@@ -263,14 +267,14 @@ class TaskBuilder(Mutable, kw_only=False):
             self.late.append(LateValue(kind=LateKind.MESSAGE, text=approval.message.late))
 
     def add_environment(self, name: str | None, report: DocumentReport, at: SourcePosition) -> None:
-        """Make the whole task a deployment: by its own `deploys`, or by that of an action which it uses."""
+        """Make the whole task a deployment to `name`, from its own `deploys` or that of a called action."""
         if name is not None and self._deploys not in {None, name}:
             message = f"this action deploys to '{shortened(name)}', and its task to another environment"
             report.error(at, "bad-deployment", message, "give each environment a task of its own")
         self._deploys = self._deploys or name
 
     def add_services(self, services: tuple[Service, ...], report: DocumentReport, at: SourcePosition) -> None:
-        """Add the sidecars of a step. Several steps may have the same one."""
+        """Add the services of a step. Several steps may declare an identical service."""
         for service in services:
             if service.name not in self.services:
                 self._add_service(service, service_step(len(self.services)))

@@ -1,7 +1,7 @@
-"""Turns the root groups of a Pistages document into tasks.
+"""Planner for pipeline files with `tasks` or `run`: turns the tasks of the root file into the tasks of a plan.
 
-Tasks run in parallel, but for `needs`; the steps of one run in order, and a failed step ends its task. The other tasks
-go on then, and the run fails.
+Tasks run in parallel unless `needs` orders them. The steps of a task run in order, and a failed step ends its task. The
+other tasks then continue, and the run fails.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from pistage.value import replace
 
 
 def plan_groups(definition: Definition, given: Scope, library: Library, renderer: Renderer) -> PlanParts:
-    """Plan the groups of the root definition, with the parameters given to the run."""
+    """Plan the tasks of the root file with the run's parameters."""
     report = definition.report
     Counter(library).check(definition)
     needs = needs_of(definition.groups, report)
@@ -96,7 +96,7 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
 
 
 def _check_effects(definition: Definition, tasks: Sequence[Task], scope: Scope, renderer: Renderer) -> None:
-    """Report a definition with `effects` in which every task has `reuse`, so that hits would skip them."""
+    """Report a file with `effects` in which every task has `reuse`, since reused results would skip the effects."""
     node, report = definition.node.get("effects"), definition.report
     if node is not None and evaluate_effects(node, scope, renderer, report) and all(task.reuse for task in tasks):
         message = "the pipeline has effects, but every task has 'reuse', so hits would skip them"
@@ -104,7 +104,7 @@ def _check_effects(definition: Definition, tasks: Sequence[Task], scope: Scope, 
 
 
 def _with_action(group: GroupSource, library: Library, report: DocumentReport) -> GroupSource:
-    """The group; if an action with a matrix is all that it does, it has that matrix."""
+    """Mark the task as inheriting a matrix if its only step calls an action that has one."""
     dep = group.steps[0].dep if len(group.steps) == 1 and group.matrix is None else None
     action = None if dep is None else library.definition_of(dep, report, ())
     if action is None:
@@ -118,7 +118,7 @@ def _unless_unchanged(use: Use, group: GroupSource, changed: ChangedFiles) -> Us
 
 
 def _checkout(definition: Definition, group: GroupSource, library: Library) -> Checkout | None:
-    if definition.report.forgives_slips:  # of no commit, and perhaps of a release that ignored the key
+    if definition.report.forgives_slips:  # not from a commit, and possibly stored by a release that ignored the key
         return None
     of_file = checkout_field(definition.report, definition.node.get("checkout"), Checkout())
     of_group = checkout_field(definition.report, group.checkout, of_file)
@@ -126,7 +126,7 @@ def _checkout(definition: Definition, group: GroupSource, library: Library) -> C
 
 
 def _concurrency(definition: Definition, scope: Scope, renderer: Renderer, library: Library) -> Concurrency | None:
-    """The name of a concurrency group may be a template: `deploy-{{ .env }}`."""
+    """Render and read `concurrency`. The group's name may be a template, such as `deploy-{{ .env }}`."""
     node = definition.node.get("concurrency")
     rendered = None if node is None else renderer.node(node, scope, definition.report, Special.TEXT)
     name = definition.name if library.commit is None else run_name(library.commit.git, definition.name)
@@ -134,7 +134,7 @@ def _concurrency(definition: Definition, scope: Scope, renderer: Renderer, libra
 
 
 def _in_group(use: Use, group: GroupSource, needed: Sequence[GroupSource]) -> Use:
-    """The use of the root definition in a group, whose templates can name its matrix, and outputs of what it needs."""
+    """Return `use` with a scope in which templates can read the task's matrix and its dependencies' outputs."""
     names = names_of_group(
         {one.name: one.outputs for one in needed},
         (one.name for one in needed if one.matrix is not None or one.has_matrix_of_action),
@@ -178,7 +178,7 @@ def _task(expander: Expander, use: Use, group: GroupSource, needed: Sequence[Gro
         group.artifacts, group.files, group.reports, {one.name: names_of_artifacts(one.artifacts) for one in needed}
     )
     matrix, lists = builder.matrix
-    parameters = builder.shared_parameters()  # before the late values, to which these may add
+    parameters = builder.shared_parameters()  # must precede reading `builder.late`, which this may extend
     task = Task(
         name=group.name,
         body=body,
@@ -217,7 +217,7 @@ def _check_containers(
 
 
 def _with_limits(matrix: Matrix | None, group: GroupSource, report: DocumentReport) -> Matrix | None:
-    """The matrix with `max_parallel` and `fail_fast` of the group, which override those of an action."""
+    """Apply the task's `max_parallel` and `fail_fast` to the matrix, overriding those of an action."""
     if matrix is not None:
         most, is_fast = group.max_parallel or matrix.max_parallel, group.fail_fast or matrix.fail_fast
         return replace(matrix, max_parallel=most, fail_fast=is_fast)

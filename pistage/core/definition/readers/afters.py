@@ -1,4 +1,4 @@
-"""Reads `after`: the pipelines after whose runs a definition is run."""
+"""Reader for `after`, which lists the upstream pipelines whose runs trigger this pipeline."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def afters_schema() -> Schema:
 
 
 def afters_field(report: DocumentReport, node: Node | None, name: str | None) -> tuple[After, ...]:
-    """The triggers in `after`, in order and without duplicates, of the definition called `name`."""
+    """Read the triggers in `after` of the pipeline `name`, in order and without duplicates."""
     if node is None:
         return ()
     items = node.items if isinstance(node, ListNode) else (node,)

@@ -1,4 +1,4 @@
-"""Reads `agent`: constraints on the labels of the agent that gets a task."""
+"""Reader for `agent`, the label constraints that select the agent for a task."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from pistage.value import Frozen
 
 
 class LateConstraint(Frozen, kw_only=False):
-    """Constraints on an agent that are known only while the run goes on: whole ones, or the value of a label."""
+    """An agent constraint that is a runtime expression: either whole constraints or the value of one `label`."""
 
     label: str
     late: LateText
@@ -29,7 +29,7 @@ def agent_schema() -> Schema:
 
 
 def constraints_field(report: DocumentReport, node: Node | None) -> tuple[Constraint | LateConstraint, ...] | None:
-    """Constraints on an agent's labels, written as a text, a list of texts, or a mapping of labels to values."""
+    """Read agent label constraints, written as a string, a list of strings, or a mapping of labels to values."""
     match node:
         case None:
             return None

@@ -1,4 +1,4 @@
-"""Reads `approve`, and checks what a person gives to the inputs that it declares."""
+"""Reader for `approve` (manual approvals), and validation of the inputs that an approver enters."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, is_tr
 from pistage.core.values.scalars import ScalarKind
 from pistage.errors import Code, PistageError
 
-_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,99}")  # it becomes a part of the name of a variable
+_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,99}")  # the name becomes part of an environment variable name
 _TIMEOUT: Final[Schema] = {
     "type": ["string", "number"],
     "exclusiveMinimum": 0,
@@ -48,9 +48,9 @@ def approve_schema() -> Schema:
 
 
 def approval_field(report: DocumentReport, node: Node | None, render: Callable[[Node], Node | None]) -> Approval | None:
-    """The approval that a task asks for. Its message may be a LateString.
+    """Read the approval that a task requires. Its message may be a LateString.
 
-    Only the message is given to `render`: who starts a run must not choose who approves it.
+    Only the message is rendered, because the user who starts a run must not be able to choose its approvers.
     """
     if node is None:
         return None
@@ -71,7 +71,7 @@ def approval_field(report: DocumentReport, node: Node | None, render: Callable[[
 
 
 def _check_keys(report: DocumentReport, node: MapNode) -> None:
-    """Every unknown key is an error: it may be meant to limit who decides."""
+    """Report every unknown key as an error, since it may have been meant to restrict who can approve."""
     unknown = [key for key in node.keys if key not in APPROVE.keys and not re.match(NOTE, key)]
     for key in unknown[: limits.FINDINGS_MAX]:
         message = f"the key '{shortened(key)}' is not recognized in {APPROVE.what}"
@@ -96,7 +96,7 @@ def _approvers(report: DocumentReport, approve: MapNode) -> tuple[str, ...]:
 
 def _message(report: DocumentReport, node: Node | None) -> str:
     if isinstance(node, ScalarNode) and node.kind is ScalarKind.TEXT and not node.text.strip():
-        return ""  # a template may leave nothing to say
+        return ""  # a template may render to nothing
     text = text_field(report, node, "approve.message") or ""
     if node is not None and isinstance(text, LateString) and any(one[0] == MATRIX for one in paths_read_by(text.late)):
         report.error(
@@ -127,16 +127,19 @@ def _declared(report: DocumentReport, node: Node | None) -> str:
     return dumps(value_of(node))
 
 
-# --- the values -------------------------------------------------------------------------------------------------
+# --- values entered by approvers ---
 
 
 def declared_inputs(text: str) -> Inputs:
-    """The declaration in `inputs` of an Approval, which was checked when its plan was made."""
+    """Parse the JSON in `Approval.inputs`, which was already validated during planning."""
     return inputs_field(LintReport(is_stored=True).for_document(), read_json(text)) or Inputs()
 
 
 def checked_inputs(declared: Inputs, given: Mapping[str, object], bytes_max: int) -> dict[str, str]:
-    """A text for each declared input, "" for one without a value. PistageError `invalid` names the faults."""
+    """Validate an approver's values, and return a string for each declared input ("" if it has no value).
+
+    Raise PistageError `invalid` with the errors.
+    """
     checked = check_inputs(declared, given, whose=" of the approval")
     if checked.faults:
         raise PistageError(

@@ -1,4 +1,7 @@
-"""An embedded cluster: a master and, if there is work to run, an agent in this process; the same code as `serve`."""
+"""The embedded cluster: a master and, if needed, an agent inside the CLI process, using the same code as `serve`.
+
+Also chooses the runtime for the embedded agent.
+"""
 
 from __future__ import annotations
 
@@ -28,33 +31,35 @@ if TYPE_CHECKING:
     from pistage.core.runtimes import RuntimeName
 
 EPHEMERAL = "127.0.0.1:0"
-#: Image of steps that name none, if nothing else is set, so that a first pipeline just runs.
+#: The image for steps that name none, unless another default is configured, so that a first pipeline just runs.
 DEFAULT_IMAGE = DEFAULTS[SHELL].image
-#: Master and agent are suspended together (Ctrl-Z, a sleeping laptop), so neither should give the other up.
+#: The master and the agent are suspended together (Ctrl-Z, a sleeping laptop), so the lease must outlast a suspension.
 _LEASE_S = 86400.0
-#: Time to deliver notices of runs that have just ended; retries are left to the next cluster on this directory.
+#: Time at shutdown to deliver the notifications of runs that just finished. The next cluster on this data directory
+#: retries the rest.
 _NOTICES_S = 5.0
 
 
 class RuntimeChoice(Frozen):
-    """How an embedded agent runs steps, with a note for the user."""
+    """The runtime chosen for an embedded agent, its options, and a note that explains the choice to the user."""
 
     runtime: RuntimeName
     ignores_images: bool
-    is_best_effort: bool = False  # nobody asked for this runtime, so it must not refuse what a sandbox would run
+    # The runtime was chosen automatically, so it must not reject a task that the sandbox would run.
+    is_best_effort: bool = False
     note: str = ""
     open_paths: tuple[str, ...] = ()  # host directories that steps may mount
 
 
 class Cluster(Frozen):
-    """A cluster that runs in this process."""
+    """The URL and token of a cluster that runs in this process."""
 
     url: str
     token: str
 
 
 def load_services(*, needs_agent: bool) -> None:
-    """Import the services now instead of at first use. PistageError `usage` on a system that cannot run them."""
+    """Import the master and, if needed, the agent ahead of their first use. Raise PistageError `usage` unless on Linux."""
     refuse_unless_linux()
     import pistage.master.service
 
@@ -71,7 +76,10 @@ async def cluster(
     token: str | None = None,
     is_lasting: bool = False,
 ) -> AsyncIterator[Cluster]:
-    """Run a cluster on `home`, whose lock the caller holds; without a runtime `choice` it has no agent."""
+    """Run a cluster in the data directory `home` during the block. The caller must hold the lock of `home`.
+
+    If `choice` is None, the cluster has no agent.
+    """
     from pistage.master.service import Master
 
     known = home.token(token)
@@ -105,7 +113,10 @@ async def cluster(
 
 
 def _cluster_key_file(home: Home) -> Path | None:
-    """The file with the cluster key, made at the first start; None if it is gone, but secrets still need it."""
+    """Return the cluster key file, creating it on first start.
+
+    Returns None if the file is missing but stored secrets still depend on the old key.
+    """
     if not home.cluster_key_file.exists():
         from pistage.master.secrets import cluster_key, needed_keys
         from pistage.master.state.layout import find_states
@@ -117,19 +128,19 @@ def _cluster_key_file(home: Home) -> Path | None:
 
 
 def dev_address(given: str | None) -> str:
-    """Where `dev` listens: as given, else as PISTAGE_LISTEN says, else at the default address of a master."""
+    """Return the listen address for `dev`: `given`, else PISTAGE_LISTEN, else a master's default address."""
     environ = {key: os.environ[key] for key in ("PISTAGE_LISTEN",) if key in os.environ}
     return load(MasterConfig, flags={"listen": given}, environ=environ).settings.listen
 
 
 def _settings_in(environ: Mapping[str, str]) -> MasterConfig:
-    """Settings from the environment that `dev` and `run` have no flags for."""
+    """Load the master settings that `dev` and `run` accept only as environment variables."""
     keys = ("PISTAGE_NOTICE_ALLOW", "PISTAGE_DEFAULT_IMAGE", "PISTAGE_LOST_CLUSTER_KEYS", "PISTAGE_PUBLIC_URL")
     return load(MasterConfig, environ={key: environ[key] for key in keys if key in environ}).settings
 
 
 def _kubernetes_settings() -> dict[str, Any]:
-    """Those of the runtime `kubernetes`, from the environment."""
+    """Load the agent settings for the `kubernetes` runtime from the environment."""
     return _agent_settings("PISTAGE_KUBE", "PISTAGE_REGISTRY_MIRRORS")
 
 
@@ -145,7 +156,7 @@ def _oci_settings(home: Home, choice: RuntimeChoice) -> dict[str, Any]:
 
 @asynccontextmanager
 async def _agent(home: Home, url: str, token: str, choice: RuntimeChoice | None) -> AsyncIterator[None]:
-    """Run an agent during the block; an error of either ends both and is raised as itself."""
+    """Run an agent during the block. An error in the agent or the block stops both, and is raised unwrapped."""
     if choice is None:
         yield
         return
@@ -158,7 +169,7 @@ async def _agent(home: Home, url: str, token: str, choice: RuntimeChoice | None)
         ignore_images=choice.ignores_images,
         allow_host_runtime=choice.runtime == "host",
         bind_paths=choice.open_paths,
-        disk_free_min=0,  # no other agent would take the task, which would wait for ever
+        disk_free_min=0,  # no other agent could take the task, so it would wait forever
         **_agent_settings("PISTAGE_PULL"),
         **(_kubernetes_settings() if choice.runtime == "kubernetes" else {}),
         **(_oci_settings(home, choice) if choice.runtime == "oci" else {}),
@@ -169,7 +180,7 @@ async def _agent(home: Home, url: str, token: str, choice: RuntimeChoice | None)
         group.create_task(agent.run(), name="agent")
         try:
             yield
-        except Exception as error:  # raised below: a task group would wrap it
+        except Exception as error:  # re-raised below, because the task group would wrap it
             failure = error
         finally:
             agent.request_stop()
@@ -180,13 +191,13 @@ async def _agent(home: Home, url: str, token: str, choice: RuntimeChoice | None)
 async def choose_runtime(
     asked: str | None, *, may_wait: bool = False, open_paths: Sequence[str] = (), home: Home | None = None
 ) -> RuntimeChoice:
-    """The requested runtime; by default docker if an engine answers, else oci, else the sandbox.
+    """Choose the runtime for an embedded agent: `asked` if set, else the first of docker, oci and sandbox that works.
 
-    Steps may mount what is below `open_paths` and PISTAGE_BIND_PATHS. oci is chosen where it works, can mount those,
-    and the default image can be had in `home`, whose lock the caller holds.
+    Steps may mount anything under `open_paths` and PISTAGE_BIND_PATHS. oci is chosen only if it works, can mount those
+    paths, and can get the default image into `home`. The caller must hold the lock of `home`.
 
-    PistageError `unavailable` says what to do if none works, or if docker was requested and no engine answers,
-    unless the cluster `may_wait` for one.
+    Raises PistageError `unavailable` if no runtime works. Also raises it if docker was requested and no engine
+    responds, unless the cluster `may_wait` for an engine.
     """
     known = load(AgentConfig, environ={key: os.environ[key] for key in ("PISTAGE_BIND_PATHS",) if key in os.environ})
     opened = (*known.settings.bind_paths, *open_paths)

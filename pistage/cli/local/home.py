@@ -1,4 +1,4 @@
-"""The data directory of `dev` and of embedded clusters: its lock, its token, and the address of its master."""
+"""The data directory of `pistage dev` and embedded clusters: its locks, its token and its master's address."""
 
 from __future__ import annotations
 
@@ -23,17 +23,24 @@ _START_S: Final = 15.0
 
 @dataclass(frozen=True)
 class Endpoint:
-    """Where the master of a data directory listens. `has_agent` is false if its verb only reads."""
+    """The address of the master that runs in a data directory, as published for other processes.
+
+    `has_agent` is false if the owning command only reads, and therefore runs no agent.
+    """
 
     url: str
     pid: int
     token_file: str
     has_agent: bool
-    is_lasting: bool = False  # a `dev`, which may restart at the same address
+    is_lasting: bool = False  # true for `pistage dev`, which may restart at the same address
 
 
 class Home:
-    """A data directory. The process that holds its lock owns the cluster in it; all others are its clients."""
+    """The data directory of a local cluster.
+
+    The process that holds the directory's lock is the owner and runs the cluster. All other processes are guests, which
+    connect to the owner as clients.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -45,30 +52,30 @@ class Home:
         self._endpoint_file = path / "endpoint.json"
 
     def is_used(self) -> bool:
-        """Whether a cluster has ever run here."""
+        """Return whether a cluster has ever run in this directory."""
         return self.master_dir.exists()
 
     def lock(self) -> AbstractContextManager[bool]:
-        """Try to become the owner; yields False if another process is. The lock ends with its process."""
+        """Try to lock the directory as its owner, yielding False if another process has it. Exiting releases the lock."""
         return self._locked("lock", fcntl.LOCK_EX)
 
     def guest_lock(self) -> AbstractContextManager[bool]:
-        """Mark the owner's cluster as in use; yields False if the owner is about to leave."""
+        """Take a shared lock that marks the owner's cluster as in use. Yield False if the owner is about to exit."""
         return self._locked("guests", fcntl.LOCK_SH)
 
     def try_leave(self) -> int | None:
-        """Called by an owner about to leave: None while there are guests, else a descriptor that keeps new ones out."""
+        """Try to lock out new guests before the owner exits. Return the lock's descriptor, or None while guests remain."""
         return self._try_lock("guests", fcntl.LOCK_EX)
 
     def is_owned_at(self, endpoint: Endpoint) -> bool:
-        """Whether there is an owner, at this endpoint."""
+        """Return whether the directory has an owner that still publishes this endpoint."""
         with self.lock() as is_free:
             return not is_free and self._read() == endpoint
 
     async def endpoint(self, *, needs_agent: bool) -> Endpoint | None:
-        """Wait for the owner's endpoint; None as soon as there is no owner.
+        """Wait for the owner to publish its endpoint and return it. Return None as soon as there is no owner.
 
-        An owner without an agent only reads and ends soon, so a caller that needs an agent waits for that.
+        An owner without an agent only reads and exits soon, so a caller that needs an agent waits for that exit.
         """
         deadline = time.monotonic() + _START_S
         while time.monotonic() < deadline:
@@ -86,9 +93,9 @@ class Home:
         )
 
     def publish(self, endpoint: Endpoint) -> None:
-        """Publish the master's address to other processes; call with the lock held.
+        """Publish the master's address to other processes. The caller must hold the lock.
 
-        What others opened to the agent of an earlier owner is closed.
+        This also revokes the mount paths that guests granted to the previous owner's agent.
         """
         close_paths(self.agent_dir)
         scratch = self._endpoint_file.with_suffix(".new")
@@ -100,9 +107,9 @@ class Home:
         self._endpoint_file.unlink(missing_ok=True)
 
     def token(self, given: str | None = None) -> str:
-        """The token of this directory: `given` if set, which replaces it, else the one made at the first start.
+        """Return the directory's token, generating it on first start. A `given` token replaces the stored one.
 
-        Only the user can read the file.
+        The token file is readable only by the current user.
         """
         if given is None and self.token_file.exists():
             return read_token_file(self.token_file)

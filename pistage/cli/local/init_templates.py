@@ -1,4 +1,4 @@
-"""The first `.pistage/ci.yaml` of a project, by the files at the top of its tree."""
+"""Generates the starter `.pistage/ci.yaml` for `pistage init` from the build files at the root of a project."""
 
 from __future__ import annotations
 
@@ -18,21 +18,24 @@ from pistage.core import limits
 
 @dataclass(frozen=True, slots=True)
 class FirstTask:
-    """A `task` for projects that have the file `marker`, with a line that begins as `has` says."""
+    """A starter task for one kind of project.
+
+    It applies if the project has the file `marker`, and a line of that file starts with the regular expression `has`.
+    """
 
     task: str
     marker: str
     image: str
     commands: tuple[str, ...]
-    cached: str = ""  # the paths of a cache, which belongs to the marker
+    cached: str = ""  # paths to cache, keyed by the content of `marker`
     has: str = ""
-    recipe: Recipe | None = None  # divides the commands into steps; without it they are one
+    recipe: Recipe | None = None  # splits the commands into steps; without it they form one step
 
     def fits(self, top: Path) -> bool:
         return (text := _read(top, self.marker)) is not None and re.search(f"(?m)^{self.has}", text) is not None
 
 
-#: Task, marker, `has` and recipe. Of the rows of one task the first that fits counts.
+#: Task name, marker file, `has` pattern and recipe. For each task name, the first matching row is used.
 _Row = tuple[str, str, str, Recipe | Callable[[Read], Recipe]]
 _ROWS: Final[tuple[_Row, ...]] = (
     ("python", "uv.lock", "", recipes.uv),
@@ -52,8 +55,8 @@ _ROWS: Final[tuple[_Row, ...]] = (
     ("ruby", "Gemfile", "", recipes.bundler),
     ("php", "composer.json", "", recipes.composer),
 )
-_RULE: Final = r"([-\w]+ +)*{}( +[-\w]+)* *:(?!:*=)"  # of a Makefile, with that among its targets
-#: For projects that have none of those, whose tools a Makefile would need.
+_RULE: Final = r"([-\w]+ +)*{}( +[-\w]+)* *:(?!:*=)"  # matches a Makefile rule that has the given target
+#: Fallback for projects that match none of `_ROWS`. In other projects, the Makefile would need the language's tools.
 _LAST_ROWS: Final[tuple[_Row, ...]] = (
     *(
         ("make", "Makefile", _RULE.format(target), Recipe(image="gcc:14", build=("make",), test=(f"make {target}",)))
@@ -70,7 +73,7 @@ tasks:
 
 
 def starters_for(top: Path) -> list[FirstTask]:
-    """One for each language of the project, and at least one."""
+    """Return a starter task for each language that the project uses, or a placeholder task if none is detected."""
     for table in (_ROWS, _LAST_ROWS):
         chosen: dict[str, FirstTask] = {}
         for one in (_starter_of(row, partial(_read, top)) for row in table):
@@ -82,7 +85,7 @@ def starters_for(top: Path) -> list[FirstTask]:
 
 
 def definition_of(starters: list[FirstTask]) -> str:
-    """The text of a definition with these tasks."""
+    """Return the YAML of a pipeline file with these tasks."""
     return _TOP + "".join(f"  {line}\n" for one in starters for line in _lines_of(one))
 
 
@@ -125,6 +128,6 @@ def _lines_of(starter: FirstTask) -> Iterator[str]:
             yield from (f"        {command}" for command in commands)
 
 
-#: The tasks for projects whose files declare nothing.
+#: The starter tasks as generated for projects whose marker files are empty.
 STARTERS: Final = tuple(_starter_of(row, {row[1]: ""}.get) for row in _ROWS)
 LAST_STARTERS: Final = tuple(_starter_of(row, {row[1]: ""}.get) for row in _LAST_ROWS)

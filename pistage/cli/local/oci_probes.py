@@ -1,4 +1,4 @@
-"""Probes of the runtime `oci`: whether containers run here, and whether an image can be had."""
+"""Probes for the `oci` runtime: whether containers can run on this machine, and whether an image is available."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ if TYPE_CHECKING:
 _VARIABLES: Final = ("PISTAGE_OCI_", "PISTAGE_IMAGES_", "PISTAGE_IMAGE_ARCHIVES", "PISTAGE_REGISTRY_MIRRORS")
 _TRIAL_S: Final = 60.0
 _PULL_S: Final = 120.0
-#: Somebody waits for their run meanwhile, on a machine that may have no network at all.
+#: Short, because a user is waiting for a run, on a machine that may have no network at all.
 _REGISTRY_S: Final = 2.0
-#: A refusal is remembered this long, a success until the machine is started again.
+#: A failed probe is cached this long. A successful probe is cached until the next reboot.
 _REFUSAL_KEPT_S: Final = 300.0
 
 
 def oci_settings(agent_dir: Path) -> AgentConfig:
-    """The settings of an embedded agent with this runtime, from the environment."""
+    """Load the settings of an embedded agent with the `oci` runtime from the environment."""
     from pistage.config.layers import load
     from pistage.config.services import AgentConfig
 
@@ -39,7 +39,7 @@ def oci_settings(agent_dir: Path) -> AgentConfig:
 
 
 async def probe_oci(settings: AgentConfig) -> Probe:
-    """Start a container. No registry is asked."""
+    """Check that the `oci` runtime works by starting a container, without contacting a registry."""
     from pistage.agent.runtimes.common.contract import ExecutionError
     from pistage.agent.runtimes.oci.checks import try_runtime
 
@@ -54,7 +54,7 @@ async def probe_oci(settings: AgentConfig) -> Probe:
 
 
 async def probe_oci_image(settings: AgentConfig, image: str, *, may_pull: bool = True) -> Probe:
-    """Whether the store has `image` or can pull it. Unless it `may_pull`, it is enough that its registry answers."""
+    """Check that `image` is in the local store, or pull it. Without `may_pull`, only check that its registry responds."""
     from pistage.agent.runtimes.common.contract import ExecutionError
     from pistage.agent.runtimes.common.registry.documents import RegistryError
     from pistage.agent.runtimes.oci.checks import image_store
@@ -74,7 +74,7 @@ async def probe_oci_image(settings: AgentConfig, image: str, *, may_pull: bool =
 
 
 async def look_for_oci_image(settings: AgentConfig, image: str) -> Probe:
-    """Whether the store has `image` or could pull it. Nothing is pulled, and the store is only read."""
+    """Check that `image` is in the local store or in its registry, without pulling it or changing the store."""
     from pistage.agent.runtimes.common.contract import ExecutionError
     from pistage.agent.runtimes.common.registry.documents import RegistryError
     from pistage.agent.runtimes.oci.checks import unopened_store
@@ -93,7 +93,10 @@ async def look_for_oci_image(settings: AgentConfig, image: str) -> Probe:
 
 
 def probe_oci_mounts(settings: AgentConfig, paths: Sequence[str]) -> Probe:
-    """Whether steps can mount these directories. They get none that has the runtime's own, such as a user's home."""
+    """Check that steps can mount these directories.
+
+    The runtime refuses to mount a directory that contains its own data, as the user's home directory usually does.
+    """
     own = [one.resolve() for one in (settings.data_dir, settings.images_dir or settings.data_dir)]
     for path in paths:
         if inside := next((one for one in own if one.is_relative_to(os.path.realpath(path))), None):
@@ -102,7 +105,7 @@ def probe_oci_mounts(settings: AgentConfig, paths: Sequence[str]) -> Probe:
 
 
 async def probe_oci_for_runs(settings: AgentConfig, image: str, memory: Path) -> Probe:
-    """Whether containers run here and `image` can be had. The answer is kept in the file `memory`."""
+    """Check that containers can run here and that `image` is available. The result is cached in the file `memory`."""
     from pistage.agent.runtimes.oci.tools import find_programs
     from pistage.wire.clock import boot_id
 
@@ -114,7 +117,7 @@ async def probe_oci_for_runs(settings: AgentConfig, image: str, memory: Path) ->
         known = json.loads(memory.read_bytes())  # noqa: ASYNC240 - nothing else runs yet
         if known["key"] == key and (known["is_usable"] or 0 <= time.time() - known["at"] < _REFUSAL_KEPT_S):
             return Probe(is_usable=bool(known["is_usable"]), reason=str(known["reason"]))
-    # What fails soonest comes first, and nothing is pulled that cannot run.
+    # Run the quickest check first, and do not pull an image unless containers can run.
     probe = await probe_oci_image(settings, image, may_pull=False)
     probe = await probe_oci(settings) if probe.is_usable else probe
     probe = await probe_oci_image(settings, image) if probe.is_usable else probe
@@ -125,7 +128,7 @@ async def probe_oci_for_runs(settings: AgentConfig, image: str, memory: Path) ->
 
 
 async def _require_registry(settings: AgentConfig, image: str) -> None:
-    """RegistryError unless the registry of `image` answers soon."""
+    """Raise RegistryError unless the registry of `image` responds within `_REGISTRY_S`."""
     from pistage.agent.runtimes.common.registry.client import registry_url
     from pistage.agent.runtimes.common.registry.documents import RegistryError
     from pistage.agent.runtimes.common.registry.references import parse_reference
@@ -136,7 +139,7 @@ async def _require_registry(settings: AgentConfig, image: str) -> None:
 
 
 async def _silence_of(url: str) -> str:
-    """Why a registry does not answer; "" if it does, whatever it says."""
+    """Return why the registry at `url` does not respond, or "" if it responds with any status."""
     from pistage.client.blocking import done
     from pistage.client.network import BROKEN
     from pistage.client.sockets import SocketNetwork
@@ -158,7 +161,7 @@ async def _silence_of(url: str) -> str:
 
 
 def _aside(work: Callable[[], str]) -> Future[str]:
-    """Do `work` in a thread that nobody waits for: the look-up of a name cannot be interrupted, and may take long."""
+    """Run `work` in a daemon thread that is never joined, because a DNS lookup can be slow and cannot be interrupted."""
     outcome: Future[str] = Future()
     outcome.set_running_or_notify_cancel()
     threading.Thread(target=lambda: outcome.set_result(work()), daemon=True).start()

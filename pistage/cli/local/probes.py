@@ -1,4 +1,4 @@
-"""Probes of what can run steps here: an engine, an image, a sandbox. They leave nothing behind."""
+"""Probes for a container engine, an image and the sandbox on this machine. They leave nothing behind."""
 
 from __future__ import annotations
 
@@ -16,20 +16,21 @@ _REGISTRY_S: Final = 120.0
 
 
 class Probe(Frozen):
-    """Whether something can be used, and which version it is, or why not."""
+    """The result of checking whether a runtime or an image is usable. `reason` gives its version, or why it is not."""
 
     is_usable: bool
     reason: str
-    lacks: tuple[str, ...] = ()  # what it cannot give here although it is usable, in sentences
+    lacks: tuple[str, ...] = ()  # limitations that apply even though it is usable, as sentences
 
 
 async def probe_engine(address: str = "") -> Probe:
-    """Ask an engine for its version; by default the one of DOCKER_HOST, else of the usual socket."""
+    """Check a container engine by requesting its version. The default address is DOCKER_HOST, else the usual socket."""
     from pistage.agent.runtimes.docker.engine.address import engine_address, socket_path
 
     address = engine_address(address)
     if (socket := socket_path(address)) is not None and not os.access(socket, os.F_OK):
-        return Probe(is_usable=False, reason=f"no engine answers at {address}")  # without importing a client to ask it
+        # Return early, which avoids importing the Docker client.
+        return Probe(is_usable=False, reason=f"no engine answers at {address}")
     from pistage.agent.runtimes.docker.engine.client import Engine
     from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 
@@ -49,7 +50,7 @@ async def probe_engine(address: str = "") -> Probe:
 
 
 async def probe_image(image: str, address: str = "") -> Probe:
-    """Whether the engine has `image` or could pull it. Nothing is pulled."""
+    """Check that the engine has `image` or could pull it, without pulling it."""
     from pistage.agent.runtimes.docker.engine.client import Engine
     from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 
@@ -63,7 +64,7 @@ async def probe_image(image: str, address: str = "") -> Probe:
     except TimeoutError:
         return Probe(is_usable=False, reason=f"the registry did not answer within {_REGISTRY_S:g} s")
     except (EngineGoneError, EngineError, ValueError) as error:
-        if "is not supported" in str(error):  # Podman's answer to the question itself
+        if "is not supported" in str(error):  # Podman does not implement this registry query
             return Probe(
                 is_usable=True,
                 reason="not pulled yet",
@@ -76,7 +77,7 @@ async def probe_image(image: str, address: str = "") -> Probe:
 
 
 async def probe_sandbox() -> Probe:
-    """Create a sandbox in a temporary directory and remove it."""
+    """Check that the sandbox works by creating one in a temporary directory and removing it."""
     from pistage.agent.runtimes.process.namespaces import bubblewrapped
     from pistage.agent.runtimes.process.sandbox import find_wrapper
 

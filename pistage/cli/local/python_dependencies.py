@@ -1,4 +1,4 @@
-"""What a Python project declares that its tests need, in any of the usual places."""
+"""Finds the test dependencies of a Python project, in pyproject.toml, setup files, requirements files or tox.ini."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import astuple, dataclass, replace
 from typing import Final
 
-#: The text of a file of the project, or None if there is none.
+#: Reads a file of the project by its relative path, and returns None if it does not exist.
 Read = Callable[[str], str | None]
 
 _FILES: Final = ("requirements-{}.txt", "requirements_{}.txt", "{}-requirements.txt", "{}_requirements.txt")
@@ -18,26 +18,29 @@ _FILES_BELOW: Final = ("requirements/{}.txt", "{}/requirements.txt")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeclaredForTests:
-    """Each text is one word for a shell."""
+    """The test dependencies that a Python project declares. Each string is safe to use as one shell word."""
 
     extras: tuple[str, ...]
-    groups: tuple[str, ...]  # of PEP 735, or of Poetry
+    groups: tuple[str, ...]  # PEP 735 dependency groups, or Poetry groups
     files: tuple[str, ...]
-    packages: tuple[str, ...] = ()  # from lists that no installer reads
+    packages: tuple[str, ...] = ()  # packages from lists that the installers do not read themselves
 
     @property
     def rest(self) -> str:
-        """The arguments of `pip install` for what a lock file does not cover."""
+        """Return the `pip install` arguments for the dependencies that a lock file does not cover."""
         return " ".join([*(f"-r {file}" for file in self.files), *self.packages, "pytest"])
 
 
 def declared_for_tests(read: Read) -> DeclaredForTests:
-    """What is named after tests; without that, what is named after development; without that, what tox installs."""
+    """Find a project's test dependencies.
+
+    Prefer extras, groups and files with a name like "test". Fall back to names like "dev", then to tox's `deps`.
+    """
     project = parsed(tomllib.loads, read("pyproject.toml"))
     groups = {*table_at(project, "dependency-groups"), *table_at(project, "tool", "poetry", "group")}
     extras = {*table_at(project, "project", "optional-dependencies"), *table_at(project, "tool", "poetry", "extras")}
     for text in (read("setup.cfg") or "", read("setup.py") or ""):
-        # A wrong guess costs a warning of pip.
+        # A wrong guess only causes a warning from pip.
         extras.update(re.findall(r"""(?m)(?:^|["'(, ])(\w+)["']?]? *[:=]""", text) if "extras_require" in text else ())
     for names in (("test", "tests", "testing"), ("dev", "develop", "development")):
         files = (pattern.format(name) for name in names for pattern in (*_FILES, *_FILES_BELOW))
@@ -54,7 +57,7 @@ def declared_for_tests(read: Read) -> DeclaredForTests:
 
 
 def parsed(loads: Callable[[str], object], text: str | None) -> object:
-    """None for a broken file: the install will say what is wrong with it."""
+    """Parse `text` with `loads`. Return None if it is malformed, since the install step will report the error."""
     try:
         return loads(text or "")
     except (ValueError, RecursionError):
@@ -62,7 +65,7 @@ def parsed(loads: Callable[[str], object], text: str | None) -> object:
 
 
 def table_at(document: object, *keys: str) -> dict[str, object]:
-    """The mapping at these keys of a JSON or TOML document; empty if anything else is there."""
+    """Return the mapping at this key path in a JSON or TOML document, or an empty one if there is no mapping."""
     for key in keys:
         document = document.get(key) if isinstance(document, dict) else None
     return document if isinstance(document, dict) else {}
@@ -74,7 +77,7 @@ def _list_at(document: object, *keys: str) -> list[object]:
 
 
 def _listed_for(name: str, project: object, setup: str) -> Iterator[object]:
-    """What Hatch, PDM, Rye, uv and setuptools have under that name, in lists of their own."""
+    """Yield the dependencies listed under `name` in the tool-specific tables of Hatch, PDM, Rye, uv and setuptools."""
     tool = table_at(project, "tool")
     for environment in (name, f"hatch-{name}", *(["default"] if name == "dev" else [])):
         for key in ("dependencies", "extra-dependencies"):
@@ -86,13 +89,13 @@ def _listed_for(name: str, project: object, setup: str) -> Iterator[object]:
 
 
 def _plain(requirements: Iterable[object]) -> tuple[str, ...]:
-    """Those without a condition or a substitution."""
+    """Return the requirements that have no environment marker or substitution, shell-quoted and deduplicated."""
     texts = (one for one in requirements if isinstance(one, str))
     return tuple(dict.fromkeys(shlex.quote(one) for one in texts if re.fullmatch(r"(?a)\w[-\w.,*<>=!~\[\] ]*", one)))
 
 
 def _tox_packages(text: str) -> list[object]:
-    """The `deps` of all environments."""
+    """Return the `deps` of the `[testenv]` section of a tox.ini, which apply to all tox environments."""
     section = text.partition("[testenv]\n")[2].partition("\n[")[0]
     deps = re.search(r"(?m)^deps *=(.*(\n[ \t].*)*)", section)
     return [line.partition("#")[0].strip() for line in (deps[1].splitlines() if deps else ())]

@@ -1,4 +1,4 @@
-"""How a project is installed, built and tested, by its build tool and by what its files declare."""
+"""Install, build and test commands for each supported build tool, used in the pipeline that `pistage init` writes."""
 
 from __future__ import annotations
 
@@ -18,23 +18,26 @@ _NODE_JUNIT: Final = "--test-reporter=junit --test-reporter-destination=junit.xm
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recipe:
-    """The commands of up to three steps. Each cache belongs to a step before the tests, so it survives a red test."""
+    """The image, commands and caches for the install, build and test steps of one kind of project.
+
+    Caches belong to the steps before the tests, so they are saved even if a test fails.
+    """
 
     image: str
     install: tuple[str, ...] = ()
     build: tuple[str, ...] = ()
     test: tuple[str, ...] = ()
-    install_cache: str = ""  # paths, as the items of a YAML list
+    install_cache: str = ""  # comma-separated paths, inserted into a YAML list
     build_cache: str = ""
-    locks: tuple[str, ...] = ()  # the files that select the caches, where they exist
-    reports: str = ""  # as the items of a YAML mapping
+    locks: tuple[str, ...] = ()  # files whose content keys the caches, if they exist
+    reports: str = ""  # entries to insert into a YAML mapping
     shell: str = ""
 
 
 def pip(read: Read, *, is_package: bool = True) -> Recipe:
     declared = declared_for_tests(read)
     files = ("requirements.txt",) * (not is_package or bool(read("requirements.txt"))) + declared.files
-    # One hash makes pip demand hashes for everything in the same command.
+    # If one requirement has a hash, pip demands hashes for all requirements in the same command.
     hashed = [file for file in files if "--hash" in (read(file) or "")]
     words = [f"-e '.[{','.join(declared.extras)}]'" if declared.extras else "-e ."] if is_package else []
     words += [f"--group {group}" for group in declared.groups]
@@ -56,7 +59,7 @@ def poetry(read: Read) -> Recipe:
     declared = declared_for_tests(read)
     chosen = [*(f"--extras {one}" for one in declared.extras), *(f"--with {one}" for one in declared.groups)]
     install = ["pip install poetry", " ".join(["poetry install", *chosen]), f"poetry run pip install {declared.rest}"]
-    # Not its virtual environments, where a package would stay after the project has dropped it.
+    # Do not cache Poetry's virtual environments: a package would remain there after the project dropped it.
     return _python(read, install, f"poetry run {_PYTEST}", "~/.cache/pip, ~/.cache/pypoetry/artifacts")
 
 
@@ -77,7 +80,7 @@ def node(read: Read, *, tool: str = "npm") -> Recipe:
         return recipe
     test = f"{tool} run test"
     with_options = f"{test} --" if tool == "npm" else test
-    # Options reach only the last command of the script, and must not compete with reporters that it names.
+    # Extra options reach only the script's last command, and must not conflict with reporters that the script sets.
     last = "" if "reporter" in script else re.split(r"[;&|]", script)[-1]
     if re.match(r"\s*(\w+=\S* +)*vitest(\s|$)", last):
         test = f"{with_options} --reporter=default --reporter=junit --outputFile=junit.xml"
@@ -93,7 +96,7 @@ def go(read: Read) -> Recipe:
     to_junit = '"$(go env GOPATH)/bin/go-junit-report" -iocopy -out junit.xml'
     return Recipe(
         image="golang:1",
-        shell="bash",  # with pipefail, so that the exit code of `go test` counts
+        shell="bash",  # bash has pipefail, so a failure of `go test` fails the step
         install=(*download, "go install github.com/jstemmer/go-junit-report/v2@v2.1.0"),
         install_cache="/go/pkg/mod",
         build=("go build ./...", "go vet ./..."),
@@ -137,12 +140,12 @@ def _python(read: Read, install: list[str], test: str, cached: str, locks: tuple
 
 
 def _allowed_python(read: Read) -> str:
-    """3.13, or the nearest version that the project allows: installers refuse any other."""
+    """Return "3.13", or the nearest Python version that the project allows, because installers reject any other."""
     found = re.search(r"""(?m)^(?:requires-)?python *= *["'](.*?)["']""", read("pyproject.toml") or "")
     minor = 13
     for sign, number, patch in re.findall(r"([<>=~^!]*) *3\.([0-9]{1,2})(\.[0-9*]+)?", found[1] if found else ""):
         if sign.startswith("<"):
-            minor = min(minor, int(number) - 1)  # an image has the newest patch, which even `<=` excludes
+            minor = min(minor, int(number) - 1)  # an image has the newest patch release, which even `<=` excludes
         elif sign in {"", "==", "~"} or (sign == "~=" and patch):
             minor = int(number)
         elif sign != "!=":
@@ -154,13 +157,13 @@ CARGO: Final = Recipe(
     image="rust:1",
     install=("cargo fetch",),
     install_cache="/usr/local/cargo/registry, /usr/local/cargo/git",
-    # Cargo compares times, and another commit may have been built and cached after this one was checked out.
+    # Cargo compares modification times, and another commit may have been built and cached after this checkout.
     build=("git ls-files -z | xargs -0 touch -ch  # newer than the cache", "cargo test --workspace --no-run"),
     build_cache="target",
     locks=("Cargo.lock",),
     test=("cargo test --workspace --no-fail-fast",),
 )
-# Gradle and Maven download while they build: neither has a command that reliably fetches everything beforehand.
+# Gradle and Maven download during the build: neither has a command that reliably fetches everything beforehand.
 GRADLE: Final = Recipe(
     image="eclipse-temurin:21",
     build=("./gradlew --no-daemon testClasses",),

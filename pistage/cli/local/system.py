@@ -1,4 +1,4 @@
-"""The operating system that masters and agents need. Verbs that only ask a master work on any Unix."""
+"""The platform check: masters and agents need Linux, while commands that only contact a master work on any Unix."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pistage.errors import Code, PistageError
 
 
 def refuse_unless_linux() -> None:
-    """PistageError `usage` on another system; call it before a master, an agent or a runtime is imported."""
+    """Raise PistageError `usage` unless this is Linux. Call this before importing a master, an agent or a runtime."""
     if not sys.platform.startswith("linux"):
         raise PistageError(
             Code.USAGE,

@@ -1,4 +1,4 @@
-"""Finds working trees of Git, and their definitions, by paths alone."""
+"""Locates Git working trees and their pipeline files from paths alone, without running Git."""
 
 from __future__ import annotations
 
@@ -8,18 +8,19 @@ from typing import Final
 
 from pistage.errors import Code, PistageError
 
-#: As in `core.repositories.commits`, which a verb with an ordinary file need not import.
+#: Repeats the constant in `core.repositories.commits`, so that a command with an ordinary file need not import that
+#: module.
 DIRECTORY: Final = ".pistage"
 
 
 def top_above(directory: Path) -> Path | None:
-    """The top of the working tree that has `directory`; None if there is none."""
+    """Return the root of the Git working tree that contains `directory`, or None."""
     directory = directory.resolve()
     return next((one for one in (directory, *directory.parents) if os.path.lexists(one / ".git")), None)
 
 
 def required_top() -> Path:
-    """That of the present directory, for a verb without a FILE. PistageError `usage` if there is none."""
+    """Return the root of the current working tree, for a command without a FILE. Raise PistageError if there is none."""
     if (top := top_above(Path())) is None:
         hint = "name a pipeline file, or create one with pistage init"
         raise PistageError(Code.USAGE, "no FILE was given, and this is not a Git working tree", hint=hint)
@@ -27,9 +28,10 @@ def required_top() -> Path:
 
 
 def tree_of(target: str | None) -> tuple[Path, str | None] | None:
-    """The working tree that a verb's argument means, and the file in it; None for any other file and for actions.
+    """Return the working tree's root and the relative path for a `target` file in .pistage/.
 
-    Without an argument that is the tree around the present directory: PistageError `usage` if there is none.
+    Returns None for any other file, and for an action name. If `target` is None, return the current working tree and no
+    path, or raise PistageError `usage` if the current directory is not in one.
     """
     if target is None:
         return required_top(), None

@@ -1,4 +1,7 @@
-"""A working tree as the commit that it would be: its facts, its definitions, and which of them a push would start."""
+"""Reads a Git working tree as if it were a commit, for local runs.
+
+Collects the Git context and the pipeline files, and determines which files a push would start.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,10 @@ _SPARSE = "S"
 
 
 def read_tree(top: Path, named: str | None = None) -> Commit:
-    """The tree as it is now. A file that is `named` counts even if Git ignores it. PistageError if there is none."""
+    """Read the current state of a working tree. The file `named` is included even if Git ignores it.
+
+    Raises PistageError if the tree has no pipeline file.
+    """
     git, tags = asyncio.run(_ask_git(top))
     paths = {path for path in tags if path.endswith(ENDINGS) and os.path.lexists(top / path)}
     sparse = sorted(
@@ -33,7 +39,7 @@ def read_tree(top: Path, named: str | None = None) -> Commit:
     if sparse and named is None:
         hint = f"git sparse-checkout add {DIRECTORY}"
         raise PistageError(Code.NOT_FOUND, f"the sparse checkout leaves out {sparse[0]!r}", hint=hint)
-    if named is not None and (top / named).is_symlink():  # the masters refuse it, too
+    if named is not None and (top / named).is_symlink():  # the masters also reject symbolic links
         raise PistageError(Code.INVALID, f"{named!r} is a symbolic link", hint="put the file itself there")
     commit = Commit(git=git, files=_definitions(top, sorted(paths | ({named} if named else set()))))
     if named is None and not commit.pipelines:
@@ -43,18 +49,20 @@ def read_tree(top: Path, named: str | None = None) -> Commit:
 
 
 def with_name(commit: Commit, agent_dir: Path) -> Commit:
-    """The commit with the name that its tree has for the agent with this directory."""
+    """Return `commit` with the name by which the agent in `agent_dir` knows its working tree."""
     return replace(commit, git=replace(commit.git, tree=tree_name(agent_dir, Path(commit.git.directory))))
 
 
 def for_file(commit: Commit, file: str) -> Commit:
-    """The commit, as the run of one of its files has it."""
+    """Return `commit` with `file` set as the pipeline file to run."""
     return replace(commit, git=replace(commit.git, file=file))
 
 
 def reason_to_leave_out(commit: Commit) -> str | None:
-    """Why `commit.git.file` would be started neither by a push of this branch nor by its pull request; else None."""
-    git = replace(commit.git, message="")  # a [skip ci] there is about the last commit
+    """Return why neither a push of this branch nor its pull request would start `commit.git.file`, or None if one
+    would.
+    """
+    git = replace(commit.git, message="")  # a [skip ci] in the message applies only to the last commit
     about = PullRequest(number=0, branch=git.branch, base=git.default_branch or git.branch or "HEAD")
     push = replace(git, event=GitEvent.PUSH, branch=git.branch or "HEAD")
     if reason_for_no_run(replace(commit, git=replace(git, event=GitEvent.PULL_REQUEST, pull_request=about))) is None:
@@ -63,7 +71,7 @@ def reason_to_leave_out(commit: Commit) -> str | None:
 
 
 def body_of(commit: Commit) -> dict[str, Any]:
-    """What a submission says of `commit.git.file` and its tree."""
+    """Build the request body that submits `commit.git.file` together with its working tree."""
     git = commit.git
     texts = {path: _text_of(content) for path, content in commit.files.items() if path != git.file}
     facts = {"commit": git.commit, "branch": git.branch, "default_branch": git.default_branch, "tree": git.tree}
@@ -72,7 +80,10 @@ def body_of(commit: Commit) -> dict[str, Any]:
 
 
 async def _ask_git(top: Path) -> tuple[GitFacts, dict[str, str]]:
-    """The facts, and the paths below `DIRECTORY` that are tracked or not ignored, with their tags of `ls-files`."""
+    """Run Git, and return the Git context and the paths under `DIRECTORY` that are tracked or not ignored.
+
+    Each path maps to its status tag from `git ls-files -t`.
+    """
 
     async def git(*words: str) -> str:
         return (await run_git_in_tree(top, *words, timeout_s=_GIT_S)).decode(errors="replace")

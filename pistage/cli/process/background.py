@@ -1,4 +1,4 @@
-"""Runs an asynchronous service in a thread, beside a verb, which has no event loop."""
+"""Runs an asyncio service in a background thread, for CLI commands, which have no event loop of their own."""
 
 from __future__ import annotations
 
@@ -16,16 +16,17 @@ T = TypeVar("T")
 
 @contextmanager
 def beside(service: AbstractAsyncContextManager[T], *, when_failed: Callable[[BaseException], object]) -> Iterator[T]:
-    """Run `service` in a thread during the block, and yield what it gives. An error of the block also ends it.
+    """Run the async context manager `service` in a thread during the block, and yield its value.
 
-    If the service fails earlier, `when_failed` is called at once, and the error is raised at the end of the block.
+    An exception in the block also stops the service. If the service fails first, `when_failed` is called at once, and
+    the service's exception is raised when the block exits.
     """
     running = _ServiceThread(service, when_failed)
     running.thread.start()
     try:
         yield running.made.result()
     except BaseException:
-        # A failing service closes its sockets before its error arrives here, so wait for its end.
+        # A failing service closes its sockets before its exception arrives here, so wait for its thread to finish.
         running.leave(is_failed=True)
         if running.failure is not None and not running.has_outlasted_block:
             raise running.failure from None
@@ -36,11 +37,11 @@ def beside(service: AbstractAsyncContextManager[T], *, when_failed: Callable[[Ba
 
 
 class _BlockFailedError(Exception):
-    """The block beside the service was left by an error."""
+    """Raised inside the service to stop it when the caller's `with` block has failed."""
 
 
 class _ServiceThread(Generic[T]):
-    """The thread of a service, the value it gave, and the error that ended it."""
+    """The thread that runs a service, with the value that the service yielded and the exception that stopped it."""
 
     def __init__(self, service: AbstractAsyncContextManager[T], when_failed: Callable[[BaseException], object]) -> None:
         self.made: Future[T] = Future()
@@ -53,10 +54,10 @@ class _ServiceThread(Generic[T]):
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def leave(self, *, is_failed: bool) -> None:
-        """End the service and wait for its thread."""
+        """Stop the service and wait for its thread."""
         assert self._loop is not None, "it was entered"
         self._is_block_failed = is_failed
-        with suppress(RuntimeError):  # its loop has already ended
+        with suppress(RuntimeError):  # the event loop has already closed
             self._loop.call_soon_threadsafe(self._left.set)
         self.thread.join()
 
@@ -65,7 +66,7 @@ class _ServiceThread(Generic[T]):
             asyncio.run(self._live())
         except _BlockFailedError:
             pass
-        except BaseException as error:  # raised in the verb's thread
+        except BaseException as error:  # re-raised in the command's thread
             self.failure = error
             if self.made.done():
                 self._when_failed(error)

@@ -1,4 +1,4 @@
-"""Logging to stderr."""
+"""Sets up the process's own logging to stderr, with secret masking and protection against log injection."""
 
 from __future__ import annotations
 
@@ -10,14 +10,15 @@ from pistage.cli.process.json_log import JsonFormatter
 
 _FULL = "%(asctime)s %(levelname)s %(name)s %(message)s"
 _BRIEF = "note: %(message)s"
-#: What a terminal reacts to, and what ends a line or turns its direction.
+#: Terminal control characters, line separators and bidirectional text controls.
 _CONTROL = re.compile("[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 
 
 def start_logging(verbose: int, *, quiet: bool = False, is_brief: bool = False, is_json: bool = False) -> None:
-    """Log to stderr. `quiet`, for a cluster inside a verb, shows only warnings unless `verbose` asks for more.
+    """Configure logging to stderr.
 
-    With `is_brief`, and unless `verbose`, warnings look like the other messages of a verb.
+    `quiet` is for a cluster embedded in a command: only warnings are shown, unless `verbose` raises the level. With
+    `is_brief` and without `verbose`, warnings are formatted like the command's other notes.
     """
     base = logging.WARNING if quiet else logging.INFO
     level = [base, logging.INFO if quiet else logging.DEBUG, logging.DEBUG][min(verbose, 2)]
@@ -32,13 +33,14 @@ def start_logging(verbose: int, *, quiet: bool = False, is_brief: bool = False, 
 
 
 class SafeFormatter(logging.Formatter):
-    """Writes a record on one line, with control characters as escapes, and without the secrets of its attempt.
+    """Formats a log record on one line, escaping control characters and masking the current attempt's secrets.
 
-    Records quote what steps, payloads and agents say. A traceback follows indented, so that it cannot forge a record.
+    Records can quote untrusted text from steps, payloads and agents. A traceback follows on indented lines, so that it
+    cannot pass for another record.
     """
 
     def format(self, record: logging.LogRecord) -> str:
-        """The lines of a record."""
+        """Format a record as one line, followed by its indented traceback, if any."""
         whole = super().format(record)
         line = self.formatMessage(record)
         lines = [masked_log.masked(line), *filter(None, masked_log.masked(whole[len(line) :]).split("\n"))]

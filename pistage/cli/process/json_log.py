@@ -1,4 +1,4 @@
-"""The log of a master or an agent as one JSON object a line."""
+"""Structured logging for masters and agents (`log_format: json`), with one JSON object per line."""
 
 from __future__ import annotations
 
@@ -16,10 +16,13 @@ _LEADING_PAIRS: Final = re.compile(r"(?:[a-z_]+=[\w.-]+(?::? |$))+")
 
 
 class JsonFormatter(logging.Formatter):
-    """Writes a record in ASCII, without the secrets of its attempt. All values are strings, so a key has one type."""
+    """Formats a log record as ASCII JSON, masking the current attempt's secrets.
+
+    All values are strings, so that each key always has the same type.
+    """
 
     def format(self, record: logging.LogRecord) -> str:
-        """The line of a record."""
+        """Format a record as one line of JSON."""
         whole = super().format(record)
         message = masked(record.message)
         entry = {
@@ -31,15 +34,18 @@ class JsonFormatter(logging.Formatter):
         if traceback := masked(whole[len(record.message) :]).strip("\n"):
             entry["traceback"] = traceback
         for key, value in _fields_of(record):
-            # A secret can span several arguments. A field shows only what the masked message shows.
+            # A secret can span several arguments, so add a field only if its value also appears in the masked message.
             if f"{key}={(shown := masked(value))}" in message:
                 entry.setdefault(key, shown)
-        # Strict parsers reject the lone surrogates that stand for undecodable bytes.
+        # Strict parsers reject the lone surrogates that represent undecodable bytes.
         return json.dumps({key: text.encode(errors="backslashreplace").decode() for key, text in entry.items()})
 
 
 def _fields_of(record: logging.LogRecord) -> Iterator[tuple[str, str]]:
-    """The `key=%s` of the format string, and the pairs that begin the message. Pairs in quoted text are no fields."""
+    """Yield a record's structured fields: each `key=%s` in its format string, and the pairs that start its message.
+
+    `key=value` pairs elsewhere in an argument are quoted text, not fields.
+    """
     template = str(record.msg).replace("%%", "")
     arguments = record.args if isinstance(record.args, tuple) else ()
     for (key, placeholder), argument in zip(_PLACEHOLDER.findall(template), arguments, strict=False):

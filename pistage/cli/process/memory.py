@@ -1,4 +1,4 @@
-"""Memory of processes that run a cluster: how malloc keeps it, and what the garbage collector visits."""
+"""Tunes malloc and the garbage collector for processes that run a master or an agent."""
 
 from __future__ import annotations
 
@@ -10,13 +10,16 @@ from typing import Final
 
 from pistage.core import limits
 
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # malloc.h
-_KEPT_BYTES: Final = 32 * limits.MIB  # the most that glibc takes for both
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # constants from malloc.h
+_KEPT_BYTES: Final = 32 * limits.MIB  # the maximum that glibc accepts for both thresholds
 
 
 @contextmanager
 def long_lived() -> Iterator[None]:
-    """For imports: what exists at the end of the block never becomes garbage, so the collector does not visit it."""
+    """Pause garbage collection during the block, then exempt all existing objects from future collections.
+
+    Use this around imports, whose objects never become garbage.
+    """
     gc.disable()
     try:
         yield
@@ -26,10 +29,10 @@ def long_lived() -> Iterator[None]:
 
 
 def keep_freed_memory() -> None:
-    """Let malloc keep up to 32 MiB of freed memory. Does nothing without glibc.
+    """Let malloc retain up to 32 MiB of freed memory. Do nothing without glibc.
 
-    Frames of 256 KiB and bodies of 4 MiB exceed its default threshold: each is mapped and unmapped, and the kernel
-    creates, zeroes and removes every page, which was a third of the CPU time of transferring output.
+    Frames of 256 KiB and bodies of 4 MiB exceed malloc's default threshold, so each would be mapped and unmapped. The
+    kernel then creates, zeroes and removes every page, which took a third of the CPU time of log transfer.
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)  # musl has neither this call nor such a threshold
     if mallopt is not None:

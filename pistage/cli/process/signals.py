@@ -1,4 +1,4 @@
-"""Runs a verb: signals end it as Ctrl-C does, and a group of errors is reported as one."""
+"""Runs a command's coroutine, treating SIGTERM and SIGHUP like Ctrl-C, and unwraps exception groups."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Result = TypeVar("Result")
 
 @asynccontextmanager
 async def one_error() -> AsyncIterator[None]:
-    """Raise a single error instead of a task group's: the PistageError if there is one."""
+    """Replace an exception group raised in the block with one of its exceptions, preferring a PistageError."""
     try:
         yield
     except BaseExceptionGroup as group:
@@ -23,9 +23,10 @@ async def one_error() -> AsyncIterator[None]:
 
 
 def run(main: Coroutine[Any, Any, Result]) -> Result:
-    """Run a verb's code without an event loop. SIGTERM and SIGHUP end it as Ctrl-C does."""
+    """Run a command's coroutine without an event loop. SIGTERM and SIGHUP raise KeyboardInterrupt, as Ctrl-C does."""
     before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGHUP)}
-    caught = [number for number, handler in before.items() if handler != signal.SIG_IGN]  # ignored on purpose, by nohup
+    # Leave signals alone that are deliberately ignored, for example by nohup.
+    caught = [number for number, handler in before.items() if handler != signal.SIG_IGN]
     for number in caught:
         signal.signal(number, signal.default_int_handler)
     try:

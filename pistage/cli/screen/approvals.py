@@ -1,4 +1,4 @@
-"""Approvals in words."""
+"""Formats approval requests, approval decisions and the commits of a pending deployment for the terminal."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from pistage.cli.screen.commits import COMMIT_CHARS
 
 
 def request_lines(asked: Mapping[str, Any]) -> list[str]:
-    """What an event `approval_asked` says: for whom the task waits, the message, and what to type."""
+    """Format an `approval_asked` event: who may approve, the message, and the command that approves."""
     lines = [f"task {asked['task']}: {asked['reason']}", asked["message"], f"to continue: {asked['command']}"]
     return [("  " if number else "") + terminal.one_line(line) for number, line in enumerate(lines) if line]
 
 
 def verdict(state: str, owner: str, comment: str) -> str:
-    """ "approved by ada: looks good" """
+    """Format an approval decision, such as "approved by ada: looks good"."""
     return terminal.one_line(f"{state} by {owner}{comment and ': '}{comment}")
 
 
 def approval_lines(approval: Mapping[str, Any] | None) -> Iterator[str]:
-    """The lines below a task that say what became of its approval."""
+    """Yield the lines shown below a task that describe the state of its approval."""
     if not approval:
         return
     if approval["message"]:
@@ -40,7 +40,10 @@ def approval_lines(approval: Mapping[str, Any] | None) -> Iterator[str]:
 
 
 def change_lines(changes: Mapping[str, Any]) -> Iterator[str]:
-    """What is deployed, and the commits that a deployment brings. Print them by `terminal.one_line`."""
+    """Yield lines about the current deployment and the commits that a new one adds or reverts.
+
+    The lines contain untrusted text, so print them through `terminal.one_line`.
+    """
     commits, count = changes["commits"], f"{len(changes['commits'])}{'+' if changes['has_more'] else ''}"
     if now := changes["current"]:
         yield f"deployed now: {now['name']}#{now['number']} {(now['commit'] or '')[:COMMIT_CHARS]} {now['state']}"
@@ -52,8 +55,8 @@ def change_lines(changes: Mapping[str, Any]) -> Iterator[str]:
 
 
 def awaited_approvals(run: Mapping[str, Any]) -> str:
-    """Which tasks of a run wait for an approval; "" if none does."""
+    """Describe which tasks of a run await approval, or return "" if none does."""
     names = run.get("awaits_approval")
-    if names == ["approval"]:  # as the task of a fork's run is called
+    if names == ["approval"]:  # the name of the approval task in a run from a fork
         return "waits for an approval"
     return terminal.one_line(f"waits for an approval of {', '.join(names)}") if names else ""

@@ -1,4 +1,4 @@
-"""What plans and runs say of files, in lines for people: artifacts, reports, caches, and the settings of plugins."""
+"""Formats artifacts, test reports, caches and plugin settings for the output of `plan` and `show`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _FAILURE_CHARS_MAX = 200
 
 
 def lines_of_task(task: Mapping[str, Any]) -> Iterator[str]:
-    """What a task begins with, and what is kept of it."""
+    """Yield lines about the artifacts that a task downloads and uploads, and the reports that it reads."""
     for one in task.get("files") or []:
         yield f"begins with {one['task']}.{one['artifact']} in {one['directory'] or '.'}/"
     for one in task.get("artifacts") or []:
@@ -26,7 +26,7 @@ def lines_of_task(task: Mapping[str, Any]) -> Iterator[str]:
 
 
 def lines_of_step(step: Mapping[str, Any]) -> Iterator[str]:
-    """What a step's container is given beside its command."""
+    """Yield lines about a step's cache and plugin settings."""
     if (cache := step.get("cache")) is not None:
         files = f" with the content of {', '.join(cache['files'])}" if cache["files"] else ""
         yield f"cache {', '.join(cache['paths'])} (key {cache['key']}{files})"
@@ -35,7 +35,7 @@ def lines_of_step(step: Mapping[str, Any]) -> Iterator[str]:
 
 
 def lines_of_report(summary: Mapping[str, Any]) -> Iterator[str]:
-    """The first failed tests of an attempt, and its coverage."""
+    """Yield lines about an attempt's first failed tests and its coverage."""
     failures = (summary.get("failures") or [])[:_FAILURES_NAMED_MAX]
     for one in failures:
         texts = (short_line(one[key], _FAILURE_CHARS_MAX) for key in ("name", "message"))
@@ -63,7 +63,7 @@ def _terms(artifact: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _spelled(seconds: float) -> str:
-    """A duration in the largest unit that it has a whole number of: 14d, 90s."""
+    """Format a duration in the largest unit that divides it evenly, such as 14d or 90s."""
     for unit, size in (("d", 86_400), ("h", 3_600), ("m", 60)):
         if seconds % size == 0:
             return f"{seconds / size:.0f}{unit}"

@@ -1,4 +1,7 @@
-"""What tells a run from others of its pipeline, in words. Print these texts by `terminal.one_line`."""
+"""Formats a run's caption: the title, scheduled time or parameters that distinguish it from the pipeline's other runs.
+
+Captions contain untrusted text, so print them through `terminal.one_line`.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +13,14 @@ from pistage.cli.screen import terminal
 
 
 def caption_of(run: Mapping[str, Any]) -> str:
-    """The title of a run, else its scheduled time, parameters and schedule; "" if it has none of these."""
+    """Return the run's title, or else its scheduled time, parameters and schedule. Return "" if it has none of them."""
     by = run.get("started_by") or {}
     schedule = f"({by['name']})" if by.get("kind") == "schedule" and by["name"] != run["name"] else ""
     return run.get("title") or " ".join(filter(None, (_scheduled_time(run), _parameters(run), schedule)))
 
 
 def caption_lines(run: Mapping[str, Any]) -> Iterator[str]:
-    """The lines of `show`, ready to be printed."""
+    """Yield the title, scheduled time and parameter lines of `pistage show`, safe to print."""
     for label, text in (("title", run.get("title")), ("for", _scheduled_time(run)), ("with", _parameters(run))):
         if text:
             yield f"  {label:<9}{terminal.one_line(text)}"

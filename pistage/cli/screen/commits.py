@@ -1,4 +1,7 @@
-"""The commit of a run in words. Its makers chose these texts: print them by `terminal.one_line`."""
+"""Formats the Git context of a run: its ref, commit, event and pull request.
+
+Commit and pull request authors control this text, so print it through `terminal.one_line`.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,10 @@ _EVENTS: Final = {"push": "a push to", "tag": "a tag of", "pull_request": "a pul
 
 
 def ref_of(git: RunGit | None) -> str:
-    """What a run is of: "main", "tag v1", "#4 topic", "#5 (fork)". A fork's branch is not named: it may be `main`."""
+    """Format a run's ref, such as "main", "tag v1", "#4 topic" or "#5 (fork)".
+
+    A fork's branch name is omitted, because it could be a misleading one such as `main`.
+    """
     if not git:
         return "-"
     if about := git["pull_request"]:
@@ -25,7 +31,7 @@ def ref_of(git: RunGit | None) -> str:
 
 
 def commit_of(git: RunGit | None) -> str:
-    """The short commit, the first line of its message, and its author."""
+    """Format the short commit hash, the commit's subject and its author."""
     if not git:
         return "-"
     subject = terminal.fitted(terminal.one_line(git["subject"]), _SUBJECT_WIDTH_MAX)
@@ -34,21 +40,21 @@ def commit_of(git: RunGit | None) -> str:
 
 
 def event_of(git: RunGit | None, repository: str) -> str:
-    """What started a run of a repository: "a push to shop/prices from bob"."""
+    """Describe the event that started a repository's run, such as "a push to shop/prices from bob"."""
     if not git or git["event"] not in _EVENTS:
         return f"repository {repository}"
     return f"{_EVENTS[git['event']]} {repository}{' from ' + git['sender'] if git['sender'] else ''}"
 
 
 def pull_request_of(about: ShownPullRequest) -> str:
-    """Its title, author and branches."""
+    """Format a pull request's title, author and branches."""
     branch = f"{about['branch']} of a fork" if about["is_fork"] else about["branch"]
     author = f"{about['author']}, " if about["author"] else ""
     return f"{terminal.one_line(about['title'])} ({terminal.one_line(author + branch)} into {about['base']})"
 
 
 def git_lines(git: RunGit | None) -> Iterator[str]:
-    """The lines of `show`, ready to be printed."""
+    """Yield the repository, ref, commit and pull request lines of `pistage show`, safe to print."""
     if not git:
         return
     about = git["pull_request"]

@@ -1,4 +1,4 @@
-"""Classifies the error that ends the program, whether it is then printed or logged."""
+"""Classifies the exception that terminates the program, for both printing and logging."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ INTERRUPTED: Final = 130
 
 
 def expected_error(error: BaseException) -> PistageError | None:
-    """What to tell the user of an error; None if it is a bug."""
+    """Convert an exception into the PistageError to report to the user. Return None if it indicates a bug."""
     match error:
         case PistageError():
             return error
         case click.UsageError():
             return PistageError(Code.USAGE, error.message)
-        # Files of our own are reported where they are written.
+        # This must be the command's output: errors on Pistage's own files are converted where those are written.
         case OSError(errno=errno.ENOSPC | errno.EDQUOT | errno.EIO):
             return PistageError(
                 Code.STORAGE, f"cannot write the output: {error.strerror}", hint="free some space on that disk"

@@ -1,4 +1,4 @@
-"""Findings about a definition as lines of text: file:line:column: severity: message (hint)."""
+"""Formats diagnostics ("findings") about a pipeline file as `file:line:column: severity: message (hint)`."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ Finding = Mapping[str, Any]
 
 
 def of(error: PistageError) -> list[Finding]:
-    """The findings attached to an error about a definition."""
+    """Return the diagnostics attached to an error about a pipeline file."""
     found = error.details.get("findings")
     return plain(found) if isinstance(found, list | tuple) else []
 
 
 def plain(found: Sequence[Any]) -> list[Finding]:
-    """Findings, of `core.definition` or of the API, as mappings."""
+    """Convert diagnostics from `core.definition` or from the API into plain mappings."""
     return [item if isinstance(item, Mapping) else _mapping(item) for item in found]
 
 
 def line(finding: Finding, file: str = "") -> str:
-    """A finding as one line; unknown parts are left out."""
+    """Format a diagnostic as one line, omitting the parts that are unknown."""
     action = finding.get("action")
     from pistage.core.repositories.commits import DIRECTORY
 
@@ -50,7 +50,7 @@ def has_error(found: Sequence[Finding]) -> bool:
 
 
 def verdict(found: Sequence[Finding], file: str) -> str:
-    """The closing line after the findings."""
+    """Format the summary line that follows the diagnostics of a rejected pipeline."""
     count = sum(str(finding.get("severity")) == "error" for finding in found)
     what = "the pipeline from stdin" if file == "-" else file or "the pipeline"
     return f"{what} was refused: {count} error{'s' if count > 1 else ''}"

@@ -1,4 +1,4 @@
-"""Holds in words."""
+"""Formats the state of steps that are paused on failure ("held"), and the commands to debug or resume them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from pistage.cli.screen import stdio, terminal
 
-#: Follows `absent_agent`.
+#: Printed after the message from `absent_agent`.
 UNLESS_BACK: Final = "the attempt is lost unless the agent reconnects before its lease expires"
 _OUTCOMES: Final = {
     "resumed": "resumed",
@@ -20,7 +20,7 @@ _OUTCOMES: Final = {
 
 
 def command_lines(title: str, task: str, server_hint: str = "") -> list[str]:
-    """What to type for a task that is held; `title` is that of its run."""
+    """Return the lines that suggest `debug` and `resume` for a paused task. `title` is the title of its run."""
     what = shlex.quote(terminal.one_line(f"{title}/{task}"))
     return [
         f"to debug it: pistage debug {what}{server_hint}",
@@ -29,32 +29,32 @@ def command_lines(title: str, task: str, server_hint: str = "") -> list[str]:
 
 
 def outcome_text(outcome: str, by: str | None) -> str:
-    """ "resumed by ada" """
+    """Describe how a pause ended, such as "resumed by ada"."""
     return terminal.one_line(_OUTCOMES.get(outcome, outcome) + (f" by {by}" if by else ""))
 
 
 def held_text(hold: Mapping[str, Any]) -> str:
-    """ "held for 29m10s more: the command ended with exit code 1" """
+    """Describe a current pause, such as "held for 29m10s more: the command ended with exit code 1"."""
     left_s = -(stdio.elapsed_s({"started_at": hold["until"]}) or 0.0)
     return terminal.one_line(f"held for {stdio.duration(left_s)} more: {hold['reason']}")
 
 
 def absent_agent(task: Mapping[str, Any]) -> str:
-    """That the agent of a task, as `why` explains it, is not connected; "" if it is, or if the task does not run."""
+    """Return a message if the agent of a running task is disconnected, otherwise "". `task` is from the `why` API."""
     running = task.get("running") or {}
-    if running.get("is_connected", True):  # older masters do not say
+    if running.get("is_connected", True):  # older masters omit this field
         return ""
     return terminal.one_line(f"the agent {running['agent_name'] or running['agent_id']} is not connected")
 
 
 def notes_of_step(holds: Sequence[Mapping[str, Any]], step: str) -> Iterator[str]:
-    """What became of the holds that a step has had."""
+    """Yield a note for each way in which a step's past pauses ended, with a count for repeats."""
     ended = [outcome_text(hold["outcome"], hold["by"]) for hold in holds if hold["step"] == step and hold["outcome"]]
     for text in dict.fromkeys(ended):
         yield text if ended.count(text) == 1 else f"{text} {ended.count(text)} times"
 
 
 def held_tasks(run: Mapping[str, Any]) -> str:
-    """Which tasks of a run are held; "" if none is."""
+    """List the paused tasks of a run in one line, or return "" if there are none."""
     names = run.get("held")
     return terminal.one_line(f"held: {', '.join(names)}") if names else ""

@@ -1,4 +1,4 @@
-"""A live screen for a run: its task graph with steps, durations and the last lines of output."""
+"""The live view of a run in a terminal: the task graph with steps, durations and the latest log lines."""
 
 from __future__ import annotations
 
@@ -42,11 +42,14 @@ _TAIL_SHOWN: Final = 8
 _REFRESH_PER_S: Final = 8
 _STEPS_SHOWN: Final = 12
 _LEGS_SHOWN: Final = 5
-_ASKING_SHOWN: Final = 3  # tasks that wait for an approval, and as many that are held
+_ASKING_SHOWN: Final = 3  # most tasks shown that await approval, and most that are paused
 
 
 class LiveScreen:
-    """Draws the run on stderr until it is over. Output of jobs is plain text here, never markup or control codes."""
+    """Redraws a run's progress on stderr until the run finishes.
+
+    Step logs are shown as plain text, never interpreted as markup or control codes.
+    """
 
     def __init__(self, progress: RunProgress, console: Console | None = None) -> None:
         self._progress = progress
@@ -57,7 +60,7 @@ class LiveScreen:
     def __enter__(self) -> LiveScreen:
         before = sys.stderr
         self._live.__enter__()
-        self._move_logging(before, sys.stderr)  # log lines go above the picture, not into it
+        self._move_logging(before, sys.stderr)  # print the process's own log lines above the live view
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -77,23 +80,23 @@ class LiveScreen:
             self._progress.tail.append(terminal.one_line(f"{event.fields['task']} | [{note}]"))
 
     def on_chunk(self, chunk: Chunk) -> None:
-        """Keep the last lines for the tail."""
+        """Add a chunk's complete lines to the log tail."""
         label, lines = self._lines.setdefault(chunk.origin, (self._progress.label(chunk), terminal.TerminalLines()))
         for line in lines.feed(chunk.data):
             self._progress.tail.append(f"{label} | {line}")
 
     def on_gap(self, gap: Gap) -> None:
-        """Put a sentence about missing output in its place."""
+        """Add a note about missing log output to the log tail."""
         label, lines = self._lines.pop(gap.origin, (self._progress.label(gap), terminal.TerminalLines()))
         self._progress.tail.extend(f"{label} | {line}" for line in [*lines.end(), sentence(gap)])
 
     def on_waiting(self, task: str, reason: str) -> None:
-        """Show why a task waits, in its panel, until its next event."""
+        """Show in a task's panel why it is waiting, until its next event."""
         if (known := self._progress.task(task)) is not None and known.state in {"pending", "queued"}:
             known.reason = waits(reason)
 
     def on_end(self, run: Run) -> None:
-        """Draw the final state, which stays on the terminal, with unfinished last lines."""
+        """Draw the final state, including unterminated log lines. It remains on the terminal."""
         for label, lines in self._lines.values():
             self._progress.tail.extend(f"{label} | {line}" for line in lines.end())
         self._live.refresh()
@@ -182,7 +185,10 @@ class LiveScreen:
         return text
 
     def _list(self, levels: list[list[TaskProgress]], now: datetime, height: int) -> RenderableType:
-        """One line per task, if panels do not fit. If lines do not fit either, running and failed tasks come first."""
+        """Render one line per task, for when the panels are too tall.
+
+        If there are too many tasks even for that, running and failed tasks take priority.
+        """
         tasks = [task for level in levels for task in level]
         urgent = {"running": 0, "failed": 1, "lost": 1, "queued": 2}
         shown = tasks
@@ -212,13 +218,13 @@ class LiveScreen:
 
 
 def _fit(level: list[TaskProgress], width: int) -> list[list[TaskProgress]]:
-    """Split a level into rows of panels that fit side by side."""
+    """Split the tasks of one graph level into rows of panels, according to the terminal's width."""
     count = max(1, width // _PANEL_WIDTH_MIN)
     return [level[start : start + count] for start in range(0, len(level), count)]
 
 
 def _visible_rows(task: TaskProgress) -> list[Row]:
-    """The rows of a panel: those around the running step if there are too many, and none if no step runs."""
+    """Return the rows to show in a task's panel: none for a reused task, and those near the current step if too many."""
     rows = [] if task.is_reused else list(task.rows)
     if len(rows) <= _STEPS_SHOWN:
         return rows
@@ -232,7 +238,7 @@ def _visible_rows(task: TaskProgress) -> list[Row]:
 
 
 def _leg_line(task: TaskProgress) -> Text:
-    """The legs of a matrix in one line: "487 of 500 legs, 3 failed, 10 running"."""
+    """Summarize a matrix task's jobs in one line, such as "487 of 500 jobs, 3 failed, 10 running"."""
     counts = task.leg_counts
     over = sum(count for state, count in counts.items() if state in OVER)
     text = Text(f"{over} of {len(task.legs)} legs", no_wrap=True, overflow="ellipsis")
@@ -243,7 +249,7 @@ def _leg_line(task: TaskProgress) -> Text:
 
 
 def _reused(tasks: Iterable[TaskProgress]) -> str:
-    """A matrix counts if all its legs were reused."""
+    """Format the number of reused tasks. A matrix task counts only if all its jobs were reused."""
     count = sum(all(one.is_reused for one in task.legs.values() or [task]) for task in tasks)
     return f", {count} reused" if count else ""
 
@@ -272,5 +278,5 @@ def _style(state: str) -> str:
 
 
 def _has_reason_to_show(task: TaskProgress) -> bool:
-    """A running task has one only while its attempt waits for a place."""
+    """Return whether to show the task's reason. For a running task, do so only while its attempt is waiting to start."""
     return bool(task.reason) and (task.state != "running" or task.reason.startswith("waits"))

@@ -1,4 +1,4 @@
-"""What is said beside output that is printed as bare bytes: what is missing of it, and what steps began with."""
+"""Warnings about gaps in logs, and notes about step caches, printed to stderr when logs are copied as raw bytes."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ _STREAMS = ("stdout", "stderr")
 
 
 def gap_warnings(run: Run, progress: RunProgress, selection: Selection, count: int | None) -> Iterator[str]:
-    """Yield a sentence for each stream that is not complete.
+    """Yield a warning for each incomplete log stream.
 
-    `count` is how many bytes arrived, or None if the selection was limited. If fewer arrived than a finished run has,
-    the rest is lost, which is reported as well.
+    `count` is the number of bytes received, or None if the logs were filtered. If it is less than a finished run should
+    have, the remainder is reported as lost.
     """
     kept: int | None = 0
     for place, step in _steps(run, selection):
@@ -32,13 +32,14 @@ def gap_warnings(run: Run, progress: RunProgress, selection: Selection, count: i
                     f"{progress.label(place)}: {missing:,} of {printed or 0:,} bytes on {stream} are missing: "
                     "the log exceeded its size limit, or the masters lost them; --timestamps shows where"
                 )
-    has_kept = any(task.get("kept_from") for task in run.get("tasks") or [])  # the earlier run may have lost its output
+    # A task carried over from a retried run has its logs in that run, where they may have been deleted.
+    has_kept = any(task.get("kept_from") for task in run.get("tasks") or [])
     if count is not None and kept is not None and count < kept and run["state"] in OVER and not has_kept:
         yield f"{kept - count:,} of {kept:,} bytes were lost with the masters that stored them"
 
 
 def notes_of_steps(run: Run, progress: RunProgress, selection: Selection) -> Iterator[str]:
-    """What was found of the caches of the selected steps."""
+    """Yield the notes of the selected steps, which report cache hits and misses."""
     for place, step in _steps(run, selection):
         if note := step.get("note"):
             yield f"{progress.label(place)}: {terminal.one_line(note)}"
@@ -55,7 +56,7 @@ def _steps(run: Run, selection: Selection) -> Iterator[tuple[Source, Step]]:
 
 
 def _counts(step: Step, stream: str) -> tuple[int | None, int]:
-    """How many bytes the step printed, None if unknown, and how many of them are missing."""
+    """Return the number of bytes that a step wrote to a stream (None if unknown), and how many of them are missing."""
     if stream == "stdout":
         return step.get("stdout_bytes"), step.get("stdout_missing") or 0
     return step.get("stderr_bytes"), step.get("stderr_missing") or 0

@@ -1,4 +1,4 @@
-"""Output as clean lines, with time and origin of each, and a sentence where some is missing."""
+"""Formats logs as sanitized lines, with optional timestamps and task/step prefixes, and marks gaps in them."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ Shown = Callable[[str], str]
 
 
 def print_object(value: dict[str, Any]) -> None:
-    """Print a line of JSON; on a terminal, control characters are escaped, which keeps its meaning."""
+    """Print one line of JSON. On a terminal, control characters are escaped, which leaves the JSON equivalent."""
     text = json.dumps(value, ensure_ascii=False)
     sys.stdout.write(f"{terminal.escaped(text) if sys.stdout.isatty() else text}\n")
 
 
 def sentence(gap: Gap) -> str:
-    """The text that stands for missing output."""
+    """Return the marker that is shown in place of missing log output."""
     return f"[{terminal.one_line(gap.text)}]"
 
 
 class Printer:
-    """Turns chunks or lines of one run into lines of text, with time and origin if wanted.
+    """Converts the log chunks or lines of one run into printable lines, optionally prefixed with time and task/step.
 
-    With `is_search` lines stay whole: a carriage return does not end them.
+    With `is_search`, a carriage return does not end a line, so that each match stays on one line.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class Printer:
         self._streams: dict[tuple[str, int, str, str], tuple[terminal.TerminalLines, Source]] = {}
 
     def lines(self, item: Chunk | Gap | Line) -> Iterator[str]:
-        """The lines that `item` completes, each with the item's time."""
+        """Return the lines that `item` completes, each prefixed using the item's timestamp."""
         lines = self._streams[item.origin][0] if item.origin in self._streams else terminal.TerminalLines(self._shown)
         self._streams[item.origin] = (lines, item)
         match item:
@@ -56,10 +56,11 @@ class Printer:
                 whole = lines.feed(item.data)
             case Line():
                 text = _in_one(item.text) if self._is_search else item.text
-                # An open line continues after a reconnection. A match may have been cut short, which no gap reports.
+                # An unterminated line continues after a reconnection. But a search match may be truncated without a gap
+                # following it, so end it here.
                 is_whole = not item.is_cut and (self._is_search or not item.is_open)
                 whole = lines.feed_text(f"{text}\n" if is_whole else text)
-            case Gap():  # a gap ends the line before it
+            case Gap():  # a gap terminates the preceding line
                 whole = iter([*lines.end(), sentence(item)])
             case _:
                 assert_never(item)
@@ -67,7 +68,7 @@ class Printer:
         return (f"{head}{line}\n" for line in whole)
 
     def rest(self) -> Iterator[str]:
-        """The remaining lines, which had no newline."""
+        """Yield the remaining lines that had no final newline."""
         for lines, last in self._streams.values():
             for line in lines.end():
                 yield f"{self._head(last)}{line}\n"
@@ -80,14 +81,14 @@ class Printer:
 
 
 class FoundPrinter:
-    """Turns search results from many runs into lines: `run#n task/step line | text`."""
+    """Formats the log search results from many runs as lines: `run#n task/step line | text`."""
 
     def __init__(self, *, shown: Shown = terminal.clean, has_times: bool = False) -> None:
         self._shown = shown
         self._has_times = has_times
 
     def lines(self, item: Line) -> Iterator[str]:
-        """The line, split into parts of limited length."""
+        """Yield a matching line, split into several if it is too long."""
         time = f"{item.at} " if self._has_times else ""
         title, where = terminal.one_line(item.title), f"{shortened(item.task)}/{shortened(item.step)}"
         for part in terminal.cut(_in_one(item.text)):

@@ -1,4 +1,4 @@
-"""A run as plain lines: events on stderr, output of steps on stdout with its origin."""
+"""The plain view of a run: events as lines on stderr, and step logs on stdout with a task/step prefix."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ _COLOUR = stdio.STATE_COLOURS
 
 
 class PlainScreen:
-    """Prints events and output as they come. With `is_single` output has no origin before it."""
+    """Prints a run's events and logs as they arrive. With `is_single`, log lines have no task/step prefix."""
 
     def __init__(self, progress: RunProgress, *, is_single: bool = False) -> None:
         self._progress = progress
         self._is_single = is_single
         self._lines: dict[tuple[str, int, str, str], tuple[str, terminal.TerminalLines]] = {}
         self._verdict: Callable[[], None] | None = None
-        self._told: tuple[str, ...] = ()  # why steps have failed
+        self._told: tuple[str, ...] = ()  # the step failure reasons that were already printed
 
     def __enter__(self) -> PlainScreen:
         for note in self._progress.notes:
@@ -49,12 +49,12 @@ class PlainScreen:
             colour = _COLOUR.get(str(event.fields.get("state")))
             tell = functools.partial(stdio.say, line, fg=colour)
             if event.kind == "run_finished":
-                self._verdict = tell  # printed at the end: output may still be on its way
+                self._verdict = tell  # printed last, because more log output may still arrive
             else:
                 tell()
 
     def on_chunk(self, chunk: Chunk) -> None:
-        """Print complete lines of output."""
+        """Print the complete lines in a log chunk."""
         label, lines = self._lines.get(chunk.origin) or (self._progress.label(chunk), terminal.TerminalLines())
         self._lines[chunk.origin] = (label, lines)
         for line in lines.feed(chunk.data):
@@ -62,18 +62,18 @@ class PlainScreen:
         sys.stdout.flush()
 
     def on_gap(self, gap: Gap) -> None:
-        """Print a sentence where output is missing."""
+        """Print a marker where log output is missing."""
         label, lines = self._lines.pop(gap.origin, (self._progress.label(gap), terminal.TerminalLines()))
         for line in [*lines.end(), sentence(gap)]:
             self._print(label, line)
         sys.stdout.flush()
 
     def on_waiting(self, task: str, reason: str) -> None:
-        """Print why a task waits."""
+        """Print why a task is waiting."""
         say_waiting(task, reason)
 
     def on_end(self, run: Run) -> None:
-        """Print unfinished last lines, then how the run ended."""
+        """Print any unterminated log lines, then the run's result."""
         self._flush()
         if self._verdict is not None:
             self._verdict()
@@ -141,10 +141,10 @@ class PlainScreen:
                 return ""
 
     def _untold(self, reason: str) -> str:
-        """The reason of a task; "" if it is only that of a step, which stands above."""
+        """Return a task's reason, or "" if it only repeats a step's reason that was already printed."""
         return "" if self._told and reason.endswith(self._told) else reason
 
 
 def say_waiting(task: str, reason: str) -> None:
-    """Say on stderr why a task waits."""
+    """Print to stderr why a task is waiting."""
     stdio.say(f"task {shortened(task)}: {waits(reason)}", fg="yellow")

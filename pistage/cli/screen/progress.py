@@ -1,4 +1,4 @@
-"""The progress of a run, built from the run and its plan and updated by its events."""
+"""Tracks a run's progress for display. It is built from the run and its plan, and updated by the run's events."""
 
 from __future__ import annotations
 
@@ -22,24 +22,24 @@ LABEL_CHARS_MAX: Final = 32
 _CLEANING_NAMED_MAX: Final = 5
 _QUOTED: Final = re.compile(r"""\\.|'[^']*'|"(?:[^"\\]|\\.)*"|\s#.*""")
 _OPENS: Final = re.compile(r"""['"]|<<|(?:[\\({|]|&&|; *(?:do|then))$""")
-#: Shown once, at the first such retry.
+#: Shown once, the first time that a task is retried because of this default.
 RETRIES: Final = "a failed task is retried once by default; set `retry: 0` to turn this off"
 OVER: Final = frozenset({"succeeded", "failed", "cancelled", "lost", "skipped"})
 
 
 class Work:
-    """A task or a step: its name, state, and times."""
+    """The displayed state of a run, task or step: its name, state and timestamps."""
 
     def __init__(self, name: str, state: str = "pending", *, started_at: datetime | None = None) -> None:
         self.name, self.state, self.reason = name, state, ""
         self.exit_code: int | None = None
         self.started_at = started_at
         self.finished_at: datetime | None = None
-        self.idle_s = 0.0  # this and the next are of a run that only waits for approvals
+        self.idle_s = 0.0  # `idle_s` and `idle_since` track the time that a run spends only waiting for approvals.
         self.idle_since: datetime | None = None
 
     def elapsed(self, now: datetime) -> str:
-        """The duration up to its end or to `now`; "" before its start."""
+        """Format the duration until the finish, or until `now` if unfinished. Return "" before the start."""
         if self.started_at is None:
             return ""
         return stdio.duration(
@@ -48,14 +48,14 @@ class Work:
 
 
 class Row:
-    """A row of a task's panel: a step, or with `step` None the heading of a branch."""
+    """A row in a task's panel: a step, or the heading of a parallel block or branch if `step` is None."""
 
     def __init__(self, depth: int, label: str, step: str | None = None) -> None:
         self.depth, self.label, self.step = depth, label, step
 
 
 class TaskProgress(Work):
-    """A task with its current attempt."""
+    """The displayed state of a task and the steps of its current attempt."""
 
     def __init__(
         self,
@@ -68,16 +68,16 @@ class TaskProgress(Work):
     ) -> None:
         super().__init__(name)
         self.needs, self.rows, self.steps, self.retry_limits = needs, rows, steps, retry_limits
-        self.services: dict[str, str] = {}  # their names, by the ids of their logs
+        self.services: dict[str, str] = {}  # service names by the step ids of their logs
         self.attempts = 0
-        self.is_reused = False  # it took an earlier result, so its steps have no events
-        self.asked: list[str] = []  # the request for its approval, while that waits
-        self.held: dict[str, str] = {}  # what is said of each step that is held, by its id
-        self.legs: dict[str, TaskProgress] = {}  # of a matrix, once they have begun
+        self.is_reused = False  # an earlier result was reused, so the steps have no events
+        self.asked: list[str] = []  # the lines of the approval request, while it is pending
+        self.held: dict[str, str] = {}  # the message for each paused step, by step id
+        self.legs: dict[str, TaskProgress] = {}  # the matrix jobs by name, once they have started
 
     @property
     def leg_counts(self) -> dict[str, int]:
-        """The number of legs by state."""
+        """Return the number of matrix jobs in each state."""
         counts: dict[str, int] = {}
         for leg in self.legs.values():
             counts[leg.state] = counts.get(leg.state, 0) + 1
@@ -85,15 +85,15 @@ class TaskProgress(Work):
 
 
 class RunProgress:
-    """The run as far as it is known; `apply` takes each event once, in order.
+    """The known state of a run and its tasks. Pass each event to `apply` once, in order.
 
-    With `is_runtime_known` it has no notes on how the agent runs steps: they were told before. Those of oci
-    depend on the task, so it has these.
+    With `is_runtime_known`, the agent's notes about its runtime are omitted because they were already printed. Notes
+    from the `oci` runtime depend on the task, so they are always included.
     """
 
     def __init__(self, run: Run, plan: Mapping[str, Any], *, is_runtime_known: bool = False) -> None:
         self._is_runtime_known = is_runtime_known
-        self.server_hint = ""  # how other commands find the run
+        self.server_hint = ""  # appended to suggested commands so that they find the run
         self.id = run["id"]
         self.title = f"{terminal.one_line(run['name'])}#{run['number']}"
         self.run = Work(self.title, state="queued", started_at=stdio.parse_time(run.get("created_at")))
@@ -105,7 +105,7 @@ class RunProgress:
                 self.task(task["name"])
             if task.get("kept_from") and (known := self.task(task["name"])) is not None:
                 _keep(known, task)
-        self._busy: set[str] = set()  # the tasks that are queued or running
+        self._busy: set[str] = set()  # names of the tasks that are queued or running
         self._asking: set[str] = set()
         self.tail: deque[str] = deque(maxlen=TAIL_LINES)
         self._cleanup_s = max(
@@ -122,7 +122,7 @@ class RunProgress:
         return self.run.state in OVER
 
     def apply(self, event: Event) -> None:
-        """Update the progress with an event; unknown kinds, of a newer master, change nothing."""
+        """Update the progress from an event. Unknown kinds of event, from a newer master, are ignored."""
         fields = event.fields
         at = stdio.parse_time(fields.get("at")) or datetime.now(UTC)
         task = self.task(str(fields.get("task", "")))
@@ -142,7 +142,7 @@ class RunProgress:
                 self._count_idle_time(task, at)
 
     def _count_idle_time(self, task: TaskProgress, at: datetime) -> None:
-        """Stop the run's clock while it only waits for approvals, as the masters do."""
+        """Stop the run's clock while the run only waits for approvals, as the masters do."""
         (self._busy.add if task.state in {"queued", "running"} else self._busy.discard)(task.name)
         (self._asking.add if task.asked else self._asking.discard)(task.name)
         run = self.run
@@ -185,12 +185,12 @@ class RunProgress:
                 self._end(task, fields, at)
 
     def hold_lines(self, task: TaskProgress) -> list[str]:
-        """Which steps of a task are held, and what to type; nothing if none is."""
+        """Return lines that list a task's paused steps and the commands to debug or resume them, if there are any."""
         commands = command_lines(self.title, task.name, self.server_hint) if task.held else []
         return [*task.held.values(), *(f"  {line}" for line in commands)]
 
     def task(self, name: str) -> TaskProgress | None:
-        """A task of the plan, or a leg of one with a matrix, which is made when it is first heard of."""
+        """Return the task or matrix job with this name, or None. A matrix job is created on first lookup."""
         if name in self.tasks or not self._matrices:
             return self.tasks.get(name)
         above = max((one for one in self._matrices if name.startswith(f"{one}:")), key=len, default=None)
@@ -203,12 +203,12 @@ class RunProgress:
 
     @property
     def every_task(self) -> dict[str, TaskProgress]:
-        """The tasks by name, each matrix followed by its legs."""
+        """Return all tasks by name, with each matrix task followed by its jobs."""
         return {name: one for top, task in self.tasks.items() for name, one in ((top, task), *task.legs.items())}
 
     def label(self, chunk: Source) -> str:
-        """The label of a step's output: `task/step`, with the number of the attempt from the second one on."""
-        if not chunk.step:  # about a task as a whole
+        """Return the prefix for a step's log lines: `task/step`, plus the attempt number after the first attempt."""
+        if not chunk.step:  # the entry is about the whole task
             return shortened(chunk.task)
         task = self.task(chunk.task)
         step = task.steps.get(chunk.step) if task else None
@@ -217,16 +217,19 @@ class RunProgress:
         return f"{shortened(chunk.task)}/{shortened(name)}{again}"
 
     def is_single(self, task: str | None = None, step: str | None = None) -> bool:
-        """Whether one step alone prints all output of the run, or of this task or step. A matrix has many legs."""
+        """Return whether all logs of the run, or of the given task or step, come from a single step.
+
+        This is never true for a matrix task, which has several jobs.
+        """
         chosen = list(self.tasks.values()) if task is None else [self.every_task[task]]
         if any(one.name in self._matrices for one in chosen):
             return False
         return step is not None or sum(len(one.steps) for one in chosen) == 1
 
     def levels(self) -> list[list[TaskProgress]]:
-        """Tasks grouped by depth in the dependency graph: those of one level can run side by side."""
+        """Group the tasks by depth in the dependency graph. Tasks on the same level can run in parallel."""
         depth: dict[str, int] = {}
-        for _ in self.tasks:  # a plan has no cycles, so this settles within as many passes as there are tasks
+        for _ in self.tasks:  # a plan has no cycles, so this converges within one pass per task
             before = dict(depth)
             for name, task in self.tasks.items():
                 depth[name] = 1 + max((depth.get(need, 0) for need in task.needs), default=0)
@@ -255,37 +258,37 @@ class RunProgress:
 
 
 def shortened(name: str) -> str:
-    """A name short enough for a label: a step without a name is called by its whole script."""
+    """Truncate a name for use in a label. An unnamed step uses its script as its name, which can be long."""
     clean = terminal.one_line(name)
     return clean if len(clean) <= LABEL_CHARS_MAX else f"{clean[: LABEL_CHARS_MAX - 1]}…"
 
 
 def ended(state: str, elapsed: str, reason: str) -> str:
-    """ "failed after 1.2s: exit code 3" """
+    """Format a state with its duration and reason, such as "failed after 1.2s: exit code 3"."""
     word = "for" if state == "running" else "after"
     after = f" {word} {elapsed}" if elapsed else ""
     return f"{state}{after}{': ' + reason if reason else ''}"
 
 
 def is_retried_unasked(retry_limits: Mapping[str, int] | None, failure: Any) -> bool:
-    """Whether a task is retried after such a failure only because of the default."""
+    """Return whether a retry after this kind of failure is due only to the default retry limit."""
     return failure in {"failure", "oom"} and (retry_limits or {}).get(failure) == limits.RETRY_FAILURE_DEFAULT
 
 
 def waits(reason: str) -> str:
-    """The reason why a task waits, to follow its name."""
+    """Format the reason why a task is waiting as a phrase that can follow the task's name."""
     clean = terminal.one_line(reason)
     return clean if clean.startswith(("waits ", "retries in ")) else f"waits: {clean}"
 
 
 def awaited(background_steps: Sequence[str]) -> str:
-    """Which `async` steps a task still waits for."""
+    """Describe which `async` steps a task is still waiting for."""
     names = ", ".join(shortened(name) for name in background_steps)
     return f"waits for {names}, which {'runs' if len(background_steps) == 1 else 'run'} in the background (`async`)"
 
 
 def cleaning(run: Run, task: str | None = None, *, ending: str = "cancel again to stop that too") -> str:
-    """The steps that may still clean up after a cancel of the run or `task`, and for how long; "" if none."""
+    """Describe which tasks of a cancelled run (or only `task`) may still clean up, and for how long, or return ""."""
     tasks = [one for one in run.get("tasks") or [] if one.get("cleanup_until") and task in {None, one["name"]}]
     if cleanup_left_s(tasks) <= 0:
         return ""
@@ -295,7 +298,7 @@ def cleaning(run: Run, task: str | None = None, *, ending: str = "cancel again t
 
 
 def cleanup_left_s(tasks: Sequence[Task]) -> float:
-    """How long cancelled tasks may still clean up; 0 if none does."""
+    """Return the seconds that cancelled tasks have left for cleanup, or 0 if none is cleaning up."""
     ends = [one["cleanup_until"] for one in tasks if one.get("cleanup_until")]
     return max((-(stdio.elapsed_s({"started_at": end}) or 0.0) for end in ends), default=0.0)
 
@@ -312,7 +315,7 @@ def _apply_hold(event: Event, task: TaskProgress) -> None:
 
 
 def _is_cleanup(node: Mapping[str, Any]) -> bool:
-    """Whether a task or step that follows others runs `always`, even after a cancel."""
+    """Return whether a plan node is cleanup: a task or step that follows others and runs `always`, even after a cancel."""
     return node.get("when") == "always" and bool(node.get("needs", True))
 
 
@@ -331,7 +334,7 @@ def _task(plan: Mapping[str, Any]) -> TaskProgress:
 
 
 def _keep(task: TaskProgress, kept: Task) -> None:
-    """Take over the steps of the attempt that was kept: this run has no events for them."""
+    """Copy the step states of a task that a retry carried over, because the new run has no events for its steps."""
     last = (kept.get("attempts") or [{}])[-1]
     for step in last.get("steps") or []:
         if (known := task.steps.get(step["id"])) is not None:
@@ -355,7 +358,11 @@ def _rows(node: Mapping[str, Any], depth: int) -> Iterator[Row]:
 
 
 def _step_name(step: Mapping[str, Any]) -> str:
-    """A step without a name is called by its first line. If that only opens a longer command, its number says more."""
+    """Return a step's display name.
+
+    An unnamed step is named after the first line of its script. If that line only opens a multi-line command, the
+    step's number is more informative and is used instead.
+    """
     name, script = step["name"], step.get("script") or ""
     is_open = script.lstrip().startswith(f"{name}\n") and _OPENS.search(_QUOTED.sub("_", name))
     return f"step {step['id']}" if is_open else terminal.one_line(name)

@@ -1,4 +1,4 @@
-"""Output of a script: stdout to stdout, stderr to stderr, and nothing else unless necessary."""
+"""The display for `pistage script`: the script's stdout and stderr are passed through, with few extra messages."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ if TYPE_CHECKING:
 
 
 class ScriptScreen:
-    """Copies output byte by byte; to a terminal, line by line and without control sequences except colours.
+    """Passes a script's output through byte for byte.
 
-    With `has_notes`, notes of the agent about how it runs the script are shown as well.
+    A terminal instead receives whole lines, with all control sequences except colours removed. With `has_notes`, the
+    agent's notes about how it runs the script are also shown.
     """
 
     def __init__(self, *, has_notes: bool) -> None:
@@ -26,7 +27,7 @@ class ScriptScreen:
         self._streams: dict[str, _Stream] = {}
 
     def follow(self, progress: RunProgress) -> ScriptScreen:
-        """Set the run to show; call it before entering."""
+        """Set the run to display. Call this before entering the context manager."""
         self._progress = progress
         return self
 
@@ -67,7 +68,7 @@ class _Stream:
 
     def write(self, data: bytes) -> None:
         if self._bytes is not None:
-            self._stream.flush()  # text written before
+            self._stream.flush()  # flush earlier text before writing bytes
             self._bytes.write(data)
             self._bytes.flush()
             return

@@ -189,7 +189,7 @@ async def _run(
 
 
 async def _start_instead(client: Client, body: dict[str, Any], refusal: PistageError) -> Run:
-    """After an action was not found, start the repository pipeline of that name instead, or else raise `refusal`."""
+    """Start the repository pipeline with the name of an action that was not found. If there is none, raise `refusal`."""
     if refusal.code is Code.NOT_FOUND and "/" in body.get("action", ""):
         from pistage.cli.commands.repositories.manual_runs import start_if_of_repository
 

@@ -1,7 +1,8 @@
-"""Recognises what people bring along from other tools, and says what to write instead.
+"""Migration from other tools: recognizes their files, and converts them or explains how to port them.
 
-`documents` tells which tool a file is for. `github`, `gitlab` and `crontab` convert files for `pistage import`, and
-`lint` reports the remarks of that conversion. For other tools `porting` lists all that a file has to change.
-`texts` names what other tools expand in values, also in a definition. Single keys of other tools in a definition
-are explained in `pistage.core.definition.document.unknown_keys`.
+`documents` detects which tool a file was written for. `github`, `gitlab` and `crontab` convert files for `pistage
+import`, and `lint` reports the remarks of that conversion. For other tools (`woodpecker`, `dagu`), `porting` lists all
+the changes that a file needs. `interpolation` finds syntax that other tools expand in values, also in pipeline files.
+Single keys of other tools in a pipeline file are explained by `pistage.core.definition.document.unknown_keys`. See
+docs/guides/migrating.md.
 """

@@ -1,4 +1,4 @@
-"""Converts the steps of a job. A step is written several times if its matrix jobs need different scripts."""
+"""Converts the steps of a GitHub Actions job. A step is duplicated if its matrix jobs need different scripts."""
 
 from __future__ import annotations
 
@@ -47,12 +47,12 @@ from pistage.value import replace
 
 _KEYS: Final = ("name", "id", "if", "env", "timeout-minutes", "continue-on-error")
 _COPIES_MAX: Final = 20
-_PLAIN: Final = re.compile(r"[\w./:@+,= -]*")  # as a variable it means what its text would
+_PLAIN: Final = re.compile(r"[\w./:@+,= -]*")  # such a value behaves the same in a variable as when it is pasted
 _OF_STATES: Final = re.compile(r"\b(?:always|cancelled|failure|success)\(", re.IGNORECASE)
 
 
 def add_steps(job: JobDraft, steps: Node) -> None:
-    """Add what stands for each step to the task: nothing, steps, or a `todo`."""
+    """Convert each GitHub step and add the result to the task: nothing, one or more steps, or a `todo`."""
     for node in as_items(steps):
         job.conversion.spend(len(job.scripts) + len(job.uploads) + len(job.contexts.env))
         _add_step(job, node)
@@ -79,7 +79,11 @@ def _add_step(job: JobDraft, node: Node) -> None:
 
 
 def _steps_for(job: JobDraft, node: MapNode) -> list[Draft]:
-    """A script reads `env.NAME` from its variable. Where the declared value is needed, a step checks that it holds."""
+    """Convert one GitHub step to a list of steps.
+
+    If possible, a script reads `env.NAME` from the environment variable. If the conversion has to assume the declared
+    value instead, an extra step checks that the variable still has it.
+    """
     pasted = re.findall(r"\benv\.([\w-]+)", as_text(node.get("run")).lower())
     if node.get("run") and all(_PLAIN.fullmatch(job.contexts.env.get(name, ("", ""))[1]) for name in pasted):
         with suppress(NotConvertedError):
@@ -100,7 +104,7 @@ def _check_of(job: JobDraft, name: str) -> Draft:
 
 
 def condition_in(node: Node | None, scope: ExpressionScope) -> tuple[str, Term]:
-    """An `if` as `success`, `failure` or `always`, and what else has to hold."""
+    """Split an `if` into a required status (`success`, `failure` or `always`) and the remaining condition."""
     source = as_text(node)
     parts = parts_of(source) if "${{" in source else [tree_of(source.strip() or "true")]
     if len(parts) != 1 or isinstance(tree := parts[0], str):
@@ -124,7 +128,7 @@ def condition_in(node: Node | None, scope: ExpressionScope) -> tuple[str, Term]:
 
 
 def minutes_in(node: Node | None, scope: ExpressionScope) -> str | None:
-    """`timeout-minutes` as a duration."""
+    """Convert `timeout-minutes` to a Pistage duration."""
     return None if node is None else f"{scope.text(as_text(node))}m"
 
 
@@ -178,7 +182,10 @@ def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]
 
 
 def _exports(env: dict[str, str], of_job: ExpressionScope) -> list[str]:
-    """Set the `env` of a step. Its expressions see the variables of the job, and none of its own."""
+    """Convert a step's `env`, and return the `export` lines that its script needs.
+
+    The expressions in it can read the job's variables, but not the step's own.
+    """
     lines = {name: of_job.set_variable(name, text) for name, text in env.items()}
     exported = " ".join(filter(None, lines.values()))
     if hidden := [name for name in re.findall(r"\$\{(\w+):?-", exported) if lines.get(name) == ""]:
@@ -187,7 +194,10 @@ def _exports(env: dict[str, str], of_job: ExpressionScope) -> list[str]:
 
 
 def _name_of(node: MapNode, scope: ExpressionScope) -> str | None:
-    """Names have no templates. A script whose first line was added keeps its own first line as its name."""
+    """Return the name for a converted step. Step names cannot contain templates.
+
+    If the conversion prepended lines to an unnamed script, its original first line becomes the name.
+    """
     name = as_text(node.get("name")) or as_text(node.get("uses")).partition("@")[0].rpartition("/")[2]
     first = as_text(node.get("run")).strip().partition("\n")[0]
     name = name or ("" if scope.step["run"].strip().startswith(first) else first)
@@ -216,7 +226,7 @@ def _of_action(job: JobDraft, node: MapNode, scope: ExpressionScope, state: str,
 
 
 def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[str, str]) -> tuple[str, list[str]]:
-    """The script, and the lines that have to come before it."""
+    """Convert a `run` step. Return its script, and the lines that must precede the script."""
     if not (source := as_text(node.get("run"))).strip():
         raise NotConvertedError("a step needs 'run' or 'uses'")
     shell = scope.text(as_text(node.get("shell")) or job.defaults.get("shell", ""))
@@ -224,11 +234,11 @@ def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[
         source = f"python - <<'END_OF_PYTHON'\n{source.rstrip()}\nEND_OF_PYTHON\n"
     elif shell and not is_shell(shell.split()[0] if shell.strip() else ""):
         raise NotConvertedError(f"write the code for '{shortened(shell)}' as 'script', with 'language'")
-    elif shell:  # a command with {0} has no options but its own
+    elif shell:  # a custom shell command with {0} gets no default options
         scope.step["shell"] = re.sub(r"^(\S+) \{0\}$", r"\1 +e", shell).removesuffix(" {0}")
     script = converted_script(source, scope)
     _check(script, {*env, *job.contexts.env})
-    # A value that is handed on replaces that of its writer's `env`, and no other.
+    # A value passed on through $GITHUB_ENV overrides the `env` of the step that wrote it, and no other `env`.
     writes = re.findall(r"\b(\w{1,99})(?:=|<<)", source) if "GITHUB_ENV" in source else ()
     if twice := [name for name in writes if name in env and name.lower() in job.contexts.env]:
         raise NotConvertedError(f"the job, this step and $GITHUB_ENV all set {twice[0]}: rename that of the step")
@@ -238,7 +248,7 @@ def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[
     term = scope.term(directory)
     path = scope.text(directory) if scope.is_constant(term) else None
     top = posixpath.normpath(path or ".").removeprefix("/workspace/").partition("/")[0]
-    # A `workdir` is made before the first step, which an earlier `mkdir` would not expect.
+    # Pistage creates a `workdir` before the first step, which would break a `mkdir` in an earlier script.
     if path is None or ".." in path or (top != "." and any(top in one for one in job.scripts)):
         return script, [f'cd "{scope.word(term)}" || exit']
     scope.step["workdir"] = None if top == "." else escaped(path)
@@ -260,12 +270,12 @@ def _check(script: str, variables: set[str]) -> None:
 
 
 def _note_script(job: JobDraft, step: Draft, script: str, *, is_own: bool) -> None:
-    """Give the step the cache that waits for one, and tell of artifacts that it could still change."""
+    """Record a converted script, attach the pending cache to its step, and flag earlier artifacts that it could modify."""
     job.scripts.append(script)
     if not is_own:
         return
     job.contexts.has_own_script = True
-    if job.cache is not None and step.get("workdir"):  # its paths are relative to that
+    if job.cache is not None and step.get("workdir"):  # cache paths are relative to the `workdir`
         for key in job.cache.keys() & {"paths", "files"}:
             job.cache[key] = [one if one[0] in "~/{" else f"/workspace/{one}" for one in job.cache[key]]
     step["cache"], job.cache = job.cache, None

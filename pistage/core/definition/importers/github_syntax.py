@@ -1,4 +1,4 @@
-"""The expressions of GitHub Actions: their syntax, and what their operators make of values that are known.
+"""The parser for GitHub Actions expressions, and GitHub's semantics for their operators and functions.
 
 See https://docs.github.com/en/actions/reference/workflows-and-actions/expressions.
 """
@@ -16,7 +16,8 @@ from pistage.core.definition.importers.conversion import NotConvertedError
 from pistage.core.values.nodes import ListNode, MapNode, Node, shortened
 from pistage.core.values.scalars import ScalarKind, number_of
 
-#: ("value", VALUE), ("name", PART, …), or an operator or a function in lower case with its operands.
+#: A parsed expression: ("value", VALUE), ("name", PART, …), or a lowercase operator or function name followed by its
+#: operands.
 Tree = tuple[Any, ...]
 _EXPRESSION: Final = re.compile(r"\$\{\{((?:'[^']*'|[^'}]|\}(?!\})){0,1000})\}\}")
 _TOKEN: Final = re.compile(r"'(?:[^']|'')*'|-?\d+(?:\.\d+)?|[A-Za-z_][\w-]*|&&|\|\||[=!<>]=|\S", re.ASCII)
@@ -27,13 +28,13 @@ _BRACKETS_MAX: Final = 40
 
 
 class SpeltNumber(float):
-    """A number that is printed as it was written. GitHub would print 3.1 for the version 3.10, which nobody means."""
+    """A number that preserves its spelling. GitHub would print the version 3.10 as 3.1, which is never intended."""
 
     text = ""
 
 
 def parts_of(text: str) -> list[str | Tree]:
-    """The plain parts of a text, and the expressions between them."""
+    """Split `text` into literal strings and parsed `${{ }}` expressions."""
     parts: list[str | Tree] = []
     at = 0
     while (start := text.find("${{", at)) >= 0:
@@ -45,7 +46,7 @@ def parts_of(text: str) -> list[str | Tree]:
 
 
 def tree_of(source: str) -> Tree:
-    """An expression without its braces."""
+    """Parse an expression, given without the surrounding `${{ }}`."""
     tokens = ["", *reversed(_TOKEN.findall(source))]
     if len(tokens) > _TOKENS_MAX or source.count("(") + source.count("[") > _BRACKETS_MAX:
         raise NotConvertedError(f"the expression {shortened(source)} is too long")
@@ -73,7 +74,8 @@ def _operand(tokens: list[str]) -> Tree:
     tree = _simple(token, tokens)
     while tokens[-1] in {".", "["}:
         if tokens.pop() == ".":
-            key: Tree = ("value", re.match(r"[\w-]*", tokens.pop())[0] or "*")  # type: ignore[index]  # it matches any text
+            # The pattern matches any string.
+            key: Tree = ("value", re.match(r"[\w-]*", tokens.pop())[0] or "*")  # type: ignore[index]
         else:
             key = _binary(tokens, 0)
             _expect(tokens, "]")
@@ -107,7 +109,7 @@ def _expect(tokens: list[str], token: str) -> None:
 
 
 def value_of(node: Node) -> Any:
-    """The value that a part of a workflow has in expressions."""
+    """Convert a YAML node of a workflow to the value that it has in GitHub expressions."""
     if isinstance(node, MapNode):
         return {name: value_of(item) for name, item in node.entries.items()}
     if isinstance(node, ListNode):
@@ -120,12 +122,15 @@ def value_of(node: Node) -> Any:
 
 
 def is_true(value: Any) -> bool:
-    """All but false, 0, null and the empty string. The string 'false' is true."""
+    """Return whether GitHub treats `value` as true.
+
+    Only false, 0, NaN, null and the empty string are false. The string 'false' is true.
+    """
     return isinstance(value, list | dict) or (bool(value) and not (isinstance(value, float) and math.isnan(value)))
 
 
 def text_of(value: Any) -> str:
-    """A value as it is printed."""
+    """Convert a value to a string as GitHub does."""
     if isinstance(value, list | dict):
         raise NotConvertedError("a list or a mapping is used as a string")
     if isinstance(value, float):
@@ -174,7 +179,7 @@ def _from_json(text: Any) -> Any:
         raise NotConvertedError(f"fromJSON cannot read {shortened(source)}") from None
 
 
-#: Operators and functions by their names in a tree.
+#: The implementation of each operator and function, by its name in a `Tree`.
 OPERATIONS: Final[Mapping[str, Callable[..., Any]]] = {
     "==": _comparison(operator.eq),
     "!=": _comparison(operator.ne),

@@ -1,4 +1,4 @@
-"""Converts a pipeline of GitLab CI: stages become `needs`, and the scripts of a job become its steps."""
+"""Converts a GitLab CI pipeline: stages become `needs`, and the scripts of each job become steps."""
 
 from __future__ import annotations
 
@@ -49,12 +49,13 @@ _HINTS: Final = {
 }
 _STATES: Final = {"": "", "on_success": "", "manual": "", "on_failure": "failure", "always": "always"}
 _ANY_RUNNER: Final = re.compile(r"docker|linux|shared|gitlab-org|saas-linux-\w+-amd64")
-#: Where a script sets a variable. `NAME=$NAME` only passes on a value from elsewhere.
+#: Matches where a script sets a variable. `NAME=$NAME` does not count, because it only forwards an outside value.
 _ASSIGNED: Final = re.compile(
     r'\b(?:for|read(?: -r)?) +([A-Z]\w*)|\b([A-Z]\w{0,99})=(?!"\$\{?\2\}?"|\$(?:\2\b|\{\2\})(?!:))'
 )
 _UNITS: Final = {"d": 86_400, "h": 3_600, "m": 60, "s": 1, "w": 604_800, "mo": 2_592_000, "y": 31_536_000}
-#: An artifact begins at the directory that its paths share. With this one they share none, so they stay whole.
+#: An artifact is rooted at the common parent directory of its paths. Adding this dummy path leaves no common parent, so
+#: the full paths are preserved.
 _WHOLE_PATHS: Final = ".keep-whole-paths"
 
 
@@ -65,14 +66,14 @@ class _Job(Mutable):
     task: Draft = field(default_factory=dict)
     stage: int = 0
     exports: dict[str, str] = field(default_factory=dict)  # assignments that need a shell, by variable
-    is_optional: bool = False  # it waits for a person, and later stages do not wait for it
+    is_optional: bool = False  # an optional manual job, which later stages do not wait for
 
 
 def converted_pipeline(root: MapNode, conversion: Conversion) -> Draft:
-    """The pipeline that means what GitLab's does."""
+    """Convert a GitLab CI file to an equivalent draft pipeline."""
     draft: Draft = {"name": "CI", "compat": "gitlab", "on": {"push": True, "tag": True}}
     has_lfs = "filter=lfs" in (conversion.read(".gitattributes") or "")
-    draft["checkout"] = {"depth": 20} | ({"lfs": True} if has_lfs else {})  # as GitLab's runner has it
+    draft["checkout"] = {"depth": 20} | ({"lfs": True} if has_lfs else {})  # the defaults of GitLab's runner
     root = whole_document(root, conversion, draft)
     texts = " ".join(one.text for one in below(root) if isinstance(one, ScalarNode))
     draft["on"] |= {"pull_request": True} if "merge_request" in texts.lower() else {}
@@ -106,7 +107,7 @@ def converted_pipeline(root: MapNode, conversion: Conversion) -> Draft:
 
 
 def ported_pipeline(root: MapNode, report: DocumentReport) -> Node:
-    """Report what `pistage import` would say of the pipeline."""
+    """Report the remarks of `pistage import` about a GitLab CI file as `lint` diagnostics."""
     return report_conversion(root, report, converted_pipeline, "a pipeline of GitLab CI")
 
 
@@ -139,7 +140,10 @@ def _inherits(job: MapNode, kind: str, name: str) -> bool:
 
 
 def _convert(job: _Job, stages: list[str], *, has_merges: bool) -> None:
-    """`has_merges`: merge requests start the file, but only for jobs that ask for them."""
+    """Convert one GitLab job into `job.task`.
+
+    `has_merges` means that merge requests trigger the pipeline, but run only the jobs that opt in.
+    """
     task, node, conversion = job.task, job.node, job.variables.conversion
     if (stage := as_text(node.get("stage")) or "test") not in stages or job.name == "pages":
         raise NotConvertedError(
@@ -198,7 +202,7 @@ def _set_rule(job: _Job, rule: JobRule) -> None:
     job.task |= {"when": _STATES[when] or condition, "approve": when == "manual" or None}
     job.task |= {"may_fail": may_fail or None, "paths": list(rule.paths)}
     if _STATES[when] and condition is not None:
-        # A task has a state or a condition, so its step gets the condition.
+        # A task's `when` is either a status or a condition, so the condition moves to its step.
         if len(job.task.get("steps", ())) != 1 or "deploys" in job.task:
             raise NotConvertedError(f"a task has either when: {_STATES[when]} or a condition: test it in the scripts")
         job.task["steps"][0]["when"] = condition
@@ -245,7 +249,11 @@ def _set_variables(job: _Job) -> None:
 
 
 def _add_step(job: _Job, name: str, lines: list[str], **keys: object) -> None:
-    """A variable that nothing sets is one of the project's settings. It is taken for a secret if its name says so."""
+    """Add a step that runs `lines`, and check the variables that it reads.
+
+    A variable that the file does not set must come from the GitLab project's settings. It becomes a secret if its name
+    suggests one, and otherwise a `todo`.
+    """
     if not lines:
         return
     script = "".join(f"{line.rstrip(chr(10))}\n" for line in (*job.exports.values(), *lines))
@@ -297,7 +305,7 @@ def _add_services(job: _Job, node: Node) -> None:
             name: job.variables.template(text) for name, text in _variables_in(said and said.get("variables")).items()
         }
         service = {"image": image, "env": job.task.get("env", {}) | own, "health": health_of(image)}
-        # A service does not inherit the policy of its job's image in GitLab, whose default is `always`.
+        # In GitLab, a service does not inherit the pull policy of its job's image, and defaults to `always`.
         service["pull"] = _pull_of(item) or (_pull_of(job.node.get("image")) and "always")
         service["command"] = [escaped(word) for word in as_texts(said and said.get("command"))]
         job.task.setdefault("services", {})[hosts[0]] = {key: value for key, value in service.items() if value}
@@ -321,7 +329,7 @@ def _set_cache(job: _Job, node: Node) -> None:
         for file in as_texts(as_mapping(key, "files", "prefix").get("files"))
     ]
     name = "-".join(as_text(key.get("prefix") if isinstance(key, MapNode) else key) for key in keys)
-    # Each ref has caches of its own anyway.
+    # Remove the ref from the key, since Pistage already scopes caches by ref.
     name = re.sub(
         r"\$\{?CI_COMMIT_REF_(?:SLUG|NAME)\}?", "", re.sub(r"\$\{?CI_JOB_NAME(?:_SLUG)?\}?", lambda _: job.name, name)
     )
@@ -386,7 +394,7 @@ def _duration(text: str) -> str:
 
 
 def _connect(job: _Job, jobs: Mapping[str, _Job]) -> None:
-    """Give the task its `needs`, and the artifacts of earlier jobs at the paths that they had there."""
+    """Set the task's `needs`, and restore the artifacts of earlier jobs at their original paths."""
     job.variables.conversion.spend(len(jobs))
     if job.node.get("needs") is None:
         sources = sorted(
@@ -422,7 +430,10 @@ def _connect(job: _Job, jobs: Mapping[str, _Job]) -> None:
 
 
 def _waits_for_stages(job: _Job) -> bool:
-    """Whether it runs only after all earlier stages have passed. A later job then need not name those."""
+    """Return whether the job runs only after all earlier stages have passed.
+
+    A job that depends on it then need not list the jobs of those stages.
+    """
     return job.node.get("needs") is None and job.task.get("when") not in {"always", "failure"}
 
 
@@ -431,7 +442,7 @@ def _says(node: Node, key: str, word: str) -> bool:
 
 
 def _share_variables(draft: Draft) -> None:
-    """Write the variables that all tasks have only once."""
+    """Move the variables that are equal in all tasks to the pipeline's `env`."""
     first, *others = [task.get("env", {}) for task in draft["tasks"].values()] or [{}]
     draft["env"] = {
         name: text

@@ -1,4 +1,4 @@
-"""Puts a file of GitLab CI together as GitLab does: `include`, then `extends`, then `!reference`."""
+"""Expands a GitLab CI file in the same order as GitLab: `include`, then `extends`, then `!reference`."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from pistage.core.definition.importers.conversion import (
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, below, shortened
 from pistage.value import replace
 
-_LEVELS_MAX: Final = 11  # of `extends` and `include`
+_LEVELS_MAX: Final = 11  # nesting depth of `extends` and `include`
 _DEPTH_MAX: Final = 100
 
 
 def whole_document(root: MapNode, conversion: Conversion, draft: Draft) -> MapNode:
-    """The file with all that it refers to. What cannot be found is a `todo` of the draft."""
+    """Return the file with its includes, `extends` and references resolved. Unresolved parts become a `todo`."""
     root = _with_includes(root, conversion, draft, ())
     for resolve in (_extended, _referred):
         entries = {}
@@ -34,7 +34,7 @@ def whole_document(root: MapNode, conversion: Conversion, draft: Draft) -> MapNo
 
 
 def _merged(far: MapNode, near: MapNode, conversion: Conversion) -> MapNode:
-    """Mappings are merged at every depth, and lists are replaced."""
+    """Merge `near` over `far` as GitLab does: mappings are merged recursively, and lists are replaced."""
     conversion.spend(len(far.entries) + len(near.entries))
     entries = dict(far.entries)
     for name, node in near.entries.items():
@@ -60,7 +60,7 @@ def _with_includes(root: MapNode, conversion: Conversion, draft: Draft, chain: t
 
 
 def _placed(node: Node, at: Node) -> Node:
-    """Remarks about an included file name the line that includes it."""
+    """Move all nodes of an included file to the line of `at`, so that remarks point to the `include`."""
     if isinstance(node, MapNode):
         keys = {name: replace(key, line=at.line) for name, key in node.keys.items()}
         node = replace(node, keys=keys, entries={name: _placed(item, at) for name, item in node.entries.items()})
@@ -82,7 +82,7 @@ def _extended(job: Node, root: MapNode, conversion: Conversion, level: int) -> N
 
 
 def _referred(node: Node, root: MapNode, conversion: Conversion, depth: int) -> Node:
-    """The node without references. Lists in lists are flattened, as GitLab does for scripts and rules."""
+    """Resolve the `!reference` tags in `node`. Nested lists are flattened, as GitLab does for scripts and rules."""
     conversion.spend(3)
     if depth > _DEPTH_MAX:
         raise NotConvertedError("its references go in a circle")

@@ -1,4 +1,4 @@
-"""The variables of a GitLab job, and the conditions that are made of them: `rules`, `only` and `except`."""
+"""Converts the variables of a GitLab CI job, and the conditions that use them: `rules`, `only` and `except`."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _SOURCES: Final = {
 }
 _OF_MERGE: Final = f"{{}} if {_IS_MERGE} else ''"
 _REF: Final = f".git.pull_request.branch if {_IS_MERGE} else .git.branch ~ .git.tag"
-#: Predefined variables in templates. They are empty where GitLab does not set them.
+#: The template expression for each predefined GitLab variable. It is empty where GitLab leaves the variable unset.
 _FACTS: Final = {
     "CI_COMMIT_BRANCH": ".git.branch",
     "CI_COMMIT_TAG": ".git.tag",
@@ -62,14 +62,20 @@ _PLAIN: Final = re.compile(r"(?:\\[^\w\s]|[\w /:@#,-])*")
 
 
 class JobVariables(Frozen):
-    """The variables of the file and of a job, as they are written, and the names in its matrix."""
+    """The variables of a GitLab job, for expanding references and converting conditions.
+
+    `written` holds the unexpanded global and job variables. `matrix` holds the names of the matrix variables.
+    """
 
     conversion: Conversion
     written: Mapping[str, str]
     matrix: frozenset[str] = field(default_factory=frozenset)
 
     def parts(self, text: str, chain: tuple[str, ...] = ()) -> Iterator[tuple[str, str]]:
-        """Plain texts, each with the name of the variable behind it, if the file has no value for that."""
+        """Expand the variables in `text` that the file defines, and yield the result in parts.
+
+        Each part is a literal string and the name of the undefined variable that follows it, or "".
+        """
         self.conversion.spend(5 * (1 + len(chain)) + len(text) // 100)
         at = 0
         for found in _REFERENCE.finditer(text):
@@ -81,12 +87,12 @@ class JobVariables(Frozen):
         yield text[at:], ""
 
     def constant(self, text: str) -> str | None:
-        """The text with the values of its variables; None if the file does not have them all."""
+        """Return `text` with all variables expanded, or None if the file does not define all of them."""
         parts = list(self.parts(text))
         return None if any(name for _, name in parts) else "".join(plain for plain, _ in parts)
 
     def template(self, text: str) -> str:
-        """The text for a key that no shell reads. Paths begin at the workspace."""
+        """Convert `text` to a template, for a key that no shell expands. Paths become relative to the workspace."""
         if (constant := self.constant(text)) is not None:
             return escaped(constant)
         parts = ((escaped(plain), name) for plain, name in self.parts(text))
@@ -107,7 +113,7 @@ class JobVariables(Frozen):
         return _FACTS[name]
 
     def condition(self, source: str) -> str:
-        """An expression of `rules:if`."""
+        """Convert a GitLab `rules:if` expression to a Pistage condition."""
         tokens = ["", *reversed(_TOKEN.findall(source[:2_000]))]
         if len(tokens) > 150 or len(source) > 2_000 or source.count("(") > 30:
             raise NotConvertedError("the condition is too long")
@@ -151,7 +157,7 @@ class JobVariables(Frozen):
         if one[0] in "'\"" and other[0] in "'\"":
             return str(one == other and right != "null").lower()
         if left[1:] in _FACTS and right in {"''", '""'}:
-            return "false"  # a variable that is not set is null, and not the empty string
+            return "false"  # in GitLab, an unset variable is null, which differs from the empty string
         return f"{atom(one)} == {atom(other)}"
 
     def _operand(self, token: str) -> str:
@@ -167,7 +173,7 @@ class JobVariables(Frozen):
 
 
 class JobRule(Frozen):
-    """When a job is in the pipeline, and what its rules say of it then."""
+    """The converted `rules` of a GitLab job: the condition under which it runs, and the settings that then apply."""
 
     condition: str = "true"
     when: str = ""
@@ -176,7 +182,10 @@ class JobRule(Frozen):
 
 
 def rule_of(node: Node, variables: JobVariables, *, usual: str) -> JobRule:
-    """The first rule that holds decides, so each depends on the denials before it. `usual` is the default `when`."""
+    """Convert the `rules` of a GitLab job. `usual` is the default for `when`.
+
+    The first matching rule wins, so each rule's condition also excludes the `when: never` rules before it.
+    """
     denials: list[str] = []
     ways: list[JobRule] = []
     for item in as_items(node)[:100]:
@@ -201,7 +210,10 @@ def rule_of(node: Node, variables: JobVariables, *, usual: str) -> JobRule:
 
 
 def refs_rule_of(job: MapNode, variables: JobVariables, *, has_workflow: bool) -> JobRule:
-    """`only` and `except`. The default refs are branches and tags, unless `workflow` stands in for `only`."""
+    """Convert a GitLab job's `only` and `except`.
+
+    By default a job runs for branches and tags, unless `workflow` rules take the place of `only`.
+    """
     parts: dict[str, list[str]] = {}
     for key in ("only", "except"):
         node = job.get(key)
@@ -237,7 +249,10 @@ def _changes(node: Node | None) -> tuple[str, ...]:
 
 
 def matching(expression: str, pattern: str) -> str:
-    """The condition for a regular expression that is made of plain texts, `|`, anchors, and `.*` at its ends."""
+    """Convert a GitLab regular expression match to a condition on `expression`.
+
+    Only literal text, `|`, anchors, and a leading or trailing `.*` are supported.
+    """
     found = re.fullmatch(r"/(.+)/(i?)", pattern)
     source, subject = (found[1], atom(expression)) if found else ("?", "")
     if found and found[2]:

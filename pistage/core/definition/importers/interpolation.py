@@ -1,4 +1,7 @@
-"""Names what another tool would expand in a text and Pistage does not, and what Pistage would and the other not."""
+"""Lint checks for interpolation syntax that differs between tools.
+
+They find syntax that another CI tool would expand but Pistage does not, and the reverse.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +25,13 @@ from pistage.value import Frozen, replace
 
 
 class _Use(Enum):
-    """What a text is for."""
+    """How a string in a pipeline is used, which determines what expands it."""
 
     OTHER = auto()
     SCRIPT = auto()  # a shell or an interpreter reads it
-    LITERAL = auto()  # it arrives as it is
+    LITERAL = auto()  # passed on without expansion
     NAME = auto()
-    UNREAD = auto()  # a note, or a condition, which has checks of its own
+    UNREAD = auto()  # a note, or a condition, which has its own checks
 
 
 _USES: Final = {
@@ -49,7 +52,7 @@ _USES: Final = {
     )
     for key in keys.split()
 }
-#: Mappings whose keys are names that an author chose.
+#: Keys whose value is a mapping with user-chosen names as keys.
 _OF_NAMES: Final = frozenset({"tasks", "uses", "jobs", "steps", "pipeline", "services"})
 _SETTING: Final = ("env", "environment", "variables", "secrets", "id_tokens")
 _VARIABLE: Final = re.compile(
@@ -58,7 +61,7 @@ _VARIABLE: Final = re.compile(
 _ASSIGNED: Final = re.compile(r"\b(?:for|read) +([A-Z][A-Z0-9_]*)\b|\b([A-Z][A-Z0-9_]*)=")
 _REFERENCE: Final = re.compile(r"(?<!\$)\$(?:\{([A-Za-z_]\w*)[^{}]{0,100}\}|([A-Z][A-Z0-9_]*)\b)")
 _RAW: Final = re.compile(r"\{%-?\s*raw\s*-?%\}.*?(?:\{%-?\s*endraw\s*-?%\}|\Z)", re.DOTALL)
-#: What one tool alone reads in any text, and what to write here.
+#: Syntax that one specific tool expands in any string: a pattern, its description, and a hint.
 _SIGNS: Final = (
     (r"\$\[\[ *inputs\.[^\]]{1,100}\]\]", "an input of GitLab", "write {{ .name }}, and declare it in 'inputs'"),
     (r"<< ?(?:pipeline|parameters)\.[\w.-]{1,100} ?>>", "a value of CircleCI", "make it a parameter: {{ .name }}"),
@@ -78,17 +81,17 @@ _ESCAPED: Final = re.compile(r"\$\$(?:\{\w+\}|[A-Z][A-Z0-9_]+\b|\()")
 _OF_BASH: Final = re.compile(
     r"\[\[ |(?:^|[;&] *)source |\bpipefail\b|<<<|&>|\w=\(|\$\{\w+(?::\d|/|,,|\^\^|\[)", re.MULTILINE
 )
-_HAS_CODE: Final = re.compile(r"(?:^|\s)-[a-z]{0,5}[ce][a-z]{0,5}\s|\b(?:awk|jq|envsubst)\b")  # as after `sh -c`
+_HAS_CODE: Final = re.compile(r"(?:^|\s)-[a-z]{0,5}[ce][a-z]{0,5}\s|\b(?:awk|jq|envsubst)\b")  # such as `sh -c`
 _MAY_HAVE_ANY: Final = re.compile(r"[$`]|<<|::|\{[{%]|env|source |pipefail|\[\[|&>|=\(")
 
 
 class _Place(Frozen):
-    """Where a text stands: what it is for, under which keys, and which variables are set there."""
+    """The context of a string in a file: its use, its enclosing keys, and the variables that are set there."""
 
-    tool: OtherTool | None  # None in a definition
+    tool: OtherTool | None  # None in a Pistage pipeline file
     has_templates: bool  # false in pipeline JSON
-    matrix: frozenset[str]  # the names in matrices, which other tools make variables of
-    use: _Use | None = None  # None between the keys of definitions, groups and steps
+    matrix: frozenset[str]  # the names of matrix dimensions, which other tools expose as variables
+    use: _Use | None = None  # None at the structural levels: pipelines, groups and steps
     section: str = ""
     key: str = ""
     variables: frozenset[str] = frozenset()
@@ -97,7 +100,10 @@ class _Place(Frozen):
 
 
 def check_texts(root: MapNode, report: DocumentReport, tool: OtherTool | None = None) -> None:
-    """Check all texts of a document. In a file of another `tool` findings are errors, in a definition warnings."""
+    """Check every string in a file for the interpolation syntax of other tools.
+
+    Problems are errors in a file that was written for another `tool`, and warnings in a Pistage pipeline file.
+    """
     place = _Place(tool=tool, has_templates=not root.entries.keys() & {"pipelineTasks", "pipeline"}, matrix=frozenset())
     if tool is not None:
         place = replace(place, variables=_all_variables_in(root), matrix=_matrix_names_in(root))
@@ -138,7 +144,7 @@ def _texts_of_work(node: MapNode, place: _Place, *, has_names: bool) -> Iterator
 
 def _use_of(key: str, owner: MapNode, tool: OtherTool | None) -> _Use | None:
     if key == "variables" and tool is OtherTool.WOODPECKER:
-        return _Use.UNREAD  # anchors, which are checked where they are used
+        return _Use.UNREAD  # YAML anchors, which are checked where they are used
     if key == "command" and tool is None and not owner.entries.keys() & {"entrypoint", "entryPoint"}:
         words = " ".join(one.text for one in below(owner.entries[key]) if isinstance(one, ScalarNode))
         return _Use.SCRIPT if _HAS_CODE.search(words) else _Use.LITERAL
@@ -146,7 +152,10 @@ def _use_of(key: str, owner: MapNode, tool: OtherTool | None) -> _Use | None:
 
 
 def _all_variables_in(root: MapNode) -> frozenset[str]:
-    """What may be set anywhere in a file of another tool, whose rules for who gets a variable are its own."""
+    """Return every name that may be set as a variable anywhere in another tool's file.
+
+    Scopes are ignored, because each tool has its own scoping rules.
+    """
     keys = {key for node in below(root) if isinstance(node, MapNode) for key in node.entries}
     return frozenset(keys.union(*(_assigned_in(node.text) for node in below(root) if isinstance(node, ScalarNode))))
 
@@ -175,7 +184,7 @@ def _expressions(text: str, place: _Place) -> Iterator[tuple[str, str]]:
             yield message, "; ".join((_how_to_write(here.text, place), *here.notes))
         elif here.notes or place.tool is not None:
             yield message, "; ".join(here.notes) or "write it anew as a template, {{ … }}, or let the script make it"
-        elif place.section != "script":  # there braces belong to the script's own language
+        elif place.section != "script":  # in `script`, braces belong to the script's own language
             yield message, "remove the '$'; if it is meant, write {{ '$' }} for it"
         elif re.fullmatch(r"\.?\w+", source):
             yield message, f"'script' has no templates: read the variable {variable_of(source.lstrip('.'))}"
@@ -200,7 +209,7 @@ def _how_to_write(expression: str, place: _Place) -> str:
 
 
 def _variables(text: str, place: _Place) -> Iterator[tuple[str, str]]:
-    """Variables that only other tools set."""
+    """Yield a message and a hint for each use of a variable that only other tools set."""
     is_literal = place.use is _Use.LITERAL
     assigned = _assigned_in(text)
     for name in dict.fromkeys(_VARIABLE.findall(text)):
@@ -213,13 +222,16 @@ def _variables(text: str, place: _Place) -> Iterator[tuple[str, str]]:
 
 
 def _references(text: str, place: _Place) -> Iterator[tuple[str, str]]:
-    """Other variables, where no shell reads them. Woodpecker leaves those without braces, too."""
+    """Yield a message and a hint for each other variable reference in a value that no shell expands.
+
+    Woodpecker does not expand references without braces either, so those are not reported in its files.
+    """
     if place.use is not _Use.LITERAL:
         return
-    if place.tool is None and (not place.has_templates or place.section == "image"):  # an image has its own check
+    if place.tool is None and (not place.has_templates or place.section == "image"):  # images have their own check
         return
     if place.tool is None and place.section == "settings" and _USES.get(place.key) is _Use.SCRIPT:
-        return  # the plugin gives it to a shell
+        return  # the plugin passes this setting to a shell
     for written, in_braces, bare in dict.fromkeys((one[0], one[1], one[2]) for one in _REFERENCE.finditer(text)):
         name = in_braces or bare
         if hint_for_variable(name) is None and (in_braces or place.tool is not OtherTool.WOODPECKER):
@@ -242,7 +254,7 @@ def _signs(text: str, place: _Place) -> Iterator[tuple[str, str]]:
 
 
 def _guesses(text: str, place: _Place) -> Iterator[tuple[str, str]]:
-    """What probably has to change in a script."""
+    """Yield a message and a hint if a ported script probably needs bash."""
     if place.tool is None or place.use is not _Use.SCRIPT:
         return
     if found := _OF_BASH.search(EXPRESSION.sub("", text)):

@@ -1,7 +1,7 @@
-"""The jobs of a converted matrix, and the templates and conditions that tell them apart.
+"""Writes an imported matrix, and the templates and conditions that distinguish its matrix jobs.
 
-A converter knows every job, so it evaluates the other system's expressions for each with that system's rules. This
-module only writes down the results.
+A converter knows every matrix job, so it evaluates the other tool's expressions for each job by that tool's rules. This
+module only expresses the results in Pistage syntax.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from typing import Any
 
 from pistage.core.definition.importers.conversion import NotConvertedError, among, both, either, escaped, negated
 
-#: A text for some of the jobs, by their numbers.
+#: A string for each of some matrix jobs, keyed by job number.
 ByJob = Mapping[int, str]
 
 
 class MatrixRows:
-    """A row of values for each job. A name that has the same value in all rows is left out."""
+    """The values of an imported matrix, with one row per job. Columns that are equal in all rows are omitted."""
 
     def __init__(self, rows: Sequence[Mapping[str, str]]) -> None:
         names = dict.fromkeys(name for row in rows for name in row)
@@ -28,7 +28,10 @@ class MatrixRows:
         self.rows = [{name: row.get(name, "") for name in self.names} for row in rows]
 
     def written(self, may_fail: Collection[int] = ()) -> dict[str, Any]:
-        """The value of `matrix`: lists if the jobs are all their combinations, else one item for each job."""
+        """Return the value for the `matrix` key.
+
+        It has a list per dimension if the jobs are exactly all combinations, and otherwise one `include` entry per job.
+        """
         lists = {name: list(dict.fromkeys(row[name] for row in self.rows)) for name in self.names}
         rows = [row | ({"may_fail": True} if job in may_fail else {}) for job, row in enumerate(self.rows)]
         if prod(map(len, lists.values())) == len({tuple(row.values()) for row in self.rows}):
@@ -36,11 +39,11 @@ class MatrixRows:
         return {"include": [{name: value for name, value in row.items() if value} or row for row in rows]}
 
     def name_of(self, texts: ByJob) -> str | None:
-        """The name that has these very values."""
+        """Return the matrix dimension whose values equal `texts` for each job, or None."""
         return next((name for name in self.names if all(self.rows[job][name] == texts[job] for job in texts)), None)
 
     def condition(self, wanted: Collection[int], jobs: Collection[int]) -> str:
-        """The condition that holds for the `wanted` ones of these jobs."""
+        """Return a condition on matrix values that selects the jobs in `wanted` from `jobs`."""
         if len(wanted) in {0, len(jobs)}:
             return "true" if wanted else "false"
         names = self._deciding({job: str(job in wanted) for job in jobs})
@@ -52,7 +55,7 @@ class MatrixRows:
         return among(expression, taken) if len(set(taken)) <= len(set(others)) else negated(among(expression, others))
 
     def template(self, texts: ByJob) -> str:
-        """The template that renders to the text of each job."""
+        """Return a template that renders to each job's string in `texts`."""
         if len(set(texts.values())) == 1:
             return escaped(next(iter(texts.values())))
         name = self.name_of(texts) or self._deciding(texts)[0]
@@ -65,14 +68,17 @@ class MatrixRows:
         return f"{{% {branches}else %}}{usual}{{% endif %}}" if others else usual
 
     def _forms(self, text: str, name: str, value: str) -> list[str]:
-        """Templates for the text. Those with the value go on working when somebody adds another."""
+        """Return candidate templates for `text`, best first.
+
+        Templates that use the matrix value come first, because they keep working when a user adds another value.
+        """
         parts = {f".matrix.{name}": value, f".matrix.{name} | replace('.x', '')": value.replace(".x", "")}
         found = ((expression, text.rpartition(part)) for expression, part in parts.items() if part and part in text)
         forms = [f"{escaped(before)}{{{{ {expression} }}}}{escaped(after)}" for expression, (before, _, after) in found]
         return [*forms, *([f"{{{{ .matrix.{name} }}}}"] if text == value == "" else []), escaped(text)]
 
     def _deciding(self, texts: ByJob) -> list[str]:
-        """As few names as decide which text a job has."""
+        """Return a minimal set of matrix dimensions that determines each job's string in `texts`."""
 
         def decide(names: Sequence[str]) -> bool:
             seen: dict[tuple[str, ...], str] = {}

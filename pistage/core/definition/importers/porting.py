@@ -1,7 +1,7 @@
-"""Lists all that a pipeline of another tool has to change.
+"""Lists all the changes that are needed to port another tool's pipeline to Pistage, for `lint`.
 
-The rules of each tool report its keys, and make a draft: the definition that the file is once these hints are followed.
-The draft is then checked as any definition, so that the first list has what a second one would.
+Each tool's rules report its keys and build a draft: the pipeline that would result from following the hints. The draft
+is then checked like any pipeline file, so that the first `lint` already reports what a second one would find.
 """
 
 from __future__ import annotations
@@ -23,18 +23,21 @@ from pistage.core.definition.templates.template import is_template
 from pistage.core.values.nodes import ListNode, MapNode, Node
 from pistage.value import replace
 
-#: Keys whose texts must be there for the rest of their step to be checked.
+#: Keys that must have a value for the rest of their step to be checked.
 _NEEDED: Final = frozenset({"run", "script", "command", "entrypoint", "image", "name", "description"})
 _LISTED_TASKS: Final = "write tasks: {build: {run: make}}; in pipeline JSON the list is called 'pipelineTasks'"
 
 
 def draft_of(root: MapNode, tool: OtherTool, report: DocumentReport) -> MapNode:
-    """The definition that a document of the tool is after the changes that are reported; empty if it is imported."""
+    """Report the changes that another tool's file needs, and return the pipeline that results from them.
+
+    The result is empty for the tools that `pistage import` converts.
+    """
     if tool in {OtherTool.GITHUB, OtherTool.GITLAB}:
         return as_mapping(
             (github.ported_workflow if tool is OtherTool.GITHUB else gitlab.ported_pipeline)(root, report)
         )
-    if tool is OtherTool.DAGU and root.get("retry") is None:  # the others get an `on`, which has no retries
+    if tool is OtherTool.DAGU and root.get("retry") is None:  # other tools' files get `on`, which disables retries
         at = root.keys[work_key_of(root) or next(iter(root.entries))]
         report.warn(at, "no-retry", "a task that fails is tried once more here", "write retry: 0 in the pipeline")
     check_texts(root, report, tool)
@@ -47,7 +50,7 @@ def draft_of(root: MapNode, tool: OtherTool, report: DocumentReport) -> MapNode:
 
 
 def _ported_work(root: MapNode, report: DocumentReport) -> Node:
-    """Of a tool that has no rules, only the work gets another place."""
+    """Port the file of a tool that has no rules, by moving its jobs or steps to the key that Pistage uses."""
 
     def work(key: ForeignKey) -> Entries:
         said = explain_unknown_key(key.at.text, DEFINITION, homes=HOMES)
@@ -59,7 +62,10 @@ def _ported_work(root: MapNode, report: DocumentReport) -> Node:
 
 
 def _with_texts_of_here(node: Node, key: str = "") -> Node:
-    """The node with templates for expressions. What `check_texts` has reported otherwise is not checked again."""
+    """Replace GitHub expressions in `node` with templates.
+
+    Values that `check_texts` has already reported are neutralized, so that they are not reported twice.
+    """
     if isinstance(node, MapNode):
         return replace(node, entries={name: _with_texts_of_here(item, name) for name, item in node.entries.items()})
     if isinstance(node, ListNode):

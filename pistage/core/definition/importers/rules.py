@@ -1,4 +1,4 @@
-"""Rules for the keys of another tool: each says what has to change, and gives what stands there after the change."""
+"""Building blocks for porting rules. A rule reports how a key of another tool must change, and returns its replacement."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _CODE: Final = "unknown-key"
 
 
 class ForeignKey(Frozen, kw_only=False):
-    """A key of another tool, with its value and the mapping that has it."""
+    """A key in another tool's file, with its value and its enclosing mapping, as passed to a porting rule."""
 
     at: ScalarNode
     value: Node
@@ -27,21 +27,21 @@ class ForeignKey(Frozen, kw_only=False):
 
     @property
     def text(self) -> str:
-        """The value, if it is a single one."""
+        """Return the value if it is a scalar, and otherwise ""."""
         return text_at(self.value)
 
     def is_called(self, name: str, hint: str, value: Node | None = None) -> Entries:
-        """Say what the key is called here. Its `value` is checked under that name, if one is given."""
+        """Report that the key is called `name` in Pistage. If `value` is given, it is checked under that name."""
         self.report.error(self.at, _CODE, f"'{shortened(self.at.text)}' is called '{name}' here", hint)
         return {} if value is None else {name: value}
 
     def changes(self, hint: str, why: str = "is not supported here") -> Entries:
-        """Say that the key cannot stay as it is."""
+        """Report that the key must change, and drop it from the draft."""
         self.report.error(self.at, _CODE, f"'{shortened(self.at.text)}' {why}", hint)
         return {}
 
     def is_condition(self, condition: str | None, notes: Iterable[str] = ()) -> Entries:
-        """Say what the key is as a `when`; `condition` is None if it has to be written anew."""
+        """Report that the key corresponds to `when`. `condition` is None if the user must rewrite it by hand."""
         hint = f"write when: {quoted(condition)}" if condition else f"write it anew, for example {ON_MAIN}"
         why = "has another form here" if self.at.text == "when" else "is called 'when' here"
         self.changes("; ".join((hint, *notes)), why)
@@ -52,17 +52,17 @@ Rule = Callable[[ForeignKey], Entries]
 
 
 def called(name: str, hint: str) -> Rule:
-    """The rule for a key that only has another name here."""
+    """Return a rule for a key that only has a different name in Pistage."""
     return lambda key: key.is_called(name, hint, key.value)
 
 
 def gone(hint: str) -> Rule:
-    """The rule for a key that has no place here."""
+    """Return a rule for a key that Pistage does not support."""
     return lambda key: key.changes(hint)
 
 
 def ported(node: Node, rules: Mapping[str, Rule], report: DocumentReport) -> Node:
-    """A mapping after its rules. Keys that have none stay, and are checked as those of any definition."""
+    """Apply porting rules to a mapping. Keys without a rule remain, and are checked as in any pipeline file."""
     if not isinstance(node, MapNode):
         return node
     made = replace(node, entries={}, keys={})
@@ -78,7 +78,7 @@ def ported(node: Node, rules: Mapping[str, Rule], report: DocumentReport) -> Nod
 
 
 def ported_step(node: Node, rules: Mapping[str, Rule], report: DocumentReport) -> Node:
-    """A step after its rules. It runs something in any case, so that the rest of it is checked."""
+    """Apply porting rules to a step. A step left without a command gets a dummy, so that its other keys are checked."""
     step = ported(node, rules, report)
     if isinstance(step, MapNode) and not any(step.get(key) for key in COMMANDS):
         return with_entries(step, {"run": text_node(step, "true")})
@@ -86,62 +86,62 @@ def ported_step(node: Node, rules: Mapping[str, Rule], report: DocumentReport) -
 
 
 def with_entries(node: MapNode, entries: Mapping[str, Node]) -> MapNode:
-    """The mapping with these entries, too."""
+    """Return a copy of the mapping with `entries` added."""
     keys = {name: node.keys.get(name) or text_node(value, name) for name, value in entries.items()}
     return replace(node, entries={**node.entries, **entries}, keys={**node.keys, **keys})
 
 
 def map_node(at: SourcePosition, entries: Mapping[str, Node]) -> MapNode:
-    """A mapping that stands where `at` does."""
+    """Create a mapping node at the source position `at`."""
     return with_entries(MapNode(entries={}, keys={}, line=at.line, column=at.column, path=at.path), entries)
 
 
 def list_node(at: SourcePosition, items: Iterable[Node]) -> ListNode:
-    """A list that stands where `at` does."""
+    """Create a list node at the source position `at`."""
     return ListNode(items=tuple(items), line=at.line, column=at.column, path=at.path)
 
 
 def text_node(at: SourcePosition, text: str) -> ScalarNode:
-    """A text that stands where `at` does."""
+    """Create a string node at the source position `at`."""
     return ScalarNode(text=text, line=at.line, column=at.column, path=at.path)
 
 
 def node_at(node: Node | None, *keys: str) -> Node | None:
-    """What stands below these keys."""
+    """Return the node at the path `keys`, or None."""
     for key in keys:
         node = node.get(key) if isinstance(node, MapNode) else None
     return node
 
 
 def text_at(node: Node | None, *keys: str) -> str:
-    """The single value below these keys; "" if there is none."""
+    """Return the scalar at the path `keys`, or "" if there is none."""
     found = node_at(node, *keys)
     return found.text if isinstance(found, ScalarNode) else ""
 
 
 def items_of(node: Node | None) -> tuple[Node, ...]:
-    """The items of a list, or the one value that stands in its place."""
+    """Return the items of a list. A single value counts as a list of one item."""
     return () if node is None else node.items if isinstance(node, ListNode) else (node,)
 
 
 def texts_of(node: Node | None) -> list[str]:
-    """The texts of a list, or the one that stands in its place."""
+    """Return the scalar items of a list as strings. A single scalar counts as a list of one item."""
     return [item.text for item in items_of(node) if isinstance(item, ScalarNode)]
 
 
 def lines_of(node: Node) -> Node:
-    """All commands in a value as one list, as `run` takes them."""
+    """Flatten all commands in `node` into one list, in the form that `run` accepts."""
     lines = [text_node(one, one.text) for one in below(node) if isinstance(one, ScalarNode) and one.text.strip()]
     return list_node(node, lines or [text_node(node, "true")])
 
 
 def quoted(text: str) -> str:
-    """A text as it can stand behind a key."""
+    """Quote `text` if necessary, so that it is valid as a YAML value."""
     return json.dumps(text, ensure_ascii=False) if re.search(r"^['\"\[{*&!|>%@`]|: | #", text) else text
 
 
 def listed(texts: Iterable[str]) -> str:
-    """Texts as a list in brackets."""
+    """Format strings as a YAML flow list, such as `[a, b]`."""
     items = (
         text if re.fullmatch(r"[A-Za-z_/][\w./-]*", text) else json.dumps(text, ensure_ascii=False) for text in texts
     )
@@ -149,13 +149,13 @@ def listed(texts: Iterable[str]) -> str:
 
 
 def any_of(conditions: Iterable[str | None]) -> str | None:
-    """A condition that holds if one of these does; None if one of them is None, or there is none."""
+    """Join conditions with `or`. Return None if there are none, or if any of them is None."""
     parts = list(conditions)
     return None if None in parts or not parts else " or ".join(map(str, parts))
 
 
 def all_of(conditions: Iterable[str | None]) -> str | None:
-    """A condition that holds if all of these do; None as for `any_of`."""
+    """Join conditions with `and`. Return None if there are none, or if any of them is None."""
     parts = list(conditions)
     if None in parts or not parts:
         return None
@@ -163,18 +163,18 @@ def all_of(conditions: Iterable[str | None]) -> str | None:
 
 
 def is_branch(name: str) -> str | None:
-    """The condition for a branch; None for a pattern."""
+    """Return the condition that the run is on the branch `name`, or None if `name` is a pattern."""
     return f".git.branch == '{name}'" if re.fullmatch(r"\w[\w./-]*", name) else None
 
 
 def ask_for_events(at: SourcePosition, events: str, report: DocumentReport) -> None:
-    """Report a file that the other tool starts by these events, though it does not say so."""
+    """Report that the file needs `on`, because the other tool triggers it on `events` implicitly."""
     hint = f"write on: {{{events}}}, and {IN_REPOSITORY}. Each task then begins with the files of the commit"
     report.error(at, "no-event", "pushes start this file there, and here only those that 'on' names", hint)
 
 
 def workdir(key: ForeignKey) -> Entries:
-    """The rule for a directory below that of the repository."""
+    """Port a working directory that is relative to the repository root to `workdir`."""
     path = key.text if key.text.startswith("/") else f"/workspace/{key.text.removeprefix('./')}".removesuffix("/.")
     if "$" in path:
         return key.is_called(

@@ -1,4 +1,4 @@
-"""The variables that other tools set for their steps, and what takes their place here."""
+"""The predefined environment variables of other CI tools, and their equivalents in Pistage."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from typing import Final
 
 from pistage.core.definition.document.foreign_expressions import EVENT_OR_PUSH, OWNER, SHORT_REF, of_pull_request
 
-#: Facts of the commit: their variables in other tools, the expression for each, and its variable after PISTAGE_GIT_.
+#: For each property of the commit: its variables in other tools, its Pistage expression, and the suffix of its
+#: PISTAGE_GIT_ variable.
 _OF_COMMIT: Final = (
     ("GITHUB_SHA CI_COMMIT_SHA CI_BUILD_REF DRONE_COMMIT DRONE_COMMIT_SHA", ".git.commit", "COMMIT"),
     ("CI_COMMIT_SHORT_SHA", ".git.short_commit", ""),
@@ -37,7 +38,7 @@ _OF_COMMIT: Final = (
         "PULL_REQUEST_BASE",
     ),
 )
-#: Variables that have the same value in every run, or a variable here.
+#: Variables whose equivalent is a constant or a Pistage variable.
 _OF_RUN: Final = (
     ("GITHUB_WORKSPACE CI_PROJECT_DIR CI_WORKSPACE DRONE_WORKSPACE", "/workspace"),
     ("GITLAB_CI", "true"),
@@ -83,7 +84,10 @@ _HINT_OF: Final = {name: hint for names, hint in _OTHERS for name in names.split
 
 
 def hint_for_variable(name: str, *, is_literal: bool = False) -> str | None:
-    """What to write for a variable that only other tools set; None for any other. `is_literal`: no shell reads it."""
+    """Return a hint on how to replace a variable that only other tools set, or None for any other variable.
+
+    `is_literal` means that the variable is used in a value that no shell expands.
+    """
     if expression := _FACT_OF.get(name):
         if is_literal:
             return f"write {{{{ {expression} }}}}, which a file in .pistage/ has"
@@ -99,10 +103,10 @@ def hint_for_variable(name: str, *, is_literal: bool = False) -> str | None:
 
 
 def variable_for(expression: str) -> str | None:
-    """The variable that has the value of an expression about the commit; None if there is none."""
+    """Return the environment variable that holds the value of a `.git` expression, or None."""
     return _VARIABLE_OF.get(expression.removeprefix("(").removesuffix(")"))
 
 
 def is_of_system(name: str) -> bool:
-    """Whether shells or images set the variable."""
+    """Return whether shells or images usually set the variable `name`."""
     return _OF_SYSTEM.fullmatch(name) is not None

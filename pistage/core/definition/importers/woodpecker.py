@@ -1,4 +1,4 @@
-"""What a workflow of Woodpecker or Drone has to change."""
+"""Porting hints for Woodpecker and Drone: the changes that turn a workflow into a pipeline file, as reported by `lint`."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ _STATES: Final = {("success",): "success", ("failure",): "failure", ("failure", 
 
 
 def ported_workflow(root: MapNode, report: DocumentReport) -> Node:
-    """The definition that the workflow is after all changes, which are reported."""
+    """Report the changes that a Woodpecker workflow needs, and return the pipeline that results from them."""
     return ported(root, _TOP, report)
 
 
@@ -67,7 +67,7 @@ def _steps(key: ForeignKey) -> Entries:
 def _step(node: Node, report: DocumentReport) -> Node:
     if not isinstance(node, MapNode) or node.entries.keys() & {"commands", "settings", "command", "entrypoint"}:
         return ported_step(node, _STEP, report)
-    # In older files the settings of a plugin stand beside its image.
+    # In older files, a plugin's settings are on the same level as its image.
     own = [key for key in node.entries if key not in {*_STEP, *STEP.keys, "privileged"} and not re.match(NOTE, key)]
     hint = f"move {shortened(', '.join(own), 200)} into 'settings'" if own else "write settings: {}"
     report.error(node, "no-run", "a step runs its image alone only if it has 'settings'", hint)
@@ -106,7 +106,7 @@ def _when(key: ForeignKey) -> Entries:
 
 
 def _way(way: MapNode) -> str | None:
-    """The `branch` of a pull request is the one that it goes into."""
+    """Convert one entry of `when` to a condition. For a pull request, `branch` means the target branch."""
     filters = {name: _filter(name, node) for name, node in way.entries.items()}
     if (branch := filters.get("branch")) and "pull_request" in texts_of(way.get("event")):
         filters["branch"] = branch.replace(".git.branch", _BASE_OR_BRANCH)

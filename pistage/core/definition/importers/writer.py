@@ -1,4 +1,4 @@
-"""Writes a draft as YAML for people: keys in a fixed order, short collections on one line, scripts as blocks."""
+"""Writes an imported pipeline as readable YAML: keys in a fixed order, short collections inline, and scripts as blocks."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from typing import Any, Final
 from pistage.core.definition.importers.conversion import Draft
 from pistage.core.values.scalars import ScalarKind, kind_of
 
-#: The key under which a draft has what a `todo` is about. It is written as a comment.
+#: The draft key that holds the original source of a `todo`. It is written as a comment.
 ORIGINAL: Final = "#"
 _ORDER: Final = """name description todo # on schedule inputs concurrency needs when paths deploys approve may_fail
     matrix fail_fast max_parallel agent image pull compat shell checkout timeout retry services workdir env secrets
     files cache run steps tasks outputs artifacts reports""".split()  # noqa: SIM905 - as a list it would fill a screen
 _WIDTH: Final = 100
 _PLAIN: Final = re.compile(r"(?:[^\W\d]|[./]\w|\./|~/)[^\n]*(?<![\s:])")
-_OF_OLD_YAML: Final = re.compile(r"y|n|yes|no|on|off", re.IGNORECASE)  # editors take them for booleans
+_OF_OLD_YAML: Final = re.compile(r"y|n|yes|no|on|off", re.IGNORECASE)  # editors treat these as booleans
 
 
 def yaml_of(draft: Draft, comments: list[str]) -> str:
-    """The text of a pipeline file that begins with these comments."""
+    """Render a draft as a pipeline file, with `comments` at the top."""
     tasks = dict(draft.get("tasks", {}))
-    if "todo" in draft:  # it stops the file only in place of work, so it is a task of its own
+    if "todo" in draft:  # a `todo` only blocks the file in place of a command, so it gets its own task
         tasks |= {"main": {"steps": [{"run": draft["run"]}]}} if "run" in draft else {}
         name = next(name for name in ("todo", *(f"{one}-todo" for one in tasks)) if name not in tasks)
         tasks, draft = {name: {"todo": draft["todo"]}} | tasks, draft | {"todo": None, "run": ""}
@@ -33,13 +33,13 @@ def yaml_of(draft: Draft, comments: list[str]) -> str:
 
 
 def _with_steps(task: Draft) -> Draft:
-    """The `todo` of a task is its first step."""
+    """Return the task with its `todo`, if any, moved into a first step."""
     todos = [{"todo": task["todo"], ORIGINAL: task.get(ORIGINAL)}] if "todo" in task else []
     return task | {"todo": None, ORIGINAL: None, "steps": [_ordered(one) for one in (*todos, *task.get("steps", ()))]}
 
 
 def _ordered(draft: Draft) -> Draft:
-    if "run" in draft:  # empty lines around a script mean nothing, and would need quotes
+    if "run" in draft:  # blank lines around a script have no effect, and would require quoting
         script = draft["run"].strip("\n")
         draft = draft | {"run": f"{script}\n" if "\n" in script else script}
     keys = sorted((key for key, value in draft.items() if value not in ({}, [], None, "")), key=_ORDER.index)
@@ -51,7 +51,7 @@ def _comment(text: str) -> str:
 
 
 def _block(value: Any) -> Iterator[str]:
-    """The lines of a mapping or a list."""
+    """Yield the lines of a mapping or a list in YAML block style."""
     if isinstance(value, list):
         for item in value:
             first, *rest = _block(item) if _is_long(item) else [_flow(item, is_inside=False)]

@@ -1,1 +1,8 @@
-"""Checkouts: the files of a commit, from a mirror or a working tree, on their way into a workspace."""
+"""Git checkouts: copies the files of a commit or of a local working tree into a task's workspace.
+
+`checkouts` is the entry point. `server_source` fetches through the cached `mirrors`, and `working_tree` reads a local
+repository. Both stage their result in `files`, together with a minimal `.git` built by `history`. After the files are
+written, `index` refreshes the Git index. `git_config` configures Git for the steps.
+
+See docs/internals/decisions/0025-repositories.md.
+"""

@@ -1,4 +1,4 @@
-"""The checkouts of an agent: each is collected from its source, and written into a workspace as stored files are."""
+"""Creates Git checkouts: collects the files from a server or a working tree, and writes them into a workspace."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from pistage.wire.git import CHECKOUT_PATH, CheckoutAccess, CheckoutRequest
 from pistage.wire.stored_files import pack_fields, unpack_fields
 
 _WORKSPACE: Final = "/workspace"
-_ACCESS_WAIT_S: Final = 60.0  # masters may have to ask a forge, which may be away
+_ACCESS_WAIT_S: Final = 60.0  # the masters may have to query a Git provider, which may be unavailable
 _REFUSALS: Final = {
     Code.STALE_FENCE: FailureClass.LOST,
     Code.FORBIDDEN: FailureClass.REFUSED,
@@ -45,26 +45,26 @@ _REFUSALS: Final = {
 
 
 class WrittenCheckout(Frozen):
-    """How many files a checkout has beside those of `.git`, and their bytes."""
+    """A summary of a checkout that was written. The file count and size exclude `.git`."""
 
     files: int
     size: int
     remarks: tuple[str, ...] = ()
-    digests: Mapping[str, str] = field(default_factory=dict)  # of those files, if edits may follow
-    inputs_digest: str = ""  # of all of them, if they are of a working tree and the task has `reuse`
+    digests: Mapping[str, str] = field(default_factory=dict)  # digest of each file, if edits may be applied later
+    inputs_digest: str = ""  # digest of all files, for a task with `reuse` in a working tree run
 
 
-#: Takes the digests of a newer checkout, and returns the paths of it that are to be written.
+#: Receives the file digests of a newer checkout, and returns the paths to write.
 ChoosePaths = Callable[[Mapping[str, str]], Awaitable[Container[str]]]
 
 
 class Checkouts:
-    """Puts checkouts into workspaces. Run `serve` beside it."""
+    """The agent's service for writing Git checkouts into workspaces. `serve` must run as a background task."""
 
     def __init__(self, settings: AgentConfig, fetch_access: FetchAccess) -> None:
         home = settings.data_dir.absolute()
         self._bytes_max = settings.mirror_max
-        self._scratch = home / "checkouts" / new_id()  # of this process
+        self._scratch = home / "checkouts" / new_id()  # unique to this process
         self.mirrors = Mirrors(
             home / "mirrors", MirrorLimits(bytes_max=self._bytes_max, timeout_s=settings.pull_timeout)
         )
@@ -73,11 +73,11 @@ class Checkouts:
 
     @classmethod
     def of_agent(cls, settings: AgentConfig, calls: MasterCalls, incarnation: str) -> Checkouts:
-        """The checkouts of this process of an agent, which asks the masters for credentials."""
+        """Create the service for an agent process, which fetches Git credentials from the masters."""
         return cls(settings, partial(_fetch_access, calls, incarnation))
 
     async def serve(self) -> None:
-        """Remove what earlier processes have left, and tidy the mirrors, until cancelled."""
+        """Remove the scratch directories of earlier processes, then maintain the mirrors until cancelled."""
         for directory in list(self._scratch.parent.glob("*")):
             if directory != self._scratch:
                 await run_in_thread(remove_tree, directory)
@@ -93,12 +93,12 @@ class Checkouts:
         *,
         choose: ChoosePaths | None = None,
     ) -> WrittenCheckout:
-        """Write the checkout of an attempt into its workspace. ExecutionError if that fails."""
+        """Write an attempt's checkout into its workspace. Raises ExecutionError on failure."""
         files = CheckoutFiles(self._scratch / assign.attempt_id, bytes_max=self._bytes_max)
         source = self._source_of(git)
         try:
             files.scratch.mkdir(mode=0o700, parents=True)
-            # Meanwhile the runtime starts what it needs to write files.
+            # `tree.home()` makes the runtime start its file helper while the files are being collected.
             await together(source.collect(assign, git, checkout, files), tree.home())
             inputs_digest = ""
             if (reuse := assign.task.reuse) is not None:
@@ -107,7 +107,8 @@ class Checkouts:
             elif users is not StepUsers.NOBODY:
                 files.add_text(ANY_OWNER_FILE, ANY_OWNER)
                 files.share_repositories()
-            # The time is the present one, as after a clone: build tools compare it with that of files from a cache.
+            # Files get the current time, as after a clone, because build tools compare it with the times of cached
+            # files.
             is_open, mounted = users is StepUsers.OTHERS, mounted_directories(assign.task)
             entries = await run_in_thread(
                 partial(files.entries, at_s=int(time.time()), is_open=is_open, mounted=mounted)
@@ -146,12 +147,12 @@ class Checkouts:
 
 
 def takes_edits(assign: Assign) -> bool:
-    """Whether a step of the attempt may be resumed with newer files of a working tree."""
+    """Return whether resuming a paused step of this attempt may apply edits from a working tree."""
     return bool(assign.task.hold_s) and assign.git is not None and assign.git.event is GitEvent.LOCAL
 
 
 def mounted_directories(task: Task) -> list[str]:
-    """The directories of the workspace at which a container of the task has a mount; "" is the workspace itself."""
+    """Return the workspace directories at which the task's containers have mounts. "" is the workspace itself."""
     targets = {posixpath.normpath(f"/{mount.target.lstrip('/')}") for one in task.contexts for mount in one.mounts}
     return sorted(one[len(_WORKSPACE) + 1 :] for one in targets if f"{one}/".startswith(f"{_WORKSPACE}/"))
 
@@ -174,7 +175,10 @@ async def _fetch_access(calls: MasterCalls, incarnation: str, assign: Assign, su
 
 
 class CheckoutSource(Protocol):
-    """A Git server, or a working tree."""
+    """The origin of a checkout's files: a Git server or a local working tree."""
 
     async def collect(self, assign: Assign, git: GitFacts, checkout: Checkout, files: CheckoutFiles) -> None:
-        """Add all files of the checkout, `.git` too. ExecutionError, PistageError or OSError if that fails."""
+        """Add all files of the checkout, including `.git`, to `files`.
+
+        Raises ExecutionError, PistageError or OSError on failure.
+        """

@@ -1,4 +1,4 @@
-"""The files of one checkout, held apart from where they came from until they are written into a workspace."""
+"""A staging area for the files of one checkout, independent of their source until they are written to a workspace."""
 
 from __future__ import annotations
 
@@ -32,32 +32,33 @@ _NEVER_THERE: Final = "a checkout has no ignored files, and submodules only with
 
 
 def refusal(reason: str) -> ExecutionError:
-    """The error for a checkout that another attempt would not get either."""
+    """Build the error for a permanent checkout failure, which a retry would not fix."""
     return ExecutionError(FailureClass.REFUSED, reason)
 
 
 class CheckoutFiles:
-    """Entries by their paths in the workspace. Contents are kept in `scratch`, which the caller makes and removes.
+    """The staged entries of a checkout, keyed by workspace path.
 
-    A directory is added before what is in it, and no path twice: so nothing is ever written through a link. The
-    methods that add block, and raise ExecutionError or OSError.
+    Contents are stored in `scratch`, which the caller creates and removes. A directory must be added before its
+    contents, and no path can be added twice, so nothing is ever written through a symbolic link. The methods that add
+    entries are blocking, and raise ExecutionError or OSError.
     """
 
     def __init__(self, scratch: Path, *, bytes_max: int) -> None:
         self.scratch = scratch
         self.size = 0
-        self.remarks: list[str] = []  # how the checkout differs from a clone, for people
-        self.repositories: dict[str, str] = {}  # their object formats, by prefix
+        self.remarks: list[str] = []  # user-facing warnings about how the checkout differs from a clone
+        self.repositories: dict[str, str] = {}  # each repository's object format, by path prefix
         self._bytes_max = bytes_max
         self._entries: dict[str, BundleEntry] = {}
-        self._contents: dict[str, str | bytes] = {}  # the name of a file, or the bytes
+        self._contents: dict[str, str | bytes] = {}  # a scratch file's path, or the content itself
 
     def has_directory(self, path: str) -> bool:
-        """Whether a directory was added there."""
+        """Return whether a directory was added at `path`."""
         return path in self._entries and self._entries[path].kind is FileKind.DIRECTORY
 
     def refuse_unless_room(self, count: int, size: int) -> None:
-        """ExecutionError unless so many entries with so many bytes can be added."""
+        """Raise ExecutionError if adding `count` entries with `size` bytes would exceed a limit."""
         if len(self._entries) + count > limits.BUNDLE_FILES_MAX:
             raise refusal(f"it has more than {limits.BUNDLE_FILES_MAX:,} files")
         if self.size + size > self._bytes_max:
@@ -68,24 +69,28 @@ class CheckoutFiles:
         self._add(BundleEntry(path=path, kind=FileKind.DIRECTORY, mode=0o755))
 
     def add_parents(self, path: str) -> None:
-        """Add the directories above a path that are missing."""
+        """Add the missing parent directories of `path`."""
         if (parent := path.rpartition("/")[0]) and not self.has_directory(parent):
             self.add_parents(parent)
             self.add_directory(parent)
 
     def add_link(self, path: str, target: bytes) -> None:
-        """Add a symbolic link. It may lead anywhere: only steps follow it."""
+        """Add a symbolic link. Its target is unrestricted, because only steps follow it."""
         if not 0 < len(target) <= _TARGET_BYTES_MAX or b"\0" in target:
             raise refusal(f"the link {shown(path)} has a target that no link can have")
         self._add(BundleEntry(path=path, kind=FileKind.LINK, mode=0o777, target=os.fsdecode(target)))
 
     def add_text(self, path: str, text: str) -> None:
-        """Add a small file."""
+        """Add a small file with the content `text`."""
         self._contents[path] = content = os.fsencode(text)
         self._add(BundleEntry(path=path, size=len(content)))
 
     def add_file(self, path: str, source: str | Path, *, is_executable: bool = False, may_change: bool = False) -> None:
-        """Add a file as it is now. Unless it `may_change` in place, which Git's never do, a hard link keeps it so."""
+        """Add a snapshot of a file.
+
+        The file is copied if it `may_change` in place. Otherwise a hard link suffices, as for Git's files, which are
+        only replaced.
+        """
         kept = f"{self.scratch}/{len(self._entries)}"
         if may_change or not _is_linked(source, kept):
             shutil.copyfile(source, kept)
@@ -94,18 +99,18 @@ class CheckoutFiles:
         self._add(BundleEntry(path=path, mode=0o755 if is_executable else 0o644, size=size))
 
     def share_repositories(self) -> None:
-        """Let every user write to what Git creates in each `.git`."""
+        """Configure each repository so that the files that Git creates in `.git` are writable by all users."""
         for prefix in self.repositories:
             path = f"{prefix}.git/config"
             self.size -= self._entries.pop(path).size
             self.add_text(path, os.fsdecode(self.read(path)) + "[core]\n\tsharedRepository = 0666\n")
-            for name in ("COMMIT_EDITMSG", "FETCH_HEAD"):  # Git creates these without regard to the setting
+            for name in ("COMMIT_EDITMSG", "FETCH_HEAD"):  # Git ignores the setting when it creates these
                 self.add_text(f"{prefix}.git/{name}", "")
 
     def add_lfs_objects(self, prefix: str, paths: Iterable[str]) -> list[str]:
-        """Add these files of the repository at `prefix` to its `.git` too, from where Git restores them.
+        """Add these files to the LFS object store of the repository at `prefix`, so that Git can restore them.
 
-        Returns those that are only pointers.
+        Returns the paths that contain only an LFS pointer.
         """
         pointers = []
         for path in paths:
@@ -120,17 +125,17 @@ class CheckoutFiles:
                 name = hashlib.file_digest(file, "sha256").hexdigest()
             if (place := f"{prefix}.git/lfs/objects/{name[:2]}/{name[2:4]}/{name}") not in self._entries:
                 self.add_parents(place)
-                self._bytes_max += entry.size  # the agent has the content only once
+                self._bytes_max += entry.size  # the content is stored only once on the agent
                 self._add(BundleEntry(path=place, size=entry.size))
                 self._contents[place] = content
         return pointers
 
     def read(self, path: str) -> bytes:
-        """The content of a file that was added."""
+        """Return the content of an added file."""
         return b"".join(_parts_of(self._contents[path]))
 
     def overwrite(self, path: str, content: bytes) -> None:
-        """Give a file another content of the same size."""
+        """Replace a file's content with content of the same size."""
         assert len(content) == self._entries[path].size, "its entry stays valid"
         self._contents[path] = content
 
@@ -143,9 +148,10 @@ class CheckoutFiles:
         self.size += entry.size
 
     def keep_only(self, patterns: Sequence[str]) -> None:
-        """Remove each `.git`, the files that do not pass the patterns, and the directories that are empty then.
+        """Remove every `.git`, the files that do not match `patterns`, and the directories that become empty.
 
-        ExecutionError if they evidently lack something: a task that searches for files would pass without them.
+        Raises ExecutionError if the selection is obviously incomplete, because a task that searches for files would
+        pass without them.
         """
         passes = expression_of_list(patterns).fullmatch
         own = (one for one in self._entries.values() if "/.git/" not in f"/{one.path}/")
@@ -160,7 +166,7 @@ class CheckoutFiles:
             kept = kept | parents
         for link in sorted(path for path in files if self._entries[path].kind is FileKind.LINK):
             target = posixpath.normpath(posixpath.join(posixpath.dirname(link), self._entries[link].target))
-            # Whether the target exists is in no key, so that must not decide.
+            # The reuse key does not cover whether the target exists, so the outcome must not depend on that.
             if target != "." and not leaves(target) and target not in kept and not passes(target):
                 raise refusal(
                     f"the link {shown(link)} points to {shown(target)}: add that to reuse.paths, or exclude the link"
@@ -168,9 +174,9 @@ class CheckoutFiles:
         self._entries, self.repositories = {path: self._entries[path] for path in kept}, {}
 
     def entries(self, *, at_s: int, is_open: bool, mounted: Collection[str] = ()) -> list[BundleEntry]:
-        """What is to be written, with this time, and for all users to change if it `is_open`.
+        """Return the entries to write, with the mtime `at_s`. With `is_open` they are writable by all users.
 
-        Nothing is written to the directories that are `mounted`, nor in the place of those above them.
+        Entries inside the `mounted` directories are omitted, as are files that would replace their parent directories.
         """
         mode = 0o022 if is_open else 0
         return [
@@ -180,7 +186,7 @@ class CheckoutFiles:
         ]
 
     def digests(self, entries: Sequence[BundleEntry]) -> dict[str, str]:
-        """By path, a text that changes with the kind, mode or content of an entry. It blocks."""
+        """Return a digest of each entry's kind, mode and content, keyed by path. This call blocks."""
         found = {}
         for entry in entries:
             digest = digest_of_file(
@@ -190,7 +196,7 @@ class CheckoutFiles:
         return found
 
     async def contents(self, entries: Sequence[BundleEntry]) -> AsyncGenerator[bytes | bytearray, None]:
-        """The contents of these entries, one after the other."""
+        """Yield the concatenated contents of `entries` in chunks."""
         with closing(self._pieces(entries)) as pieces:
             while piece := await run_in_thread(next, pieces, b""):
                 yield piece
@@ -210,7 +216,7 @@ class CheckoutFiles:
 def _is_linked(source: str | Path, target: str) -> bool:
     try:
         os.link(source, target)
-    except OSError:  # such as on a file system without hard links
+    except OSError:  # for example, the file system has no hard links
         return False
     return True
 

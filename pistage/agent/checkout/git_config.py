@@ -1,4 +1,7 @@
-"""The settings that the Git of a step needs for a checkout, which another Git has made for another user."""
+"""Git configuration for steps: `safe.directory` and LFS filters.
+
+Steps need it because their checkout was created by the agent's Git, and may be owned by a different user.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from typing import Final
 from pistage.agent.runtimes.common.containers import WORKSPACE
 from pistage.git.program import as_variables
 
-#: Git before 2.38 takes `safe.directory` only from a file. This one stands in for that of the system, and includes it.
+#: Git before 2.38 reads `safe.directory` only from a file. This file replaces the system configuration and includes it.
 ANY_OWNER_FILE: Final = ".git/any-owner"
 ANY_OWNER: Final = """\
 [include]
@@ -17,14 +20,15 @@ ANY_OWNER: Final = """\
 [safe]
 \tdirectory = *
 """
-#: Without git-lfs, a file that fits its pointer in the index is that pointer, and any other is itself.
+#: The LFS clean filter. Without git-lfs, it returns the index's pointer if the file matches it, otherwise the file.
 _LFS_CLEAN: Final = (
     'f() { if command -v git-lfs >/dev/null; then exec git-lfs clean -- "$1"; fi; '
     'c=$(mktemp) && cat >"$c" || return; s=$(sha256sum <"$c"); '
     'if git cat-file blob ":0:$1" 2>/dev/null | grep -qx "oid sha256:$(echo $s | cut -c-64)"; '
     'then git cat-file blob ":0:$1"; else cat "$c"; fi; r=$?; rm -f "$c"; return $r; }; f %f'
 )
-#: A pointer becomes its object, or an error. Other repositories, which have no objects, keep their pointers.
+#: The LFS smudge filter. It replaces a pointer with its object, or fails. Repositories without an LFS store keep
+#: pointers.
 _LFS_SMUDGE: Final = (
     "f() { d=$(git rev-parse --git-common-dir)/lfs/objects; "
     'if [ ! -d "$d" ] || [ "$GIT_LFS_SKIP_SMUDGE" = 1 ]; then exec cat; fi; '
@@ -39,7 +43,7 @@ _LFS: Final = {"filter.lfs.clean": _LFS_CLEAN, "filter.lfs.smudge": _LFS_SMUDGE,
 
 
 def git_environment(own: Mapping[str, str], *, has_lfs: bool, has_several_users: bool) -> dict[str, str]:
-    """The variables for a step in a checkout. They follow the settings in its `own` variables."""
+    """Return the environment variables that configure Git in a step. They extend the Git settings in `own`."""
     variables = as_variables({"safe.directory": "*"} | (_LFS if has_lfs else {}), own)
     if has_several_users and "GIT_CONFIG_SYSTEM" not in own:
         variables["GIT_CONFIG_SYSTEM"] = f"{WORKSPACE}/{ANY_OWNER_FILE}"

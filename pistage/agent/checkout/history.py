@@ -1,4 +1,4 @@
-"""The `.git` of a checkout: the commits that were asked for, and nothing else of the repository that has them."""
+"""Builds the `.git` directory of a checkout, which contains only the requested commits of the source repository."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pistage.agent.checkout.files import CheckoutFiles
 from pistage.core.plans.git import BRANCHES, TAGS
 from pistage.value import Frozen, field, replace
 
-#: The branches of the server, in mirrors and in checkouts.
+#: The ref prefix of the server's branches, in both mirrors and checkouts.
 REMOTE_BRANCHES: Final = "refs/remotes/origin/"
 _COMMIT: Final = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
 _SHA1_CHARS: Final = 40
@@ -21,17 +21,18 @@ _DIRECTORIES: Final = ("", "/hooks", "/info", "/objects", "/objects/pack", "/ref
 
 
 class RunGit(Protocol):
-    """Runs `git` in one repository, and returns what it prints. GitError if it fails."""
+    """A function that runs `git` in one repository and returns its stdout. Raises GitError on failure."""
 
     async def __call__(self, *words: str, stdin: bytes = b"", variables: Mapping[str, str] | None = None) -> bytes:
-        """`variables` are added to its environment."""
+        """Run `git` with the arguments `words`. `variables` are added to its environment."""
 
 
 class History(Frozen):
-    """What `commit` and `refs` reach, without the parents of the commits in `boundary`.
+    """The history to include in a checkout: everything reachable from `commit` and `refs`, cut off at `boundary`.
 
-    It `is_short` if the repository lacks some of the commits that were asked for. `commits` are all of them, if they
-    are limited by a depth. `staged` is the tree of the index, if that is not the tree of `commit`.
+    The parents of the `boundary` commits are excluded. `is_short` means that the repository lacks some requested
+    commits. `commits` lists all included commits if a depth limits them. `staged` is the tree of the index, if it
+    differs from the tree of `commit`.
     """
 
     commit: str
@@ -43,33 +44,40 @@ class History(Frozen):
 
 
 class CheckoutPlace(Frozen):
-    """A repository in a checkout. `prefix` is "" or ends with a slash. Without a `branch` its HEAD is detached."""
+    """The location and ref settings of one repository in a checkout.
+
+    `prefix` is "" or a submodule path that ends with a slash. Without a `branch`, HEAD is detached.
+    """
 
     prefix: str = ""
     url: str = ""
     branch: str = ""
     tag: str = ""
-    default_branch: str = ""  # of the repository at `url`
-    autocrlf: str = ""  # the setting with which its files were written
+    default_branch: str = ""  # default branch of the repository at `url`
+    autocrlf: str = ""  # the `core.autocrlf` value with which the files were written
 
 
 def is_commit_name(text: str) -> bool:
-    """Whether a text is a whole name of an object."""
+    """Return whether `text` is a full SHA-1 or SHA-256 object id."""
     return _COMMIT.fullmatch(text) is not None
 
 
 def object_format(commit: str) -> str:
-    """The hash of the repository that has this commit."""
+    """Return the repository's hash algorithm, based on the length of a commit id."""
     return "sha256" if len(commit) > _SHA1_CHARS else "sha1"
 
 
 def cut_commits(shallow: Path) -> frozenset[str]:
-    """The commits whose parents a repository lacks, from its file `shallow`."""
+    """Read a repository's `shallow` file, which lists the commits whose parents are missing."""
     return frozenset(shallow.read_text(encoding="ascii", errors="replace").split() if shallow.exists() else ())
 
 
 async def history_of(git: RunGit, commit: str, depth: int, cut: frozenset[str], places: Sequence[str]) -> History:
-    """`depth` generations up to a commit; with 0 all of them, and the refs below `places`. `cut` is `cut_commits`."""
+    """Return the last `depth` generations of history up to `commit`.
+
+    A `depth` of 0 selects the full history and all refs under the prefixes `places`. `cut` is the result of
+    `cut_commits`.
+    """
     if depth:
         return await _generations(git, commit, depth, cut)
     listed = await git("for-each-ref", "--format=%(refname) %(objectname)", *places)
@@ -81,7 +89,10 @@ async def history_of(git: RunGit, commit: str, depth: int, cut: frozenset[str], 
 
 
 async def _generations(git: RunGit, commit: str, depth: int, cut: frozenset[str]) -> History:
-    """Git lists commits by their dates, so more are listed until all of these generations are among them."""
+    """Return the last `depth` generations up to `commit`.
+
+    Git lists commits by date, so the listing is extended until it contains all of these generations.
+    """
     count = depth
     while True:
         listed = await git("rev-list", "--parents", f"--max-count={count}", commit, "--")
@@ -101,21 +112,22 @@ async def _generations(git: RunGit, commit: str, depth: int, cut: frozenset[str]
 
 
 async def write_history(git: RunGit, history: History, directory: Path) -> None:
-    """Write the objects as one pack into an empty directory, and an index that knows no file yet."""
+    """Write the history as a single pack, and an index without stat data, into the empty `directory`."""
     tips = filter(None, (history.commit, history.staged, *history.refs.values()))
     asked = _lines([*(f"--shallow {one}" for one in history.boundary), *tips])
-    # Deltas that the repository has are kept; a search for others would take longer than their copy.
+    # Reuse existing deltas. Searching for new ones would take longer than copying the objects.
     await git(
         "pack-objects", "--revs", "--quiet", "--delta-base-offset", "--window=0", f"{directory}/pack", stdin=asked
     )
-    variables = {"GIT_INDEX_FILE": f"{directory}/index", "GIT_INDEX_VERSION": "2"}  # which `refresh_indexes` reads
+    # The version that `refresh_indexes` can read.
+    variables = {"GIT_INDEX_FILE": f"{directory}/index", "GIT_INDEX_VERSION": "2"}
     await git("read-tree", history.staged or history.commit, variables=variables)
 
 
 def add_history(
     files: CheckoutFiles, history: History, directory: Path, place: CheckoutPlace, submodules: Mapping[str, str]
 ) -> None:
-    """Add a `.git` with what `write_history` wrote to `directory`. `submodules` are URLs by name."""
+    """Add a `.git` directory built from the output of `write_history`. `submodules` maps names to URLs."""
     top = f"{place.prefix}.git"
     for name in _DIRECTORIES:
         files.add_directory(top + name)
@@ -123,7 +135,7 @@ def add_history(
     head = f"ref: {BRANCHES}{branch or 'main'}" if branch or not history.commit else history.commit
     files.add_text(f"{top}/HEAD", f"{head}\n")
     tip = history.commit or history.staged
-    tracking = place.default_branch if place.prefix else branch  # a submodule is detached after its clone
+    tracking = place.default_branch if place.prefix else branch  # a submodule's HEAD is detached after cloning
     files.add_text(f"{top}/config", _configuration(tip, replace(place, branch=tracking), submodules))
     refs = _refs_of(history, place, branch) if history.commit else {}
     if place.url and REMOTE_BRANCHES + place.default_branch in refs:
@@ -137,13 +149,13 @@ def add_history(
         files.add_text(f"{top}/shallow", "".join(f"{one}\n" for one in history.boundary))
     files.add_file(f"{top}/index", directory / "index")
     files.repositories[place.prefix] = object_format(tip)
-    for ending in ("pack", "idx"):  # by one name, so that they replace what an interrupted checkout has left
+    for ending in ("pack", "idx"):  # a fixed name overwrites the pack of an interrupted checkout
         (made,) = directory.glob(f"pack-*.{ending}")
         files.add_file(f"{top}/objects/pack/pack-{tip}.{ending}", made)
 
 
 def _refs_of(history: History, place: CheckoutPlace, branch: str) -> dict[str, str]:
-    """The tag and the branch of the event are there also if the server has lost them since."""
+    """Return the checkout's refs. The event's tag and branch are included even if the server has deleted them."""
     refs = {TAGS + place.tag: history.commit} if place.tag else {}
     refs |= {REMOTE_BRANCHES + branch: history.commit} if branch and place.url else {}
     refs |= {**history.refs, **({BRANCHES + branch: history.commit} if branch else {})}
@@ -171,7 +183,7 @@ def _quoted(text: str) -> str:
 
 
 def _is_plain(name: str) -> bool:
-    """Whether a name can stand in a line of a file of refs, as all that Git accepts can."""
+    """Return whether a ref name is safe to write to `packed-refs`, as every name that Git accepts is."""
     return re.fullmatch(r"[^\0- \x7f]+", name) is not None
 
 

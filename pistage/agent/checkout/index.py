@@ -1,4 +1,4 @@
-"""The stat data in the indexes of a checkout. Without them, `git diff-index` reports every file as modified."""
+"""Fills in the stat data in a checkout's Git indexes. Without it, `git diff-index` reports every file as modified."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ _STAT: Final = struct.Struct(">10I")  # ctime and mtime (s, ns), device, inode, 
 _FLAGS_BYTES: Final = 2
 _VERSION: Final = 2
 _INDEX: Final = ".git/index"
-_TICK_S: Final = 0.01  # by which the times of files can lag behind the clock
+_TICK_S: Final = 0.01  # file timestamps can lag behind the clock by this much
 
 
 async def refresh_indexes(
     files: CheckoutFiles, written: Sequence[BundleEntry], tree: FileTree, *, has_mounts: bool
 ) -> None:
-    """Write each index again, with the stat data that its files have in the workspace.
+    """Rewrite each index with the stat data that its files have in the workspace.
 
-    An index keeps the time of its files. Git then takes them as "racily clean" and compares their contents, so it also
-    finds an edit of the same size in the same second.
+    The index gets the same mtime as its files. Git then treats them as "racily clean" and compares their contents, so
+    it also detects a same-size edit made in the same second.
     """
-    if has_mounts:  # which may be too large to list; Docker cannot be asked for names that are not UTF-8
+    if has_mounts:  # mounts may be too large to list; Docker's API cannot query non-UTF-8 names
         found = await tree.look_at(
             [one.path for one in written if one.path.encode(errors="ignore").decode() == one.path]
         )
@@ -45,12 +45,13 @@ async def refresh_indexes(
         path = prefix + _INDEX
         index = await run_in_thread(files.read, path)
         files.overwrite(path, await run_in_thread(_with_stat_data, index, algorithm, prefix, by_path))
-        paths |= {path, f"{prefix}.git"}  # with the directory, a runtime need not look for it
+        paths |= {path, f"{prefix}.git"}  # including the directory saves the runtime a lookup
     if entries := [one for one in written if one.path in paths]:
         async with aclosing(files.contents(entries)) as contents:
             await tree.write(entries, contents)
-    # Git compares whole seconds. If a file was written in a later second than its mtime says, a step that writes the
-    # index and then replaces the file with `cp -p`, both within that second, would leave no trace.
+    # Git compares whole seconds. Suppose a file was written in a later second than its mtime. If a step then wrote the
+    # index and replaced the file with `cp -p` within that same second, Git would not notice, so wait for the next
+    # second.
     late = (one.inode.ctime_s for one in found if one.size and one.inode and one.inode.ctime_s > one.mtime_ns // 10**9)
     await asyncio.sleep(min(1, max(late, default=0) + 1 - time.time()) + _TICK_S)
 

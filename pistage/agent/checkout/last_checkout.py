@@ -1,4 +1,4 @@
-"""The last checkout of a mirror, which is kept beside it: the next one writes only the files that differ."""
+"""The cached last checkout of a mirror, so that the next checkout only has to write the files that differ."""
 
 from __future__ import annotations
 
@@ -28,9 +28,10 @@ _STAMP: Final = "stamp"
 
 
 class LastCheckout:
-    """Two directories of a mirror: `tree` has the files, `history` what goes into `.git`.
+    """The cached last checkout of a mirror: `tree` contains the files, and `history` the contents for `.git`.
 
-    Each has a stamp that says what it was made for. The stamp is absent while it changes, and counts for one boot.
+    Each directory has a stamp that identifies the inputs it was built from. The stamp is removed while the directory
+    changes, and is valid only until the next reboot.
     """
 
     def __init__(self, mirror: Mirror) -> None:
@@ -41,7 +42,7 @@ class LastCheckout:
         self._variables = {"GIT_WORK_TREE": str(self._files), "GIT_INDEX_FILE": str(self._tree / "index")}
 
     async def move_to(self, history: History, entries: Sequence[TreeEntry]) -> None:
-        """Make it the checkout of this history, whose commit has these entries."""
+        """Update the cached checkout to `history`. `entries` is the tree listing of its commit."""
         await together(self._write_history(history), self._write_tree(history.commit, entries))
 
     async def _write_history(self, history: History) -> None:
@@ -51,7 +52,7 @@ class LastCheckout:
         (self.history / _STAMP).write_bytes(stamp)
 
     async def _write_tree(self, commit: str, entries: Sequence[TreeEntry]) -> None:
-        # Git does not write a file again whose attributes have changed, such as the ends of its lines.
+        # Git does not rewrite a file when only its attributes, such as line endings, change, so the stamp covers them.
         stamp = _stamp_of([entry for entry in entries if entry.path.endswith(".gitattributes")])
         await run_in_thread(_begin, self._tree, stamp)
         self._files.mkdir(exist_ok=True)
@@ -59,7 +60,7 @@ class LastCheckout:
         (self._tree / _STAMP).write_bytes(stamp)
 
     async def lfs_objects(self, remote: GitRemote, commit: str, files: CheckoutFiles) -> Mapping[str, Path]:
-        """The contents of the files that are pointers of LFS, by path, after a fetch of those that are missing."""
+        """Fetch any missing LFS objects, and return the object file for each LFS pointer's path."""
         variables = self._variables | {"GIT_LITERAL_PATHSPECS": "0"}
         listed = await self._mirror.git("ls-files", "-z", "--", ":(attr:filter=lfs)", variables=variables)
         pointers = await run_in_thread(self._pointers, os.fsdecode(listed).split("\0")[:-1])
@@ -80,7 +81,7 @@ class LastCheckout:
         return pointers
 
     def add_to(self, files: CheckoutFiles, entries: Sequence[TreeEntry], prefix: str, lfs: Mapping[str, Path]) -> None:
-        """Add its files below `prefix`, with the contents in `lfs` in the place of their pointers. It blocks."""
+        """Add the checkout's files under `prefix`, replacing LFS pointers with the objects in `lfs`. This call blocks."""
         for entry in entries:
             if entry.mode in {listing.DIRECTORY, listing.SUBMODULE}:
                 files.add_directory(prefix + entry.path)
@@ -97,7 +98,7 @@ def _stamp_of(made_for: object) -> bytes:
 
 
 def _begin(directory: Path, stamp: bytes) -> bool:
-    """Remove the stamp of a directory, and all that is in it unless it was this one. Returns whether it was."""
+    """Remove a directory's stamp, and empty the directory unless it equaled `stamp`. Return whether it did."""
     file = directory / _STAMP
     is_same = file.is_file() and file.read_bytes() == stamp
     file.unlink(missing_ok=True)

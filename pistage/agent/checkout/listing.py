@@ -1,4 +1,4 @@
-"""What Git says of a commit: the entries of its tree, and its submodules."""
+"""Parses Git's listings of a commit's tree entries and submodules."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _TRUE: Final = frozenset({"true", "yes", "on", "1", ""})  # a key without a valu
 
 
 class TreeEntry(NamedTuple):
-    """A line of `git ls-tree`. `name` is that of the object."""
+    """One line of `git ls-tree`. `name` is the object id."""
 
     mode: str
     name: str
@@ -38,7 +38,7 @@ class Submodule(Frozen):
 
 
 def tree_entries(listed: bytes) -> list[TreeEntry]:
-    """The output of `git ls-tree -r -t -l -z`. ExecutionError for a path that no checkout may have."""
+    """Parse the output of `git ls-tree -r -t -l -z`. Raises ExecutionError for a path that is unsafe to check out."""
     entries = []
     for line in os.fsdecode(listed).split("\0")[:-1]:
         about, _, path = line.partition("\t")
@@ -50,7 +50,7 @@ def tree_entries(listed: bytes) -> list[TreeEntry]:
 
 
 def submodules_in(listed: bytes) -> list[Submodule]:
-    """Those that `git submodule update` would fetch, from the output of `git config --list -z`."""
+    """Parse `git config --list -z` output, and return the submodules that `git submodule update` would fetch."""
     sections: defaultdict[str, dict[str, str]] = defaultdict(dict)
     for line in os.fsdecode(listed).split("\0"):
         key, _, value = line.partition("\n")

@@ -1,4 +1,4 @@
-"""One mirror: a bare repository with what checkouts have fetched. It is as shallow as they allow."""
+"""A Git mirror: a bare repository that caches what checkouts have fetched, and is as shallow as they allow."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from pistage.git.program import GitError, run_git
 from pistage.value import Frozen, replace
 from pistage.wire.git import GitRemote
 
-_OUTPUT_BYTES_MAX: Final = 256 * limits.MIB  # the tree of a million files
+_OUTPUT_BYTES_MAX: Final = 256 * limits.MIB  # enough to list a million files
 _MEASURE_EVERY_S: Final = 1.0
-_REFS_WAIT_S: Final = 20.0  # the mirror has the commit by then, and can do without an answer
+_REFS_WAIT_S: Final = 20.0  # the mirror already has the commit, so the refs are optional
 _LOCATION: Final = re.compile(r"<= Recv header: location: *(\S*)/info/refs\?service=git-upload-pack", re.IGNORECASE)
 _NEEDS_LOGIN: Final = "the server asks for credentials, and has refused them or was given none"
 _LOGIN_HELPER: Final = """!f() { printf 'username=%s\\npassword=%s\\n' "$LFS_USERNAME" "$LFS_PASSWORD"; }; f"""
@@ -34,17 +34,17 @@ _EVERYTHING: Final = (f"+{BRANCHES}*:{REMOTE_BRANCHES}*", f"+{TAGS}*:{TAGS}*")
 _PLAIN: Final = ("--quiet", "--prune", "--no-tags", "--no-write-fetch-head", "--no-auto-gc", "--no-recurse-submodules")
 _LEFTOVERS: Final = ("*.lock", "gc.pid", "trace", "refs/**/*.lock", "objects/pack/*tmp*", "objects/pack/*.keep")
 _SETTINGS: Final = {
-    "checkout.workers": "0",  # one for each core
-    "core.symlinks": "false",  # a link is a file with its target here, so no path on the agent leads through one
-    "core.trustctime": "false",  # hard links change it
-    "fetch.unpackLimit": "1",  # a pack arrives as a whole or not at all
+    "checkout.workers": "0",  # one worker per core
+    "core.symlinks": "false",  # links become plain files, so no path on the agent can traverse one
+    "core.trustctime": "false",  # hard links change the ctime
+    "fetch.unpackLimit": "1",  # keeps packs intact, so a fetch is atomic
     "gc.writeCommitGraph": "false",
     "repack.writeBitmaps": "false",
 }
 
 
 class UnreachableError(PistageError):
-    """The server does not answer, or refuses: nothing is wrong with the mirror."""
+    """The Git server did not respond or rejected the request. The mirror itself is intact."""
 
     @property
     def needs_login(self) -> bool:
@@ -52,7 +52,7 @@ class UnreachableError(PistageError):
 
 
 class RedirectError(UnreachableError):
-    """The server says that the repository is at `location`, which may be relative."""
+    """The Git server redirected the request to `location`, which may be a relative URL."""
 
     def __init__(self, location: str) -> None:
         super().__init__(Code.UNAVAILABLE, "the server redirects to another address")
@@ -60,14 +60,17 @@ class RedirectError(UnreachableError):
 
 
 class MirrorLimits(Frozen):
-    """How large all mirrors may be, and how long one call of Git may take."""
+    """The maximum total size of all mirrors, and the timeout of one Git command."""
 
     bytes_max: int
     timeout_s: float
 
 
 class Mirror:
-    """The mirror in `directory`, for as long as its `lock` is held. Its methods raise PistageError or OSError."""
+    """A bare Git mirror in `directory`, usable while the file descriptor `lock` is locked.
+
+    Its methods raise PistageError or OSError.
+    """
 
     def __init__(self, directory: Path, lock: int, bounds: MirrorLimits) -> None:
         self.directory = directory
@@ -96,7 +99,10 @@ class Mirror:
         )
 
     async def begin_as(self, other: Mirror) -> None:
-        """Begin with what another mirror has, by hard links: Git changes no file in place. Nothing if that fails."""
+        """Initialize this mirror with hard links to the files of `other`. On failure it stays empty.
+
+        Hard links are safe because Git never modifies a file in place.
+        """
         draft = self.directory / "draft"
         await self.empty()
         with suppress(OSError):
@@ -107,14 +113,14 @@ class Mirror:
             draft.rename(self.repository)
 
     async def empty(self) -> None:
-        """Remove all that it has. If that is interrupted, the rest is not taken for a mirror."""
+        """Remove the mirror's contents. If this is interrupted, the remains are not mistaken for a valid mirror."""
         with suppress(OSError):
             self.repository.rename(self.directory / "removed")
         for directory in list(self.directory.iterdir()):
             await run_in_thread(remove_tree, directory)
 
     async def is_damaged(self) -> bool:
-        """Whether Git finds a fault. It reads everything for that."""
+        """Return whether `git fsck` finds corruption. This reads the entire repository."""
         try:
             await self.git("fsck", "--no-dangling")
         except GitError:
@@ -122,12 +128,12 @@ class Mirror:
         return False
 
     async def compact(self) -> None:
-        """Join packs once there are many, and drop what nothing has named for long."""
+        """Run `git gc --auto`, which merges packs once there are many and prunes old unreachable objects."""
         await run_in_thread(self._remove_leftovers)
         await self.git("gc", "--auto", "--quiet")
 
     def _remove_leftovers(self) -> None:
-        """Of a Git that was killed."""
+        """Remove the lock files and temporary files of a killed Git process."""
         for pattern in _LEFTOVERS:
             for file in self.repository.glob(pattern):
                 file.unlink()
@@ -135,7 +141,10 @@ class Mirror:
     # --- fetching -------------------------------------------------------------------------------------------
 
     async def history(self, remote: GitRemote, commit: str, depth: int, pull_request: int | None = None) -> History:
-        """The history for a checkout, after a fetch of what is missing. With `depth` 0 it has all branches and tags."""
+        """Fetch any missing commits and return the history for a checkout.
+
+        A `depth` of 0 includes all branches and tags.
+        """
         if not self.repository.exists():
             await self.empty()
             await self.git("init", "--quiet", "--bare", "--template=", f"--object-format={object_format(commit)}")
@@ -143,7 +152,8 @@ class Mirror:
         known = await self.known(commit, depth)
         if known is not None and depth:
             return known
-        # A ref tells the server what is here, and keeps it. Commits share 256 names, so old ones go in the end.
+        # A ref advertises the commit to the server in later fetches and protects it from garbage collection. Commits
+        # share 256 ref names, so old ones are eventually dropped.
         kept = f"refs/kept/{commit[:2]}"
         try:
             await self._fetch(
@@ -153,14 +163,14 @@ class Mirror:
             await self._refuse_unless_reachable(remote)
             await self._fetch(
                 remote, 0, *_EVERYTHING, *_refs_of(pull_request)
-            )  # some servers give only what has a name
+            )  # some servers only serve commits that a ref points to
         if (known := await self.known(commit, depth)) is None:
             reason = "the server does not have this commit with its history: a force push may have removed it"
             raise GitError(Code.NOT_FOUND, reason)
         return known
 
     async def known(self, commit: str, depth: int) -> History | None:
-        """The history without a fetch; None if the mirror lacks some of it."""
+        """Return the history without fetching, or None if the mirror lacks part of it."""
         cut = cut_commits(self.repository / "shallow")
         try:
             found = await history_of(self.git, commit, depth, cut, (REMOTE_BRANCHES, TAGS))
@@ -171,12 +181,15 @@ class Mirror:
     async def _fetch(self, remote: GitRemote, depth: int, *refs: str) -> None:
         if (self.repository / "shallow").exists():
             how = [f"--depth={depth}" if depth else "--unshallow"]
-        else:  # a mirror with the whole history keeps it
+        else:  # a mirror with the full history is never made shallow
             how = [f"--depth={depth}"] if depth and not any(self.repository.glob("objects/pack/*.idx")) else []
         await self._download("fetch", *_PLAIN, *how, "--", remote.url, *refs, remote=remote)
 
     async def _refuse_unless_reachable(self, remote: GitRemote) -> None:
-        """Git tells where a redirect leads only in its trace, which is not written where it could have credentials."""
+        """Raise UnreachableError or RedirectError unless the server serves the repository.
+
+        Git reveals a redirect's target only in its trace, which is disabled whenever it could contain credentials.
+        """
         trace = self.repository / "trace"
         variables = {} if remote.password else {"GIT_TRACE_CURL": str(trace), "GIT_TRACE_CURL_NO_DATA": "1"}
         try:
@@ -197,7 +210,7 @@ class Mirror:
             raise UnreachableError(Code.UNAVAILABLE, _in_plain_words(error.message)) from None
 
     async def fetch_refs(self, remote: GitRemote, *, with_default_branch: bool) -> NamedRefs:
-        """The tags that the server has now. To tell its default branch, a server has to send all its refs."""
+        """List the server's current tags, and optionally its default branch, which requires it to send all its refs."""
         how, patterns = ("--symref", ("HEAD", f"{TAGS}*")) if with_default_branch else ("--tags", ())
         try:
             async with asyncio.timeout(_REFS_WAIT_S):
@@ -205,16 +218,16 @@ class Mirror:
         except TimeoutError:
             raise UnreachableError(Code.UNAVAILABLE, f"the server did not answer in {_REFS_WAIT_S:g} s") from None
         (draft := self.repository / "listed.lock").write_bytes(listed)
-        draft.replace(self.repository / "listed")  # other mirrors may have links to the old one
+        draft.replace(self.repository / "listed")  # other mirrors may share the old file through hard links
         return await run_in_thread(NamedRefs.of, listed)
 
     def last_refs(self) -> NamedRefs:
-        """What `fetch_refs` returned last."""
+        """Return the most recent result of `fetch_refs`."""
         file = self.repository / "listed"
         return NamedRefs.of(file.read_bytes() if file.exists() else b"")
 
     async def with_refs(self, remote: GitRemote, history: History, refs: NamedRefs) -> History:
-        """The history with the refs that lead into it, after a fetch of the annotations that are missing."""
+        """Return `history` with the refs that point into it, after fetching any missing annotated tag objects."""
         reached = refs.within(history.commits)
         if annotated := "".join(f"{one}\n" for name, one in reached.items() if name in refs.peeled):
             told = (await self.git("cat-file", "--batch-check", stdin=annotated.encode())).splitlines()
@@ -223,10 +236,11 @@ class Mirror:
         return replace(history, refs={**history.refs, **reached})
 
     async def fetch_lfs(self, remote: GitRemote, commit: str) -> None:
-        """Fetch the LFS objects of a commit. They come from `remote`, whatever `.lfsconfig` says."""
+        """Fetch the LFS objects of a commit. They always come from `remote`; `.lfsconfig` is ignored."""
         url = f"{remote.url.rstrip('/').removesuffix('.git')}.git/info/lfs"
         settings = {"remote.origin.url": remote.url, "lfs.url": url, "lfs.transfer.maxretries": "2"}
-        # A download may come with a header of its own, and proxies refuse two. So it gets the login only if it asks.
+        # A download may have its own Authorization header, and proxies reject duplicates. A credential helper therefore
+        # supplies the credentials only on request.
         if remote.password:
             settings[f"credential.{'/'.join(url.split('/')[:3])}.helper"] = _LOGIN_HELPER
         login = {"LFS_USERNAME": remote.username, "LFS_PASSWORD": remote.password}
@@ -238,7 +252,7 @@ class Mirror:
             raise UnreachableError(Code.UNAVAILABLE, error.message) from None
 
     def lfs_object(self, name: str) -> Path:
-        """The file of the LFS object with this SHA-256."""
+        """Return the path of the LFS object with this SHA-256."""
         return self.repository / "lfs" / "objects" / name[:2] / name[2:4] / name
 
     async def _download(self, *words: str, remote: GitRemote, **given: Any) -> None:
@@ -247,8 +261,8 @@ class Mirror:
                 await self.git(*words, remote=remote, **given)
         except PistageError as error:
             if error.code is Code.TOO_LARGE:
-                await self.empty()  # what earlier checkouts have left may be the reason
-            await run_in_thread(self._remove_leftovers)  # half a pack may have filled the disk
+                await self.empty()  # objects from earlier checkouts may be the cause
+            await run_in_thread(self._remove_leftovers)  # a partial pack may have filled the disk
             raise
 
     async def _watch_size(self) -> None:
@@ -261,7 +275,7 @@ class Mirror:
     # --- submodules -----------------------------------------------------------------------------------------
 
     async def submodules(self, revision: str) -> Sequence[Submodule]:
-        """What `.gitmodules` of a commit names."""
+        """Return the submodules listed in `.gitmodules` at `revision`."""
         if not await self.git("ls-tree", revision, "--", ".gitmodules"):
             return ()
         return submodules_in(
@@ -269,13 +283,13 @@ class Mirror:
         )
 
     async def submodules_of_default_branch(self, remote: GitRemote) -> Sequence[Submodule]:
-        """The same of the default branch, as it is at the server now."""
+        """Fetch the server's current default branch and return its submodules."""
         await self._fetch(remote, 1, "+HEAD:refs/kept/default")
         return await self.submodules("refs/kept/default")
 
 
 def size_of(directory: Path) -> int:
-    """The bytes of all files below a directory, which may change meanwhile."""
+    """Return the total size of the files under `directory`, tolerating concurrent changes."""
     size, waiting = 0, [str(directory)]
     while waiting:
         with suppress(OSError), os.scandir(waiting.pop()) as entries:
@@ -288,7 +302,10 @@ def size_of(directory: Path) -> int:
 
 
 def _refs_of(pull_request: int | None) -> list[str]:
-    """The head of a pull request by the names that forges have for it. A pattern may match nothing; a name may not."""
+    """Return refspecs for a pull request's head, under the names that Git providers use.
+
+    They are patterns because a pattern may match nothing, whereas a missing exact ref fails the fetch.
+    """
     places = () if pull_request is None else (f"refs/pull/{pull_request}", f"refs/merge-requests/{pull_request}")
     return [f"+{place}/hea*:{place}/hea*" for place in places]
 

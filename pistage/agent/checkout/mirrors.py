@@ -1,4 +1,4 @@
-"""The mirrors of an agent: whose each is, who may use it now, and when it goes."""
+"""The agent's set of Git mirrors: isolation between projects and contributors, locking, and eviction."""
 
 from __future__ import annotations
 
@@ -24,28 +24,32 @@ from pistage.wire.git import CheckoutAccess
 log = logging.getLogger(__name__)
 
 _UNUSED_MAX_S: Final = 14 * 24 * 3600.0
-_TIDY_AFTER_S: Final = 10.0  # a checkout: its steps are to start first
+_TIDY_AFTER_S: Final = 10.0  # delay after a checkout, so that its steps start first
 _TIDY_EVERY_S: Final = 3600.0
 _LOCK_RETRY_S: Final = 0.1
 _UNTRUSTED: Final = "untrusted-"
 
 
 class Mirrors:
-    """A directory for each repository of a project, for each of its submodules, and for each stranger of these."""
+    """Manages the agent's Git mirrors.
+
+    Each repository of a project, and each of its submodules, has its own mirror. Every external contributor ("stranger"
+    in identifiers) gets separate mirrors for untrusted runs.
+    """
 
     def __init__(self, directory: Path, bounds: MirrorLimits) -> None:
         self._directory = directory
         self._bounds = bounds
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        self._sizes: dict[str, int] = {}  # of those that were not used since they were measured
+        self._sizes: dict[str, int] = {}  # cached sizes; dropped when a mirror is used
         self._was_used = asyncio.Event()
 
     @asynccontextmanager
     async def held(self, access: CheckoutAccess, *, is_submodule: bool) -> AsyncIterator[Mirror]:
-        """The mirror for this access, for the caller alone.
+        """Lock and yield the mirror for `access`.
 
-        That of a stranger begins as a copy of the trusted one, but not for a submodule: the stranger may not be
-        allowed to read it.
+        An external contributor's mirror starts as a copy of the trusted one. Submodule mirrors do not, because the
+        contributor may not be allowed to read them.
         """
         name, trusted = _name_of(access, access.stranger), _name_of(access, "")
         async with self._locked(name) as mirror:
@@ -76,7 +80,7 @@ class Mirrors:
                 os.close(opened)
 
     async def serve(self) -> None:
-        """Tidy soon after checkouts, and from time to time, until cancelled."""
+        """Call `tidy` shortly after checkouts and periodically, until cancelled."""
         while True:
             await asyncio.sleep(_TIDY_AFTER_S)
             self._was_used.clear()
@@ -89,7 +93,10 @@ class Mirrors:
                     await self._was_used.wait()
 
     async def tidy(self) -> None:
-        """Remove mirrors that were not used for long, and more until all fit: those of strangers, then the oldest."""
+        """Remove long-unused mirrors, then more until the total size is within the limit.
+
+        The mirrors of external contributors are removed first, then the least recently used ones.
+        """
         used_at = {one.name: one.stat().st_mtime for one in self._directory.glob("*") if one.is_dir()}
         sizes = {name: await self._size_of(name) for name in used_at}
         total = sum(sizes.values())
@@ -99,7 +106,7 @@ class Mirrors:
                 total -= sizes[name]
 
     def disk_cache(self) -> DiskCache:
-        """Each item is a mirror with its last checkout."""
+        """Return the mirrors as an evictable cache. Each item is a mirror with its last checkout."""
         return DiskCache(directory=self._directory, list_unused=self._list_unused)
 
     async def _list_unused(self) -> list[CachedItem]:
@@ -128,10 +135,10 @@ class Mirrors:
     async def _size_of(self, name: str) -> int:
         if name in self._sizes:
             return self._sizes[name]
-        if not (self._directory / name).exists():  # it was evicted meanwhile
+        if not (self._directory / name).exists():  # evicted meanwhile
             return 0
         async with self._locked(name) as mirror:
-            with suppress(PistageError):  # the next checkout mends it
+            with suppress(PistageError):  # the next checkout repairs the mirror
                 await mirror.compact()
         size = self._sizes[name] = await run_in_thread(size_of, self._directory / name)
         return size

@@ -1,4 +1,4 @@
-"""The tags and the default branch of a repository, and which of them a clone of some commits has."""
+"""The tags and the default branch of a repository, and the subset that a shallow clone includes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ _PEELED: Final = "^{}"
 
 
 class NamedRefs(Frozen):
-    """Objects by the names that a clone has for them. `peeled` are the commits of annotated tags."""
+    """A repository's tags and default branch.
+
+    `objects` maps ref names, as a clone has them, to object ids. `peeled` maps annotated tags to their commits.
+    """
 
     objects: Mapping[str, str]
     peeled: Mapping[str, str]
@@ -22,7 +25,7 @@ class NamedRefs(Frozen):
 
     @staticmethod
     def of(listed: bytes) -> NamedRefs:
-        """From the output of `git ls-remote --symref` or `git show-ref --dereference`."""
+        """Parse the output of `git ls-remote --symref` or `git show-ref --dereference`."""
         rows = [os.fsdecode(line).replace("\t", " ").split(" ") for line in listed.splitlines()]
         every = {row[-1]: row[0] for row in rows if is_commit_name(row[0])}
         tags = {name: one for name, one in every.items() if name.startswith(TAGS)}
@@ -35,6 +38,6 @@ class NamedRefs(Frozen):
         )
 
     def within(self, commits: Collection[str]) -> dict[str, str]:
-        """Those that lead to one of these commits."""
+        """Return the refs that point to one of `commits`."""
         known = set(commits)
         return {name: one for name, one in self.objects.items() if self.peeled.get(name, one) in known}

@@ -1,4 +1,4 @@
-"""Checkouts from Git servers, through mirrors, with the credentials that the masters give each attempt."""
+"""Checkouts from Git servers, fetched through mirrors with the credentials that the masters issue for each attempt."""
 
 from __future__ import annotations
 
@@ -31,15 +31,16 @@ from pistage.wire.git import CheckoutAccess, GitRemote
 
 log = logging.getLogger(__name__)
 
-_REDIRECTS_MAX: Final = 5  # of one submodule
-_SUBMODULES_MAX: Final = 500  # of one checkout, at all levels
+_REDIRECTS_MAX: Final = 5  # per submodule
+_SUBMODULES_MAX: Final = 500  # per checkout, including nested submodules
 
-#: Asks the masters for the repository of an attempt's run, or for the submodule at a URL. ExecutionError if not.
+#: Requests access from the masters to the run's repository, or to the submodule at a URL. Raises ExecutionError on
+#: failure.
 FetchAccess = Callable[[Assign, str], Awaitable[CheckoutAccess]]
 
 
 class _Part(Frozen):
-    """One repository of a checkout. `url` is "" for that of the run; `redirects` are the addresses that it led to."""
+    """One repository of a checkout: the run's own (`url` is "") or a submodule. `redirects` lists the URLs followed."""
 
     commit: str
     depth: int
@@ -53,24 +54,24 @@ class _Part(Frozen):
 
 
 class _Collection(Mutable, kw_only=False):
-    """A checkout that is under way. An untrusted one takes submodules only from the servers of `allowed`."""
+    """A checkout in progress. In an untrusted run, submodules may only come from the servers in `allowed`."""
 
     checkout: Checkout
     files: CheckoutFiles
     parts: list[_Part]
     allowed: list[str] = field(default_factory=list)
-    patterns: tuple[str, ...] = ("**",)  # of `reuse`: a submodule without such a file is not fetched
+    patterns: tuple[str, ...] = ("**",)  # `reuse.paths`: submodules without a match are not fetched
 
 
 class ServerSource:
-    """See `CheckoutSource`."""
+    """A `CheckoutSource` that fetches from a Git server through the agent's mirrors."""
 
     def __init__(self, mirrors: Mirrors, fetch_access: FetchAccess) -> None:
         self._mirrors = mirrors
         self._fetch_access = fetch_access
 
     async def collect(self, assign: Assign, git: GitFacts, checkout: Checkout, files: CheckoutFiles) -> None:
-        """See `CheckoutSource`. It holds one mirror at a time."""
+        """Add the repository and its submodules to `files`, locking only one mirror at a time."""
         if not is_commit_name(git.commit):
             raise refusal("that is not the name of a commit")
         number = None if git.pull_request is None else git.pull_request.number
@@ -84,7 +85,7 @@ class ServerSource:
         )
         work = _Collection(checkout, files, [top])
         work.patterns = assign.task.reuse.paths if assign.task.reuse is not None else work.patterns
-        for part in work.parts:  # which grow by their submodules
+        for part in work.parts:  # submodules are appended during the loop
             await self._collect_part(assign, work, part)
 
     async def _collect_part(self, assign: Assign, work: _Collection, part: _Part) -> None:
@@ -101,7 +102,7 @@ class ServerSource:
 
 
 def _redirected(work: _Collection, part: _Part, access: CheckoutAccess, redirect: RedirectError) -> _Part:
-    """A submodule follows a redirect to an address that `.gitmodules` could have named."""
+    """Follow a submodule's redirect, but only to a URL that `.gitmodules` would have been allowed to contain."""
     if not part.url or len(part.redirects) == _REDIRECTS_MAX:
         raise redirect
     if (url := redirected_url(access.remote.url, redirect.location)) is None:
@@ -144,7 +145,7 @@ async def _check_out(
     history = await _fetch_history(work, part, mirror, remote)
     refs = await _fetch_refs(work, part, mirror, remote) if part.depth or part.url else NamedRefs.of(b"")
     history = await mirror.with_refs(remote, history, refs)
-    if tip := history.refs.get(REMOTE_BRANCHES + refs.default_branch):  # a submodule has its default branch
+    if tip := history.refs.get(REMOTE_BRANCHES + refs.default_branch):  # a submodule gets a local default branch
         history = replace(history, refs={**history.refs, BRANCHES + refs.default_branch: tip})
     listed = await mirror.git("ls-tree", "-r", "-t", "-l", "-z", part.commit)
     entries = await run_in_thread(listing.tree_entries, listed)
@@ -154,7 +155,7 @@ async def _check_out(
 
 
 async def _fetch_history(work: _Collection, part: _Part, mirror: Mirror, remote: GitRemote) -> History:
-    """While the server is away, a shallow checkout takes the history of a submodule as the mirror has it."""
+    """Fetch a repository's history. If the server is unreachable, a shallow checkout falls back to the mirror's copy."""
     try:
         return await mirror.history(remote, part.commit, part.depth, part.pull_request)
     except UnreachableError as error:
@@ -165,7 +166,7 @@ async def _fetch_history(work: _Collection, part: _Part, mirror: Mirror, remote:
 
 
 async def _fetch_refs(work: _Collection, part: _Part, mirror: Mirror, remote: GitRemote) -> NamedRefs:
-    """While the server is away the last answer counts, unless that lacks the tag of the run."""
+    """Fetch the tags. If the server is unreachable, use its last response, unless that lacks the run's tag."""
     try:
         return await mirror.fetch_refs(remote, with_default_branch=bool(part.url))
     except UnreachableError as error:
@@ -179,7 +180,7 @@ async def _fetch_refs(work: _Collection, part: _Part, mirror: Mirror, remote: Gi
 async def _follow_submodules(
     work: _Collection, part: _Part, mirror: Mirror, access: CheckoutAccess, entries: Sequence[TreeEntry]
 ) -> dict[str, str]:
-    """Add the submodules of a part to the parts, and return their URLs by name."""
+    """Queue the submodules of `part` for checkout, and return their URLs by name."""
     commits = {entry.path: entry.name for entry in entries if entry.mode == listing.SUBMODULE}
     commits = {path: name for path, name in commits.items() if reached_submodules(work.patterns, [part.prefix + path])}
     if not commits:
@@ -220,6 +221,6 @@ def _failure_of(error: ExecutionError | PistageError, part: _Part, access: Check
 
 
 def _masked(text: str, remote: GitRemote) -> str:
-    """The text without the credentials, which a server may have repeated in its answer."""
+    """Mask the credentials in `text`, since a server may have echoed them in its response."""
     masks = Masks(filter(None, (remote.password, remote.authorization.removeprefix("Basic "))))
     return masks.in_text(text, is_cut=True)

@@ -1,4 +1,7 @@
-"""Checkouts of a working tree: its files as they are, for runs on a person's own machine. Nothing is added to it."""
+"""Checkouts of a local working tree, including uncommitted changes, for runs on the user's own machine.
+
+Nothing is written to the working tree or its repository.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ _NAMED_MAX: Final = 5
 
 
 class WorkingTreeSource:
-    """See `CheckoutSource`: the files below `top` that are tracked, and the others that are not ignored."""
+    """A `CheckoutSource` for the working tree at `top`: its tracked files and the untracked files that are not ignored."""
 
     def __init__(self, top: Path, *, timeout_s: float) -> None:
         self._top = top
@@ -45,7 +48,7 @@ class WorkingTreeSource:
         if git.commit and not is_commit_name(git.commit):
             raise refusal("that is not the name of a commit")
         waiting = [(CheckoutPlace(branch=git.branch, default_branch=git.default_branch), git.commit, checkout.depth)]
-        for place, commit, depth in waiting:  # which grow by their submodules
+        for place, commit, depth in waiting:  # submodules are appended during the loop
             tree = _Tree(self._top / place.prefix, self._timeout_s)
             submodules = await _add_repository(files, tree, place, commit, replace(checkout, depth=depth))
             for path, is_shallow in submodules.items():
@@ -57,7 +60,7 @@ class WorkingTreeSource:
 async def _add_repository(
     files: CheckoutFiles, tree: _Tree, place: CheckoutPlace, commit: str, checkout: Checkout
 ) -> dict[str, bool]:
-    """Add the files and the `.git` of one repository, and return by path whether its submodules are shallow."""
+    """Add the files and the `.git` of one repository. Return a map from each submodule's path to whether it is shallow."""
     listed = await list_tree(tree.git)
     copied = await run_in_thread(_add_files, files, tree.top, place.prefix, listed)
     scratch = Path(tempfile.mkdtemp(dir=files.scratch))
@@ -84,7 +87,7 @@ async def _add_repository(
 
 
 class _Tree:
-    """One repository with its files."""
+    """Runs Git commands in one local repository and its working tree."""
 
     def __init__(self, top: Path, timeout_s: float) -> None:
         self.top = top
@@ -102,13 +105,13 @@ class _Tree:
         return os.fsdecode(await self.git("config", "--default=", "--get", name)).strip()
 
     async def submodules(self) -> list[Submodule]:
-        """What `.gitmodules` names."""
+        """Return the submodules listed in `.gitmodules`."""
         if not (self.top / ".gitmodules").is_file():
             return []
         return submodules_in(await self.git("config", "--no-includes", "--list", "-z", "--file=.gitmodules"))
 
     async def lfs_paths(self, index: Path) -> list[str]:
-        """The paths in an index that Git LFS manages."""
+        """Return the paths in `index` that Git LFS manages."""
         variables = {"GIT_INDEX_FILE": str(index), "GIT_LITERAL_PATHSPECS": "0"}
         listed = await self.git("ls-files", "-z", "--", ":(attr:filter=lfs)", variables=variables)
         return os.fsdecode(listed).split("\0")[:-1]
@@ -116,22 +119,23 @@ class _Tree:
     async def write_history(
         self, commit: str, depth: int, scratch: Path, listed: TreeListing, copied: AbstractSet[str]
     ) -> History:
-        """Write as much of the history as the repository has into `scratch`, with an index of what was `copied`."""
+        """Write the available history into `scratch`, with an index of the `copied` files."""
         objects, shallow, index = [await self._path_of(name) for name in ("objects", "shallow", "index")]
         history = await self._history(commit, depth, cut_commits(shallow)) if commit else History(commit="")
-        # Git and its filters write new objects and the draft of a pack here, and find the real ones behind them.
+        # Git and its filters write new objects and temporary packs to the scratch directory, and read the repository's
+        # objects as alternates.
         (scratch / "objects" / "info").mkdir(parents=True)
         (scratch / "objects" / "info" / "alternates").write_bytes(os.fsencode(objects) + b"\n")
         self._variables["GIT_OBJECT_DIRECTORY"] = str(scratch / "objects")
         self._settings["lfs.storage"] = str(scratch / "lfs")
-        if index.exists():  # with its time, by which Git knows the files that it need not read
+        if index.exists():  # keep the mtime, which lets Git skip unchanged files
             await run_in_thread(shutil.copy2, index, scratch / "staged")
         staging = {"GIT_INDEX_FILE": str(scratch / "staged")}
         for how, paths in (
             (("--no-assume-unchanged",), listed.assumed & copied),
             (("--no-skip-worktree",), listed.sparse & copied),
             (("--force-remove",), listed.modes.keys() - copied),
-            (("--add", "--remove"), copied),  # a file may go while it is staged
+            (("--add", "--remove"), copied),  # a file may be deleted while it is being staged
         ):
             if named := b"".join(os.fsencode(path) + b"\0" for path in sorted(paths)):
                 await self.git("update-index", *how, "-z", "--stdin", stdin=named, variables=staging)
@@ -157,7 +161,7 @@ def _some(prefix: str, paths: Sequence[str]) -> str:
 
 
 def _add_files(files: CheckoutFiles, top: Path, prefix: str, listed: TreeListing) -> set[str]:
-    """Add what is there of these paths, and return those that were added."""
+    """Add the listed paths that exist in the working tree, and return them."""
     added = set()
     for path, mode, target in working_files(top, listed):
         files.add_parents(prefix + path)

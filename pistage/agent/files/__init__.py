@@ -1,1 +1,7 @@
-"""Files that survive their task: which are meant, their way to the masters and back, and what stays here."""
+"""Transfer of artifacts and caches between the agent and the masters.
+
+`transfers` uploads and downloads bundles of files. It splits their contents into content-addressed blocks with
+`chunking`, and sends them with `requests`. `block_cache` retains the blocks of caches on the agent's disk.
+
+See docs/internals/decisions/0019-stored-files.md.
+"""

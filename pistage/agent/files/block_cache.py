@@ -1,6 +1,6 @@
-"""Blocks of caches that stay on this machine, so that a later task here need not fetch them.
+"""The agent's local copy of cache blocks, which saves later tasks from downloading them again.
 
-They are a copy of what the masters have: any of them may go at any time. The least recently used go first.
+The masters store the originals, so any block may be evicted at any time. The least recently used are evicted first.
 """
 
 from __future__ import annotations
@@ -24,32 +24,32 @@ from pistage.wire.bundles import FileBlock
 
 log = logging.getLogger(__name__)
 
-_FREE_BYTES_MIN: Final = 1 * limits.GIB  # tasks need the disk more
-_LEFT: Final = 0.9  # what stays after a removal: not every block shall lead to one
+_FREE_BYTES_MIN: Final = 1 * limits.GIB  # below this, the disk is left to tasks
+_LEFT: Final = 0.9  # trim to this fraction of the limit, so that not every new block causes a trim
 _DRAFT: Final = ".new"
 
 
 class KeptBlocks:
-    """Files in `directory`, of at most `bytes_max`. Its methods block, and may be called by several threads."""
+    """An LRU cache of blocks in `directory`, limited to `bytes_max`. Its methods are blocking and thread-safe."""
 
     def __init__(self, directory: Path, *, bytes_max: int) -> None:
         self._directory = directory
         self._bytes_max = bytes_max
-        self._size: int | None = None  # known once something was kept
-        self._sound: set[str] = set()  # written or checked by this process
+        self._size: int | None = None  # measured when the first block is stored
+        self._sound: set[str] = set()  # blocks that this process wrote or verified
         self._pins = Counter[str]()
         self._numbers = count()
         self._lock = threading.Lock()
 
     def could_hold(self, size: int) -> bool:
-        """Whether so many bytes can be here at one time."""
+        """Return whether the cache can hold `size` bytes at once."""
         return size <= _LEFT * self._bytes_max
 
     def find(self, name: str) -> Path | None:
-        """The file with the content of the block with this digest in hex."""
+        """Return the file of the block with the hex digest `name`, or None if it is missing or corrupt."""
         path = self._directory / name
         try:
-            if name not in self._sound:  # the machine may have lost power while it was written
+            if name not in self._sound:  # a power failure may have corrupted it
                 if sha256(path.read_bytes()).hexdigest() != name:
                     path.unlink()
                     return None
@@ -60,11 +60,11 @@ class KeptBlocks:
         return path
 
     def find_all(self, names: Iterable[str]) -> dict[str, Path]:
-        """The files of those that are here, by name."""
+        """Return the files of the cached blocks among `names`, keyed by name."""
         return {name: path for name in names if (path := self.find(name)) is not None}
 
     def keep(self, block: FileBlock, data: bytes | bytearray) -> None:
-        """Keep a block, if there is room."""
+        """Store a block if there is enough space."""
         path = self._directory / block.name
         if block.length > self._bytes_max or (block.name in self._sound and path.exists()):
             return
@@ -88,7 +88,7 @@ class KeptBlocks:
 
     @contextmanager
     def pinned(self, names: Iterable[str]) -> Iterator[None]:
-        """Keep the housekeeper from these blocks, whose files are about to be read. Only for the event loop."""
+        """Protect blocks that are about to be read from eviction by `Housekeeper`. Use this only on the event loop."""
         self._pins += (pins := Counter(names))
         try:
             yield
@@ -125,7 +125,7 @@ class KeptBlocks:
         return known
 
     def _trimmed(self) -> int:
-        """Remove the least recently used blocks; returns the size of the others."""
+        """Remove the least recently used blocks, and return the remaining size."""
         known = sorted(self._known())
         size = sum(length for _, length, _ in known)
         for _, length, path in known:

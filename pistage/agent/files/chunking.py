@@ -1,4 +1,4 @@
-"""Cutting: how the contents of files, one after the other, become blocks; see `pistage.wire.bundles`."""
+"""Splits the concatenated contents of files into blocks. See `pistage.wire.bundles` for the format."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pistage.wire.bundles import BLOCK_BYTES_MAX
 
 
 def block_lengths(sizes: Iterable[int], *, most: int = BLOCK_BYTES_MAX) -> Iterator[int]:
-    """The lengths of the blocks for files of these sizes. Files that fill a block share none with others."""
+    """Yield the block lengths for files of these sizes. A file that fills a block shares no block with other files."""
     length = 0
     for size in sizes:
         if size >= most:

@@ -1,4 +1,4 @@
-"""Requests about stored files, to any master."""
+"""The agent's HTTP requests for uploading and downloading artifacts and caches. Any master can serve them."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from pistage.wire.stored_files import (
 
 log = logging.getLogger(__name__)
 
-#: A slow link is no reason to begin anew, as long as the masters take what it brings.
+#: The response timeout allows for the slowest upload rate that the masters accept, so a slow link causes no retry.
 _ANSWER_S: Final = 60.0 + limits.BLOCK_BYTES_MAX / limits.BLOCK_RATE_MIN_BYTES_S
 
 
 class RefusedFilesError(ExecutionError):
-    """The masters do not take these files, for a reason that stays, such as a quota."""
+    """The masters rejected a file request for a permanent reason, such as a quota."""
 
     def __init__(self, reason: str, code: Code) -> None:
         super().__init__(FailureClass.FAILURE, reason)
@@ -38,29 +38,29 @@ class RefusedFilesError(ExecutionError):
 
 
 class FileRequests:
-    """Sends requests about files. Each fails after `wait_s` without a master that answers.
+    """Client for the masters' block, upload and cache routes.
 
-    Raises RefusedFilesError, and ExecutionError if no master answers in time.
+    Requests raise RefusedFilesError if they are rejected, and ExecutionError if no master responds within `wait_s`.
     """
 
     def __init__(self, calls: MasterCalls, *, wait_s: float) -> None:
         self._calls, self._wait_s = calls, wait_s
 
     async def announce(self, upload: UploadRequest) -> None:
-        """Ask whether these files may be stored; RefusedFilesError with the reason if not."""
+        """Request permission for an upload. Raises RefusedFilesError with the reason if it is denied."""
         await self._ask("POST", "uploads", pack_fields(upload))
 
     async def missing(self, blocks: Sequence[FileBlock]) -> set[bytes]:
-        """The digests of those that have to be sent."""
+        """Return the digests of the blocks that the masters do not have yet."""
         answer = await self._ask("POST", "blocks/missing", wire.pack_value([block.digest for block in blocks]))
         return set(unpack_digests(answer))
 
     async def put(self, block: FileBlock, data: bytes | bytearray) -> None:
-        """Store a block. On return it is on the disks of the masters."""
+        """Upload a block. On return, the masters have stored it durably."""
         await self._ask("PUT", f"blocks/{block.name}", data)
 
     async def get(self, name: str) -> bytes:
-        """The content of the block with this digest in hex, and no other."""
+        """Download the block with the hex digest `name`, and verify its content against the digest."""
         for _ in range(3):
             data = await self._find("GET", f"blocks/{name}")
             if data is None:
@@ -71,12 +71,12 @@ class FileRequests:
         raise ExecutionError(FailureClass.LOST, "files came damaged from the masters")
 
     async def cache(self, wanted: CacheRequest) -> FoundCache | None:
-        """The cache that a step begins with, if there is one."""
+        """Look up the cache to restore for a step. Return None on a miss."""
         answer = await self._find("POST", "caches/find", pack_fields(wanted))
         return None if answer is None else unpack_fields(FoundCache, answer)
 
     async def _find(self, method: str, path: str, body: bytes | None = None) -> bytes | None:
-        """The answer; None if the masters have no such thing."""
+        """Send a request and return the response body, or None for "not found"."""
         try:
             return await self._ask(method, path, body)
         except RefusedFilesError as refusal:
@@ -90,7 +90,7 @@ class FileRequests:
         except PistageError as refusal:
             if refusal.code is not Code.UNAVAILABLE:
                 raise RefusedFilesError(refusal.message, refusal.code) from None
-            # What cannot be fetched here may be fetched by another agent; storing would fail there, too.
+            # Another agent may succeed with a download, so the attempt counts as lost. An upload would fail there too.
             failure = FailureClass.LOST if method == "GET" else FailureClass.FAILURE
             reason = f"no master took or gave files for {self._wait_s:g} s: {refusal.message}"
             raise ExecutionError(failure, reason) from None

@@ -1,4 +1,4 @@
-"""Transfers: sets of files on their way to the masters and back, a few blocks at a time."""
+"""Uploads and downloads bundles (the file sets of artifacts and caches), a few blocks at a time."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ from pistage.wire.bundles import (
 )
 from pistage.wire.stored_files import CacheRequest, FoundCache, UploadRequest
 
-_NAME: Final = re.compile(r"[0-9a-f]{64}")  # of a stored set of files
-_SENT_AT_ONCE: Final = 12  # blocks in memory, of all uploads of an agent
+_NAME: Final = re.compile(r"[0-9a-f]{64}")  # the name of a bundle
+_SENT_AT_ONCE: Final = 12  # limit of blocks in memory, across all of the agent's uploads
 _ASKED_AT_ONCE: Final = 4
-_FETCHED_AHEAD: Final = 4  # blocks, for each download
+_FETCHED_AHEAD: Final = 4  # blocks prefetched per download
 
-#: Another path for a path.
+#: Maps a path to another path.
 Renamed = Callable[[str], str]
 
 
 class StoredBundle(Frozen, kw_only=False):
-    """A set of files that the masters have, by the digest of its root in hex."""
+    """A bundle of files that the masters have stored. `name` is the hex digest of its root block."""
 
     name: str
     files: int
@@ -50,9 +50,9 @@ class StoredBundle(Frozen, kw_only=False):
 
 
 class FileTransfers:
-    """Sends files from where steps run to the masters, and puts them there. Its methods raise ExecutionError.
+    """Transfers bundles of files between the steps' file trees and the masters. Its methods raise ExecutionError.
 
-    With `is_kept` the blocks stay on this machine, too.
+    With `is_kept`, blocks are also stored in the agent's local block cache.
     """
 
     def __init__(self, requests: FileRequests, kept: KeptBlocks) -> None:
@@ -62,7 +62,7 @@ class FileTransfers:
 
     @classmethod
     def of_agent(cls, settings: AgentConfig, session: MasterSession) -> FileTransfers:
-        """The transfers of an agent with these settings, to the masters that its session knows."""
+        """Create the transfer service for an agent, using the masters known to its session."""
         requests = FileRequests(session.calls, wait_s=settings.output_wait)
         return cls(requests, KeptBlocks(settings.data_dir / "files", bytes_max=settings.cache_max))
 
@@ -70,11 +70,11 @@ class FileTransfers:
         return self._kept.disk_cache()
 
     async def announce(self, upload: UploadRequest) -> None:
-        """Ask whether these files may be stored; RefusedFilesError with the reason if not."""
+        """Request permission for an upload. Raises RefusedFilesError with the reason if it is denied."""
         await self._requests.announce(upload)
 
     async def cache(self, wanted: CacheRequest) -> FoundCache | None:
-        """The cache that a step begins with, if there is one."""
+        """Look up the cache to restore for a step. Return None on a miss."""
         return await self._requests.cache(wanted)
 
     async def send(
@@ -86,9 +86,10 @@ class FileTransfers:
         named: Renamed | None = None,
         is_kept: bool = False,
     ) -> StoredBundle:
-        """Store these files, by the names that `named` gives them. On return all of it is on the masters' disks.
+        """Upload `entries` as a bundle. On return, the masters have stored it durably.
 
-        All are below the directory `top`: their paths begin there.
+        If `top` is given, all entries must be under that directory, and are stored relative to it. Otherwise `named`
+        can map local paths to stored paths.
         """
         if top:
             named = lambda path: path[len(top) + 1 :]  # noqa: E731
@@ -101,11 +102,12 @@ class FileTransfers:
             packed = root.pack()
         except PistageError as error:
             raise ExecutionError(FailureClass.FAILURE, error.message) from None
-        (block,) = await self._send(_each([packed]), is_kept)  # last, so that nothing names what is not there
+        # The root goes last, so it never refers to missing blocks.
+        (block,) = await self._send(_each([packed]), is_kept)
         return StoredBundle(name=block.name, files=root.files, size=size)
 
     async def _send(self, contents: Contents, is_kept: bool) -> tuple[FileBlock, ...]:
-        """Send what the masters do not have yet; returns all blocks in order."""
+        """Upload the blocks that the masters do not have yet, and return all blocks in order."""
         blocks: list[FileBlock] = []
         async with _raising_one(), aclosing(contents), asyncio.TaskGroup() as group:
             while pieces := await self._some(contents):
@@ -119,7 +121,7 @@ class FileTransfers:
         return tuple(blocks)
 
     async def _looked_up(self, pieces: Sequence[bytes | bytearray]) -> tuple[list[FileBlock], set[bytes]]:
-        """The blocks that these pieces are, and the digests of those that have to be sent."""
+        """Hash chunks into blocks. Return the blocks and the digests of those that must be uploaded."""
         try:
             blocks = await asyncio.gather(*(run_in_thread(block_of, piece) for piece in pieces))
             return blocks, await self._requests.missing(blocks)
@@ -128,7 +130,10 @@ class FileTransfers:
             raise
 
     async def _some(self, contents: Contents) -> list[bytes | bytearray]:
-        """The next pieces, as many as there is room for; none at the end. Each takes room until it is stored."""
+        """Read as many chunks as the memory limit allows, or none at the end.
+
+        Each chunk holds a slot of the semaphore until it is stored.
+        """
         pieces: list[bytes | bytearray] = []
         while len(pieces) < _ASKED_AT_ONCE and not (pieces and self._room.locked()):
             await self._room.acquire()
@@ -152,11 +157,11 @@ class FileTransfers:
         if is_kept:
             await run_in_thread(self._kept.keep, block, data)
 
-    # --- and back -------------------------------------------------------------------------------------------
+    # --- downloads ------------------------------------------------------------------------------------------
 
     async def _read(self, bundle: str, is_kept: bool) -> tuple[BundleRoot, list[BundleEntry]]:
-        """What is in a stored set of files."""
-        if _NAME.fullmatch(bundle) is None:  # it comes from another agent, and is part of paths here
+        """Download a bundle's root and its list of entries."""
+        if _NAME.fullmatch(bundle) is None:  # the name comes from another agent and is used in local paths
             raise _damaged()
         try:
             root = unpack_root(await self._bytes(bundle, is_kept))
@@ -180,8 +185,9 @@ class FileTransfers:
         is_kept: bool = False,
         mtime_ns: int | None = None,
     ) -> StoredBundle:
-        """Write a stored set of files below `directory`, where `placed` says, or else where they were.
+        """Download a bundle and write it into `tree`.
 
+        Files go under `directory`, or to the paths that `placed` returns, or by default to their original location.
         `mtime_ns` replaces their stored modification times.
         """
         root, entries = await self._read(bundle, is_kept)
@@ -196,7 +202,7 @@ class FileTransfers:
         return StoredBundle(name=bundle, files=root.files, size=root.size)
 
     async def _write(self, root: BundleRoot, entries: Sequence[BundleEntry], tree: FileTree, is_kept: bool) -> None:
-        # Half a cache is worse than none, and a master may be gone soon: all of it is fetched before any is written.
+        # A partial cache is worse than none, and a master may fail at any time, so download everything before writing.
         if is_kept and self._kept.could_hold(root.size) and await self._has_fetched(root.contents):
             await tree.write(entries, self._each_kept(root.contents))
             return
@@ -212,7 +218,7 @@ class FileTransfers:
             await tree.write(entries, _arriving(pieces))
 
     async def _has_fetched(self, blocks: Sequence[FileBlock]) -> bool:
-        """Fetch the blocks that are not on this machine. Returns whether all are then: there may be no room."""
+        """Download missing blocks into the local cache. Return whether all are cached, which fails if space is short."""
         names = [block.name for block in blocks]
         here = await run_in_thread(self._kept.find_all, names)
         missing = [name for name in dict.fromkeys(names) if name not in here]
@@ -230,10 +236,10 @@ class FileTransfers:
 
     async def _each_kept(self, blocks: Sequence[FileBlock]) -> AsyncIterator[Piece]:
         for block in blocks:
-            yield await self._piece(block.name, is_kept=True)  # it may have made room for another cache meanwhile
+            yield await self._piece(block.name, is_kept=True)  # another cache may have evicted the block meanwhile
 
     async def _piece(self, name: str, is_kept: bool) -> Piece:
-        """The content of a block, from here or a master."""
+        """Return a block's content from the local cache or from a master."""
         if is_kept and (found := await run_in_thread(self._kept.find, name)) is not None:
             return found
         data = await self._requests.get(name)
@@ -266,7 +272,7 @@ async def _arriving(pieces: asyncio.Queue[asyncio.Task[Piece] | None]) -> AsyncI
 
 @asynccontextmanager
 async def _raising_one() -> AsyncIterator[None]:
-    """Raise the first error of a group of tasks as it is."""
+    """Unwrap a task group's ExceptionGroup and raise its first error."""
     try:
         yield
     except BaseExceptionGroup as errors:

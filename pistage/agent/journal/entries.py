@@ -1,15 +1,18 @@
 """The journal: a write-ahead log of attempts, from which the next agent process resumes them.
 
-All attempts share one file, so that concurrent ones share an fsync. An assignment is flushed before anything is created
-for it. Later records are written before they take effect, which suffices if only the agent is killed. They are flushed
-(`JournalEntry.flush`) only before an effect that outlives a reboot and could not be discovered otherwise: before a
-command starts in a container that runs others, and before the container of an ended step is removed. Everything else is
-discovered again after a power failure: a container by its name; a plain process is known to have ended with the
-machine; an event is reported twice, and masters take the first.
+All attempts share one file, so concurrent attempts share an fsync. An assignment is flushed before anything is created
+for it. Later records are written before they take effect, which is enough if only the agent process is killed. They are
+flushed (`JournalEntry.flush`) only before effects that survive a reboot and cannot be rediscovered: starting a command
+in a container that runs other commands, and removing the container of a finished step.
 
-The records of an attempt are dead once the master has acknowledged its end and its objects are gone. If all are dead,
-the file is truncated. Before it grows too large, or if the disk fails under it, the live records move to a new file.
-The journal may hold registry credentials, so only the agent's user can read it.
+Everything else is recovered after a power failure. A container is found by its name, a host process is known to have
+died with the machine, and the masters ignore an event that is reported twice.
+
+An attempt's records become obsolete once the master has acknowledged its result and its resources are removed. When all
+records are obsolete, the file is truncated. If the file grows too large or a write fails, the live records are copied
+to a new file.
+
+The journal may contain registry credentials, so only the agent's user can read it.
 """
 
 from __future__ import annotations
@@ -35,11 +38,11 @@ _DRAFT_SUFFIX = ".draft"
 
 
 class JournalError(Exception):
-    """The journal cannot be written: the record was not made, or may not last."""
+    """The journal cannot be written. The record was not stored, or may not be durable."""
 
 
 def journal_error_in(error: Exception) -> JournalError | None:
-    """The JournalError that `error` is, or that ended this group of tasks; None if it is another error."""
+    """Return `error` if it is a JournalError, looking inside exception groups. Otherwise return None."""
     while isinstance(error, ExceptionGroup):
         error = error.exceptions[0]
     return error if isinstance(error, JournalError) else None
@@ -71,66 +74,66 @@ class JournalEntry:
 
     @property
     def is_over(self) -> bool:
-        """Whether the attempt's end is recorded; its containers or files may still exist."""
+        """Return whether the attempt's result is recorded. Its containers or files may still exist."""
         return self._has_finished
 
     @property
     def is_of_this_boot(self) -> bool:
-        """Whether the attempt began after the machine's last boot."""
+        """Return whether the attempt started after the machine's last boot."""
         return bool(self._boot) and self._boot == boot_id()
 
     def contexts_left(self) -> set[str]:
-        """The contexts with steps that have not finished."""
+        """Return the ids of the contexts that have unfinished steps."""
         ended = {event.step for event in self.events if isinstance(event, StepFinished)}
         return {step.context for step in self.assign.task.steps() if step.id not in ended}
 
     def add_event(self, event: AttemptEvent) -> None:
-        """Record an event that will be reported; JournalError if that fails, and then it must not be reported."""
+        """Record an event before it is reported. If this raises JournalError, the event must not be reported."""
         self._append("event", codec.to_plain(AttemptEvent, event))
         self._note_event(event)
 
     def read(self, key: str) -> Any:
-        """The values stored under `key`, or None."""
+        """Return the value stored under `key`, or None."""
         return self._notes.get(key)
 
     def write(self, key: str, note: Any) -> None:
-        """Store plain values under `key`; JournalError if that fails."""
+        """Store a msgpack-compatible value under `key`. Raises JournalError on failure."""
         self._append("note", key, note)
         self._notes[key] = note
 
     def notes(self, prefix: str) -> Iterator[tuple[str, Any]]:
-        """Every note whose key begins with `prefix`."""
+        """Return the (key, value) pairs whose keys start with `prefix`."""
         return iter([(key, note) for key, note in self._notes.items() if key.startswith(prefix)])
 
     async def flush(self) -> None:
-        """Wait until all records are durable; JournalError if that fails."""
+        """Wait until all records are durable. Raises JournalError on failure."""
         if self._journal is not None:
             await self._journal.flush()
 
     def drop(self) -> None:
-        """Remove the attempt from the journal; later records of it are ignored."""
+        """Remove the attempt from the journal. Later writes to this entry are not persisted."""
         journal, self._journal = self._journal, None
         if journal is not None:
             journal.forget(self)
 
     def _append(self, kind: str, *fields: Any) -> None:
-        if self._journal is not None:  # else it was dropped: nobody will read it again
+        if self._journal is not None:  # a dropped entry is never read again
             self._journal.append([self.attempt_id, kind, *fields])
 
     def _note_event(self, event: AttemptEvent) -> None:
         self.events.append(event)
         self._has_finished = self._has_finished or isinstance(event, Finished)
 
-    # --- as records ---------------------------------------------------------------------------------------------
+    # --- serialization ------------------------------------------------------------------------------------------
 
     def whole(self) -> list[Any]:
-        """The whole entry as one record, so that it is recovered completely or not at all."""
+        """Serialize the entry as a single record, so that it is recovered completely or not at all."""
         events = [codec.to_plain(AttemptEvent, event) for event in self.events]
         return [self.attempt_id, "whole", pack_message(self.assign), self._boot, events, self._notes]
 
     @classmethod
     def of_record(cls, journal: Journal, record: list[Any]) -> JournalEntry | None:
-        """The entry that a "whole" record describes; None for any other record."""
+        """Deserialize an entry from a "whole" record. Return None for any other record."""
         match record:
             case [attempt_id, "whole", bytes(packed), boot, events, notes]:
                 assign = unpack_message(packed)
@@ -146,7 +149,7 @@ class JournalEntry:
                 return None
 
     def replay(self, record: list[Any]) -> None:
-        """Apply a later record of this attempt."""
+        """Apply an event or note record to this entry during recovery."""
         match record:
             case [_, "event", plain]:
                 self._note_event(codec.from_plain(AttemptEvent, plain))
@@ -155,9 +158,9 @@ class JournalEntry:
 
 
 class Journal:
-    """A directory with one segment, or two while the second replaces the first.
+    """The agent's journal: a directory with one segment file, or two while a new segment replaces the old one.
 
-    If it cannot be written, each call raises JournalError to its caller, and the next call tries again.
+    A write that fails raises JournalError to its caller, and the next call tries again.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -168,7 +171,7 @@ class Journal:
         for draft in directory.glob(f"*{_DRAFT_SUFFIX}"):
             draft.unlink()
         numbers = sorted(int(file.stem) for file in directory.glob(f"*{_SUFFIX}") if file.stem.isdigit())
-        for number in numbers[:-1]:  # left by a move that was interrupted
+        for number in numbers[:-1]:  # left by an interrupted segment switch
             earlier = Segment(self._file(number))
             self._replay(earlier)
             self._old.append(earlier)
@@ -177,11 +180,14 @@ class Journal:
         self._replay(self._segment)
 
     def load(self) -> list[JournalEntry]:
-        """The entries of the previous process, the oldest first."""
+        """Return the entries recovered from the previous agent process, oldest first."""
         return [self._entries[attempt_id] for attempt_id in sorted(self._entries)]
 
     async def begin(self, assign: Assign) -> JournalEntry:
-        """Record an assignment durably. Nothing may be created for it before this returns, nor after a JournalError."""
+        """Record an assignment durably.
+
+        No resources may be created for it before this returns, or after a JournalError.
+        """
         assert ids.is_id(assign.attempt_id), "attempts are known by ids of ours"
         entry = JournalEntry(self, assign, boot=boot_id())
         with _translated():
@@ -197,7 +203,7 @@ class Journal:
         return entry
 
     async def flush(self) -> None:
-        """Wait until all records are durable. If that fails, it is tried once more in a new segment."""
+        """Wait until all records are durable. A failed flush is retried once in a new segment."""
         with _translated():
             try:
                 await self._flush_segment()
@@ -207,44 +213,44 @@ class Journal:
     async def _flush_segment(self) -> None:
         segment, old = self._healthy_segment(), list(self._old)
         await segment.flush()
-        for earlier in old:  # their live records were copied to the new one
+        for earlier in old:  # their live records were copied to the new segment
             if earlier in self._old:
                 self._old.remove(earlier)
                 earlier.supersede()
 
     def append(self, record: list[Any]) -> None:
-        """Append a record of an entry."""
+        """Append a record to the current segment."""
         with _translated():
             self._healthy_segment().append(record)
 
     async def probe(self) -> None:
-        """Check that there is room for more work and that the disk accepts it; JournalError if not."""
+        """Check that the journal has space for more work and can be flushed. Raises JournalError if not."""
         self.append(["", "room", bytes(_ROOM_BYTES)])
         await self.flush()
 
     def forget(self, entry: JournalEntry) -> None:
-        """Mark all records of the entry as dead."""
+        """Mark all records of the entry as obsolete."""
         self._entries.pop(entry.attempt_id, None)
-        with suppress(OSError):  # if this is not recorded, the masters tell the next process that they have given it up
+        with suppress(OSError):  # if this is lost, the masters instruct the next process to abandon the attempt
             if not self._entries and not self._old:
                 self._segment.clear()
             else:
                 self._segment.append([entry.attempt_id, "dropped"])
 
     def close(self) -> None:
-        """Close the files; the next process reads them."""
+        """Close the segment files, leaving them for the next agent process."""
         for segment in (*self._old, self._segment):
             segment.close()
 
     def _healthy_segment(self) -> Segment:
-        """The segment to write to; a new one if the disk failed under the last."""
+        """Return the segment to write to, switching to a new one if the current one has failed."""
         if (failure := self._segment.failure) is not None:
             self._move()
             log.warning("journal=%s replaces one that could not be written: %s", self._segment.file, failure)
         return self._segment
 
     def _move(self) -> None:
-        """Copy the live records to a new segment; the old one is removed once the copy is durable."""
+        """Copy the live records to a new segment. The old segment is removed once the copy is durable."""
         file = self._file(self._number + 1)
         draft = file.with_suffix(_DRAFT_SUFFIX)
         draft.unlink(missing_ok=True)
@@ -252,14 +258,14 @@ class Journal:
         try:
             for entry in self._entries.values():
                 fresh.append(entry.whole())
-            # Renamed once complete: the old segment may still be written to, and an incomplete copy, replayed after it,
-            # would take attempts back in time.
+            # Rename only when the copy is complete. The old segment may still receive writes, and replaying an
+            # incomplete copy after it would revert attempts to an earlier state.
             fresh.rename(file)
         except OSError:
             fresh.discard()
             raise
         if self._segment.is_worthless:
-            self._segment.discard()  # else a disk that fails repeatedly fills up
+            self._segment.discard()  # otherwise repeated failures would fill the disk
         else:
             self._old.append(self._segment)
         self._segment = fresh

@@ -1,7 +1,7 @@
-"""Assignments that are being written to the journal, and the ids of recent attempts that are over.
+"""Tracks assignments that are still being written to the journal, and the ids of recently finished attempts.
 
-The disk may be slow, and the session does not wait for it: a cancellation that comes in the meantime is kept until the
-attempt has begun.
+The session does not wait for the disk, which may be slow. A cancellation that arrives during the write is therefore
+stored, and applied once the attempt has started.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ class PendingAssignment(Mutable, kw_only=False):
     """An assignment that is being written to the journal."""
 
     assign: Assign
-    #: The first order to stop it, to be carried out once it has begun.
+    #: The first stop request, which is applied once the attempt has started.
     stop: Cancel | Evict | None = None
-    #: The masters have given it up: it is not to begin.
+    #: The masters have discarded the attempt, so it must not start.
     is_abandoned: bool = False
 
 
 class PendingAssignments:
-    """Pending assignments by attempt, the oldest first."""
+    """The assignments that are not in the journal yet, keyed by attempt id, oldest first."""
 
     def __init__(self) -> None:
         self._pending: dict[str, PendingAssignment] = {}
@@ -39,16 +39,16 @@ class PendingAssignments:
         return iter(list(self._pending.values()))
 
     def knows(self, attempt_id: str) -> bool:
-        """Whether a new assignment of this attempt is a repeat, because it is pending or already over here."""
+        """Return whether the attempt is pending or recently finished, which makes a new assignment a duplicate."""
         return attempt_id in self._pending or attempt_id in self._settled
 
     def add(self, assign: Assign) -> PendingAssignment:
-        """Add an assignment; `begin` records it."""
+        """Add a pending assignment. Call `begin` to write it to the journal."""
         pending = self._pending[assign.attempt_id] = PendingAssignment(assign)
         return pending
 
     async def begin(self, pending: PendingAssignment, journal: Journal) -> JournalEntry:
-        """Write it to the journal, after which it is no longer pending; JournalError if that fails."""
+        """Write the assignment to the journal and remove it from the pending set. Raises JournalError on failure."""
         try:
             return await journal.begin(pending.assign)
         finally:
@@ -58,17 +58,17 @@ class PendingAssignments:
         del self._pending[pending.assign.attempt_id]
 
     def stop(self, message: Cancel | Evict) -> None:
-        """Keep an order to stop a pending attempt; does nothing if it is not pending."""
+        """Store a stop request for a pending attempt. Does nothing if the attempt is not pending."""
         if (pending := self._pending.get(message.attempt_id)) is not None and pending.stop is None:
             pending.stop = message
 
     def abandon(self, attempt_id: str) -> None:
-        """Give up a pending attempt; does nothing if it is not pending."""
+        """Mark a pending attempt as abandoned. Does nothing if the attempt is not pending."""
         if (pending := self._pending.get(attempt_id)) is not None:
             pending.is_abandoned = True
 
     def settle(self, attempt_id: str) -> None:
-        """Remember that the attempt is over here, so that a late repeat of its assignment does not begin it again."""
+        """Record that the attempt has finished here, so that a delayed duplicate assignment does not start it again."""
         self._settled[attempt_id] = None
         if len(self._settled) > _SETTLED_MAX:
             del self._settled[next(iter(self._settled))]

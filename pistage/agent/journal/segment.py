@@ -1,7 +1,7 @@
-"""A journal segment: an append-only file of records; concurrent flushes share an fsync.
+"""A journal segment: an append-only file of records, whose concurrent flushes share one fsync.
 
-A record is its length, its CRC-32 and msgpack. A torn tail, as a crash may leave it, is cut off when the file is
-opened. Appended records survive the end of the process; flushed ones survive a power failure.
+A record consists of its length, its CRC-32 and a msgpack payload. A torn record left by a crash is truncated when the
+file is opened. Appended records survive a process crash, and flushed records survive a power failure.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _HEADER = struct.Struct(">II")
 
 
 class Segment:
-    """An open segment; `records` holds what the file contained."""
+    """An open journal segment file. `records` contains the records that were read when it was opened."""
 
     def __init__(self, file: Path) -> None:
         self.file = file
@@ -31,7 +31,7 @@ class Segment:
         self.records: list[Any] = []
         #: Whether the file's directory entry is durable.
         self._is_named = file.exists()
-        self._is_durable = self._is_named  # perhaps only in part
+        self._is_durable = self._is_named  # possibly only part of the file
         self._descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         for self.size, record in _records(file.read_bytes()):
             self.records.append(record)
@@ -42,16 +42,19 @@ class Segment:
 
     @property
     def failure(self) -> OSError | None:
-        """The error that ended the segment: after a failed fsync nothing is known of the file, so it takes no more."""
+        """Return the error that disabled the segment, or None.
+
+        After a failed fsync the file's state is unknown, so the segment accepts no more records.
+        """
         return self._failure
 
     @property
     def is_worthless(self) -> bool:
-        """Whether the segment failed before anything in it was durable, so that it can be removed."""
+        """Return whether the segment failed before any record was durable, so that it can be removed."""
         return self._failure is not None and not self._is_durable and self._flushing is None
 
     def append(self, record: list[Any]) -> None:
-        """Append a record; OSError if there is no space, and then nothing was appended."""
+        """Append a record. On OSError, for example if the disk is full, nothing has been appended."""
         if self._failure is not None:
             raise self._failure
         if self._descriptor < 0:
@@ -69,7 +72,7 @@ class Segment:
         self._appended += written
 
     def _cut(self) -> None:
-        """Truncate a half-written record: nothing after it could be read."""
+        """Truncate a partially written record, which would make all later records unreadable."""
         try:
             os.ftruncate(self._descriptor, self.size)
         except OSError as error:
@@ -78,7 +81,7 @@ class Segment:
     async def flush(self) -> None:
         """Wait until all appended records are durable. Callers that arrive meanwhile share the next fsync.
 
-        OSError if the disk failed, now and for every later call.
+        Raises OSError if the disk has failed, in this and every later call.
         """
         wanted = self._appended
         while self._flushed < wanted:
@@ -90,7 +93,7 @@ class Segment:
                 directory = None if self._is_named else self.file.parent
                 self._flushing = asyncio.get_running_loop().run_in_executor(None, _flush, self._descriptor, directory)
                 self._flushing.add_done_callback(partial(self._on_flushed, self._appended))
-            # As long as the disk takes. Cancelling one caller does not end what others wait for.
+            # There is no timeout. Cancelling one caller does not cancel the flush that others are waiting for.
             await asyncio.wait([self._flushing])
 
     def _on_flushed(self, covered: int, done: asyncio.Future[None]) -> None:
@@ -104,7 +107,7 @@ class Segment:
             self._is_named = self._is_durable = True
 
     def rename(self, file: Path) -> None:
-        """Rename the file; only before its first flush."""
+        """Rename the file. This is only allowed before its first flush."""
         self.file.rename(file)
         self.file = file
 
@@ -114,18 +117,18 @@ class Segment:
         self.size = 0
 
     def supersede(self) -> None:
-        """Remove the file, whose live records are durable in another one."""
+        """Remove the file after its live records have become durable in another segment."""
         self._flushed = self._appended
         self.discard()
 
     def discard(self) -> None:
         """Remove the file; callers waiting for a flush still get its result."""
         self.close()
-        with suppress(OSError):  # if it stays, it is replayed before its successor
+        with suppress(OSError):  # a leftover file is harmless: it is replayed before its successor
             self.file.unlink(missing_ok=True)
 
     def close(self) -> None:
-        """Close the file, after a flush that is under way."""
+        """Close the file, after any flush in progress has completed."""
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor < 0:
             return
@@ -136,14 +139,14 @@ class Segment:
 
 
 def _flush(descriptor: int, directory: Path | None) -> None:
-    """Flush a file, and its entry in `directory` if given."""
+    """Fsync a file and, if given, its parent `directory`."""
     os.fdatasync(descriptor)
     if directory is not None:
         sync_names(directory)
 
 
 def _close(descriptor: int) -> None:
-    with suppress(OSError):  # a late write error: the flush reported it, or nobody asked
+    with suppress(OSError):  # a delayed write error was reported by a flush, if one was requested
         os.close(descriptor)
 
 

@@ -1,1 +1,8 @@
-"""Output on its way to the masters: masked, queued, and kept until it is acknowledged."""
+"""Secret masking and reliable delivery of step logs to the masters.
+
+`masking` replaces secrets, in all the forms that `secret_parts` and `encodings` derive from them. `masked_log` applies
+the same masks to the agent's own log. `outbox` buffers masked output until the master acknowledges it, using one
+`stream` state machine for each stdout and stderr.
+
+See docs/internals/decisions/0004-output-survives-the-agent.md and docs/internals/decisions/0020-secrets.md.
+"""

@@ -1,4 +1,6 @@
-"""Encodings: the forms in which a secret may appear in output, by the usual ways to encode, quote and wrap it."""
+"""Generates the encoded, quoted and line-wrapped forms in which a secret may appear in a log, so that they are masked
+too.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,7 @@ _BASE64_WIDTHS = (64, 76)  # line lengths: PEM (RFC 7468) and openssl, MIME (RFC
 
 
 def encodings_of(secret: str) -> frozenset[bytes]:
-    """Every encoding of the secret and of its secret parts."""
+    """Return all encoded forms of the secret and of its sensitive parts that are long enough to mask."""
     encodings = (encoding for part in parts_of(secret) for encoding in _encodings(part))
     return frozenset(encoding.encode() for encoding in encodings if len(encoding) >= limits.MASK_CHARS_MIN)
 
@@ -43,13 +45,13 @@ def _encodings(value: str) -> Iterator[str]:
     yield from _in_markup(value)
     yield repr(value)[1:-1]
     yield repr(raw)[2:-1]
-    yield " ".join(value.split())  # as in a message of one line, or an attribute of XML
+    yield " ".join(value.split())  # as in a one-line message or an XML attribute
 
 
 def _in_base64(raw: bytes) -> Iterator[str]:
-    """The part of the base64 of any text around the secret that depends on the secret alone.
+    """Yield the base64 fragments that depend only on the secret, for each alignment within surrounding data.
 
-    Includes the end of the encoding, for text that ends with the secret.
+    Also yields the variants with the final characters and padding, for data that ends with the secret.
     """
     for before, foreign in enumerate(_FOREIGN_CHARS):
         padded = base64.b64encode(bytes(before) + raw).decode()[foreign:]
@@ -63,7 +65,7 @@ def _in_base64(raw: bytes) -> Iterator[str]:
 
 
 def _in_lines(text: str, foreign: int) -> Iterator[str]:
-    """The same text wrapped into lines as tools do it, for every column at which it can begin."""
+    """Yield base64 `text` wrapped at the usual line widths, for every column at which it can start."""
     for width in _BASE64_WIDTHS:
         for column in range(foreign, width, 4):
             first, rest = text[: width - column], text[width - column :]
@@ -88,14 +90,14 @@ def _in_json(value: str) -> Iterator[str]:
 
 
 def _in_markup(value: str) -> Iterator[str]:
-    """In XML and HTML, whose writers differ in how they spell quotes."""
+    """Yield the XML and HTML escaped forms, with each common way of escaping quotes."""
     text = html.escape(value, quote=False)
     for double, single in product(('"', "&quot;", "&#34;"), ("'", "&apos;", "&#39;", "&#039;", "&#x27;")):
         yield text.replace('"', double).replace("'", single)
 
 
 def _in_shells(value: str) -> Iterator[str]:
-    """As quoted by a shell's trace or by `printf %q`."""
+    """Yield the forms produced by shell quoting, as in a shell trace or `printf %q`."""
     yield value.replace("'", "'\\''")
     yield value.replace("'", "'\"'\"'")
     yield _DOUBLE_QUOTED_SPECIAL.sub(r"\\\1", value)

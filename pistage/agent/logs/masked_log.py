@@ -1,4 +1,4 @@
-"""Which secrets the agent's own log must not show: those of the attempt in whose task a record is written."""
+"""Masks secrets in the agent's own log. Each record is masked with the secrets of the attempt that logs it."""
 
 from __future__ import annotations
 
@@ -9,16 +9,20 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from pistage.agent.logs.masking import Masks
 
-# Weak, because a connection that an attempt has opened keeps its context, and the secrets are to go with the attempt.
+# The reference is weak because a connection opened by an attempt retains its context, and the secrets must be freed
+# with the attempt.
 _MASKS: Final[ContextVar[weakref.ref[Masks] | None]] = ContextVar("masks", default=None)
 
 
 def use(masks: Masks) -> None:
-    """Mask what this task logs from here on, and the tasks that it starts, for as long as the caller keeps `masks`."""
+    """Mask everything that the current asyncio task, and the tasks it starts, log from here on.
+
+    Masking lasts only as long as the caller holds a reference to `masks`.
+    """
     _MASKS.set(weakref.ref(masks))
 
 
 def masked(text: str) -> str:
-    """A text for the log, without the secrets of the current task."""
+    """Return a log message with the secrets of the current asyncio task masked."""
     masks = reference() if (reference := _MASKS.get()) else None
     return masks.in_text(text) if masks else text

@@ -1,4 +1,4 @@
-"""Masking: replaces secrets in a stream of bytes by `***`, even if a secret is split between chunks."""
+"""Secret masking: replaces secrets in a byte stream with `***`, even if a secret is split between chunks."""
 
 from __future__ import annotations
 
@@ -18,25 +18,27 @@ from pistage.core.values.plaintext import to_plain_text
 
 MASK = b"***"
 _KEY_BYTES = limits.MASK_CHARS_MIN  # no encoding is shorter
-#: Length of the prefixes searched for. Most encodings are no longer; a match is then compared with the whole.
+#: The length of the prefixes that are searched for. Most encodings are no longer. A match is then compared with the
+#: full encoding.
 _SOUGHT_BYTES = 64
-#: Limit for all prefixes together: above it they are shortened, so that the automaton stays within its memory. It
-#: builds its states lazily: in text without secrets, a few hundred.
+#: The total size limit for all prefixes. Above it they are shortened, so that the automaton stays within its memory
+#: limit. It builds its states lazily, and needs only a few hundred for input without secrets.
 _PROGRAM_BYTES = 1 * limits.MIB
 _AUTOMATON_BYTES_MAX = 256 * limits.MIB
-#: Who cuts a text of a step writes this sign (`beginning_of`, `end_of`), since a piece of a secret may be beside it.
+#: Code that truncates a step's string must insert this marker (see `beginning_of` and `end_of`), so that a fragment of
+#: a secret next to it can be masked.
 _CUT = re.compile(" ?… ?".encode())
-_PIECE_BYTES_MIN = 4  # shorter ones tell next to nothing, and fit any text
-#: Colours, which grep and diffs put into the middle of a word, and which readers of output do not see.
+_PIECE_BYTES_MIN = 4  # shorter fragments reveal almost nothing and match ordinary text
+#: ANSI color sequences. Tools such as grep and diff insert them in the middle of a word, where readers do not see them.
 _COLOURS = re.compile(rb"(\x1b(?:\[[0-9;:]{0,40}[mK]|\(B)(?:\x1b(?:\[[0-9;:]{0,40}[mK]|\(B))*)")
-_COLOURS_BYTES_MAX = 256  # a longer row of them ends a secret, so that little is held back
+_COLOURS_BYTES_MAX = 256  # a longer run of sequences ends a match, which bounds the withheld bytes
 _BEGUN_COLOUR = re.compile(rb"\x1b(?:\[[0-9;:]{0,40}|\()?\Z")
 
 _Span = tuple[int, int]
 
 
 class Masks:
-    """The secrets to mask, compiled for searching; any number of streams may share them."""
+    """A set of secrets, compiled for searching. Any number of streams can share one instance."""
 
     def __init__(self, secrets: Iterable[str]) -> None:
         self._secrets = {encoding: secret for secret in secrets for encoding in encodings_of(secret)}
@@ -46,7 +48,7 @@ class Masks:
         for encoding in sorted(encodings, key=lambda one: (-len(one), one)):
             by_key[encoding[:_KEY_BYTES]].append(encoding)
         self._by_key = {key: tuple(longest_first) for key, longest_first in by_key.items()}
-        #: The first bytes of all encodings, indexed by length.
+        #: The short prefixes of all encodings, indexed by length.
         self._beginnings = tuple(frozenset(key[:length] for key in by_key) for length in range(_KEY_BYTES))
         if encodings:
             self._sought = _any_of(_sought_of(encodings))
@@ -56,9 +58,10 @@ class Masks:
         return bool(self._longest)
 
     def in_text(self, text: str, *, is_cut: bool = False) -> str:
-        """`text` with secrets masked, also those that show without its control sequences, and pieces beside a `…`.
+        """Return `text` with all secrets masked.
 
-        `is_cut` says that the text was truncated without that sign, perhaps in the middle of a secret.
+        This includes secrets that only appear once control sequences are removed, and fragments next to a `…`. Set
+        `is_cut` if the string was truncated without that marker, possibly in the middle of a secret.
         """
         if not self:
             return text
@@ -67,7 +70,10 @@ class Masks:
         return self._in_sentence(plain, is_cut=False) if plain != masked and self.secret_in(plain) else masked
 
     def secret_in(self, text: str) -> str | None:
-        """The secret of which `text` shows something, with or without its control sequences; None if there is none."""
+        """Return a secret that appears in `text`, in any encoding or in part, or None.
+
+        The string is checked both with and without its control sequences.
+        """
         for shown in (text, to_plain_text(text)) if self else ():
             data = shown.encode(errors="replace")
             for start, stop in self._find(data, is_last=True)[0]:
@@ -75,18 +81,18 @@ class Masks:
         return None
 
     def scan(self, text: bytes, *, is_last: bool) -> tuple[bytes, bytes]:
-        """Mask `text`. Returns the masked part, and the rest unmasked: the beginning of what may be a secret.
+        """Mask `text`, and return the masked part and an unmasked remainder that may be the start of a secret.
 
-        If secrets overlap, the leftmost one is replaced, and the longest of those that begin there.
+        If secrets overlap, the leftmost match is replaced, and among those the longest.
         """
         spans, end = self._find(text, is_last=is_last)
         return _replaced(text[:end], spans), text[end:]
 
     def scan_coloured(self, text: bytes, *, is_last: bool) -> tuple[bytes, bytes]:
-        """As `scan`, for secrets with colours between their characters. Those colours follow the mask."""
+        """Mask like `scan`, but match secrets that contain color sequences. The sequences are placed after the mask."""
         begun = None if is_last else _BEGUN_COLOUR.search(text, max(0, text.rfind(b"\x1b")))
         whole = text[: begun.start()] if begun else text
-        pieces = _COLOURS.split(whole)  # text, colours, text, …
+        pieces = _COLOURS.split(whole)  # alternating text and color sequences
         if max(map(len, pieces[1::2]), default=0) > _COLOURS_BYTES_MAX:
             pieces = _with_long_rows_as_text(pieces)
         plain_ends, colour_bytes = list(accumulate(map(len, pieces[::2]))), [0, *accumulate(map(len, pieces[1::2]))]
@@ -99,7 +105,7 @@ class Masks:
         return _replaced(text[: place(end)], spans, keeps_colours=True), text[place(end) :]
 
     def _find(self, text: bytes, *, is_last: bool) -> tuple[list[_Span], int]:
-        """Where the secrets are, and up to where that is certain."""
+        """Return the spans of all secrets, and the offset up to which more input cannot change the result."""
         spans: list[_Span] = []
         at = 0
         end = len(text) if is_last else self._unfinished(text, 0)
@@ -121,7 +127,7 @@ class Masks:
         return _replaced(data[:end], sorted([*spans, *self._beside_cuts(data[:end])])).decode(errors="replace")
 
     def _beside_cuts(self, text: bytes) -> Iterator[_Span]:
-        """The beginnings of secrets before a cut, and their ends behind one."""
+        """Yield the spans of secret prefixes just before a `…`, and of secret suffixes just after one."""
         borders = [0, *(border for cut in _CUT.finditer(text) for border in cut.span()), len(text)]
         for start, stop in zip(borders[::2], borders[1::2], strict=True):
             piece = text[start:stop]
@@ -141,7 +147,7 @@ class Masks:
         return by_end
 
     def _unfinished(self, text: bytes, start: int) -> int:
-        """The first position from `start` on where an encoding may begin that extends beyond the end of `text`."""
+        """Return the first offset from `start` where an encoding may start and extend beyond the end of `text`."""
         at = max(start, len(text) - self._longest + 1)
         while (found := self._keys.search(text, at)) is not None:
             at = found.start()
@@ -156,30 +162,31 @@ class Masks:
 
 
 class Masker:
-    """Masks one stream. The result does not depend on how the stream was cut into chunks."""
+    """Masks secrets in one stream. The result does not depend on how the stream is split into chunks."""
 
     def __init__(self, masks: Masks) -> None:
         self._masks = masks
         self._held = self._held_coloured = b""
 
     def feed(self, data: bytes) -> bytes:
-        """The output that is certain by now. What may begin a secret is held back."""
+        """Return the masked output that is safe to emit. Bytes that may be the start of a secret are withheld."""
         return self._masked(data, is_last=False)
 
     def finish(self) -> bytes:
-        """The output held back: the stream ends here, and another may begin."""
+        """End the stream and return the withheld output, masked. The masker can then be used for another stream."""
         return self._masked(b"", is_last=True)
 
     def _masked(self, data: bytes, *, is_last: bool) -> bytes:
         masked, self._held = self._masks.scan(self._held + data if self._held else data, is_last=is_last)
-        # The beginning of a secret is held until the colour behind it has come, so both get here together.
+        # The start of a secret is withheld until the color sequence after it has arrived, so both reach this point
+        # together.
         if self._held_coloured or b"\x1b" in masked:
             masked, self._held_coloured = self._masks.scan_coloured(self._held_coloured + masked, is_last=is_last)
         return masked
 
 
 def _replaced(text: bytes, spans: list[_Span], *, keeps_colours: bool = False) -> bytes:
-    """The text with a mask for each span, or for several that overlap. They are sorted."""
+    """Replace each of the sorted `spans` with a mask. Overlapping spans share one mask."""
     pieces: list[bytes] = []
     done = 0
     for start, stop in spans:
@@ -197,7 +204,7 @@ def _with_long_rows_as_text(pieces: list[bytes]) -> list[bytes]:
 
 
 def _sought_of(encodings: set[bytes]) -> set[bytes]:
-    """The prefixes to search for, as long as memory allows. Many encodings share one and differ later."""
+    """Return the longest prefixes of `encodings` that the memory limit allows. Many encodings share a prefix."""
     length = _SOUGHT_BYTES
     while True:
         sought = {encoding[:length] for encoding in encodings}

@@ -1,9 +1,9 @@
-"""The outbox: output waiting for the master's acknowledgement, bounded over all attempts of the agent.
+"""The outbox: buffers step logs until the master acknowledges them, with one size limit for all attempts.
 
-If it is full, `put` waits. Then nobody reads the engine or the pipe, and in the end the command itself waits
-(back-pressure). Nothing is dropped except what the master will not keep: if a stream exceeds its limit, only its last
-bytes are held here (the tail) until the step ends. Tails are bounded over all attempts, too. A stream is identified by
-attempt, step and number.
+When it is full, `put` waits. The agent then stops reading from the engine or pipe, and eventually the command itself
+blocks (backpressure). The only data that is dropped is data that the master will not store: once a stream exceeds its
+size limit, only its last bytes (the tail) are buffered until the step finishes. Tails have their own shared limit. A
+stream is identified by attempt, step and stream number.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ _RETRY_REFUSED_S = 1.0
 
 
 class OutputRefusedError(Exception):
-    """No master accepted a stream for too long, or none ever will; the message is the master's reason."""
+    """The masters rejected a log stream, permanently or for too long. The message is the master's reason."""
 
 
 class _WaitingPut(Mutable, kw_only=False, eq=False):
-    """A call of `put` that waits for room; the room is reserved once `is_in`."""
+    """A `put` call that is waiting for buffer space. `is_in` is set once the space has been reserved."""
 
     key: StreamKey
     length: int
@@ -43,10 +43,10 @@ class _WaitingPut(Mutable, kw_only=False, eq=False):
 
 
 class Outbox:
-    """The output of all attempts, until it is acknowledged.
+    """Buffers the logs of all attempts until the master acknowledges them.
 
-    At most `bytes_max` are held, and `tails_bytes_max` of tails. A step fails once a master has refused its output for
-    `wait_s`.
+    It holds at most `bytes_max` bytes, plus `tails_bytes_max` for tails. A step fails once the master has rejected its
+    log for `wait_s` seconds.
     """
 
     def __init__(
@@ -59,39 +59,39 @@ class Outbox:
         self._wait_s = wait_s
         self._bytes_max = bytes_max
         self._tails_bytes_max = tails_bytes_max
-        self._held = 0  # includes the room reserved for waiting calls
+        self._held = 0  # includes the space reserved for waiting calls
         self._streams: dict[StreamKey, OutputStream] = {}
         self._full: dict[StreamKey, OutputStream] = {}  # streams that have a tail
         self._waiting_puts: deque[_WaitingPut] = deque()  # in order of arrival
         self._waiters: defaultdict[StreamKey, list[asyncio.Future[None]]] = defaultdict(list)
-        # Streams with something to send now; they take turns.
+        # Streams that are ready to send, served round-robin.
         self._ready: OrderedDict[StreamKey, OutputStream] = OrderedDict()
-        self._alarms: list[tuple[float, int, OutputStream]] = []  # when a stream will have something to send
+        self._alarms: list[tuple[float, int, OutputStream]] = []  # heap of the times at which streams become ready
         self._alarm_of: dict[StreamKey, float] = {}
         self._numbers = count()
         self._has_work = asyncio.Event()  # wakes the pump
 
     @property
     def held_bytes(self) -> int:
-        """Bytes that wait for acknowledgement, without the tails."""
+        """Return the number of bytes awaiting acknowledgement, excluding tails."""
         return self._held
 
     # --- called by attempts ------------------------------------------------------------------------------------
 
     def open(self, key: StreamKey, *, is_new: bool, kept: tuple[int, int] = (0, 0)) -> None:
-        """Begin a stream. If not `is_new`, the master may already have part of it, and is asked how much.
+        """Open a stream. Unless `is_new`, the master may already have part of it, and is queried for its length.
 
-        `kept` is what `kept_of` said to an earlier agent process: the stream goes on from there.
+        `kept` is the position to continue from, as `kept_of` returned it to an earlier agent process.
         """
         self._streams[key] = OutputStream(key, is_new=is_new, kept=kept)
 
     def reopen(self, key: StreamKey) -> None:
-        """More follows in a stream that has ended."""
+        """Reopen an ended stream, so that more data can be added."""
         if stream := self._streams.get(key):
             stream.is_ended = False
 
     def drop(self, keys: Iterable[StreamKey]) -> None:
-        """Drop streams and all output they hold."""
+        """Discard these streams and all their buffered data."""
         for key in keys:
             if stream := self._streams.pop(key, None):
                 self._held -= stream.held
@@ -102,7 +102,7 @@ class Outbox:
         self._admit_waiting()
 
     async def put(self, key: StreamKey, offset: int, data: bytes) -> None:
-        """Accept `data`, which begins at byte `offset` of the stream; waits while the outbox is full."""
+        """Buffer `data`, which starts at byte `offset` of the stream. Waits while the outbox is full."""
         stream = self._checked(key)
         reserved = 0
         if not stream.takes_all and (self._waiting_puts or not self._has_room(len(data))):
@@ -114,25 +114,28 @@ class Outbox:
             self._held += stream.held - held
 
     def note_gap(self, key: StreamKey, offset: int, reason: GapReason) -> None:
-        """Record that an unknown amount of output is missing at `offset`, the end of the stream so far."""
+        """Record that an unknown amount of output is missing at `offset`, the current end of the stream."""
         stream = self._checked(key)
         stream.add_gap(offset, reason, at=now_ms())
         self._changed(stream, stream.held)
 
     def end(self, key: StreamKey) -> None:
-        """The stream is complete."""
+        """Mark the stream as complete, so that its remaining data is sent immediately."""
         if stream := self._streams.get(key):
             held, stream.is_ended = stream.held, True
             self._changed(stream, held)
 
     async def kept(self, key: StreamKey) -> None:
-        """Wait until the master holds durably all it will hold of the stream; OutputRefusedError if it will not."""
+        """End the stream, and wait until the master has durably stored all of it that it will accept.
+
+        Raises OutputRefusedError if the master rejects the stream.
+        """
         self.end(key)
         while not (stream := self._checked(key)).is_settled:
             await self._change_of(stream)
 
     def kept_of(self, key: StreamKey) -> tuple[int, int]:
-        """How far the master is known to hold the stream, and how many bytes before that are missing."""
+        """Return the stream's acknowledged length, and how many bytes within that length are missing."""
         stream = self._streams.get(key)
         return (stream.acked, stream.missing) if stream else (0, 0)
 
@@ -148,7 +151,7 @@ class Outbox:
         return stream.refused_since + self._wait_s - time.monotonic()
 
     async def _enter(self, stream: OutputStream, length: int) -> int:
-        """Wait for room, in order of arrival; returns how many bytes were reserved."""
+        """Wait for buffer space in FIFO order, and return the number of bytes reserved."""
         waiting = _WaitingPut(stream.key, length)
         self._waiting_puts.append(waiting)
         try:
@@ -195,7 +198,7 @@ class Outbox:
             self._wake(waiting.key)
 
     def _changed(self, stream: OutputStream, held: int) -> None:
-        """Update totals and turns after a change to a stream, which held `held` bytes before."""
+        """Update the totals and the send schedule after a stream changed. `held` is its previous buffered size."""
         if stream.is_full:
             self._bound_tail(stream)
         else:
@@ -218,13 +221,13 @@ class Outbox:
     # --- called by the session ---------------------------------------------------------------------------------
 
     def begin_session(self) -> None:
-        """Begin with a new master: ask again how much it has of every stream."""
+        """Reset all streams for a new session, so that the master is queried for their lengths again."""
         for stream in self._streams.values():
             stream.begin_session()
             self._schedule(stream, time.monotonic())
 
     async def pump(self, send: Callable[[OutputFrame | OutputGap], Awaitable[None]]) -> None:
-        """Send what is due until cancelled; `send` waits while the socket is full."""
+        """Send frames as they become due, until cancelled. `send` waits while the socket is full."""
         while True:
             self._has_work.clear()
             if (message := self._next_message(time.monotonic())) is not None:
@@ -251,7 +254,7 @@ class Outbox:
         return None
 
     def _schedule(self, stream: OutputStream, now: float) -> None:
-        """Queue a stream for sending, now or when something of it is due."""
+        """Queue a stream for sending, either immediately or when its next message is due."""
         if stream.key in self._ready or (due := stream.due()) is None:
             return
         if due <= now:
@@ -264,7 +267,7 @@ class Outbox:
         self._has_work.set()
 
     def on_ack(self, ack: OutputAck) -> None:
-        """Take an acknowledgement: how much the master holds, and whether it wants more."""
+        """Handle an acknowledgement, which states how much the master has stored and whether it accepts more."""
         stream = self._streams.get(StreamKey(ack.attempt_id, ack.step, ack.stream))
         if stream is None:
             return
@@ -283,7 +286,7 @@ class Outbox:
         self._wake(stream.key)
 
     def on_refused(self, refused: OutputRefused) -> None:
-        """The master cannot keep the stream at the moment: retry until `wait_s` has passed."""
+        """Handle the master's rejection of a stream. Unless it is final, sending is retried for up to `wait_s`."""
         stream = self._streams.get(StreamKey(refused.attempt_id, refused.step, refused.stream))
         if stream is None:
             return

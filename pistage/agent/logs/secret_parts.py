@@ -1,7 +1,8 @@
-"""The parts of a secret that are secrets by themselves: lines and fields of a file of settings, the password of a URL.
+"""Finds the parts of a secret that must also be masked on their own.
 
-A part is secret unless it is known to be ordinary. Its name and its look say so: `kind: Config` and a server's address
-are ordinary, whatever stands at `password` is not, nor is a text that looks random under any name.
+Examples are the lines and fields of a configuration file, and the password in a URL. A part is masked unless its field
+name and its form show that it is harmless, like `kind: Config` or a server address. The value of a `password` field is
+always masked, and so is a random-looking value under any name.
 """
 
 from __future__ import annotations
@@ -17,18 +18,18 @@ from urllib.parse import unquote
 
 from pistage.core import limits
 
-_DEPTH_MAX: Final = 4  # base64 of a file with JSON in a field, which has a URL
+_DEPTH_MAX: Final = 4  # enough for a URL in JSON in a field of a base64-encoded file
 
 _SECRET_KEY: Final = re.compile(
     r"pass|pwd|secret|token|key|auth(?!ors?\b)|cred|private|sign|salt|seed|cookie|session|phrase|mnemonic|hook|bearer"
     r"|\b(?:pw|pin|sig|sas|otp|codes?|data)\b"
 )
-#: The last word of a name that describes something, even a secret: `token_uri`.
+#: Name endings that mark a field as descriptive, even if the name mentions a secret, as in `token_uri`.
 _ABOUT: Final = re.compile(
     r"(?:\b(?:type|kind|version|mode|method|driver|provider|store|format|file|path|dir|ur[il]|endpoint|host|domain"
     r"|region|realm|bucket|source|enabled|lifetime|ttl)|name)s?$"
 )
-#: The same for a name that says nothing of a secret.
+#: Name endings that mark a field as an ordinary setting, provided that the name does not mention a secret.
 _SETTING: Final = re.compile(
     r"\b(?:user|login|email|account|client|tenant|subscription|project|profile|host|server|address|domain|port|region"
     r"|zone|location|namespace|context|cluster|database|db|bucket|registry|repository|image|env|environment|level"
@@ -46,11 +47,11 @@ _NAME_PIECE: Final = re.compile(
 _PLACE: Final = re.compile(r"[.~]{0,2}/.*|[\w.@-]+\.[a-z]{2,10}(?::\d+)?(?:/.*)?|(?:\d+\.){3}\d+(?::\d+)?")
 _UUID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 
-#: Lines that give a file its form: brackets, a tag, the armour of a key.
+#: Purely structural lines: brackets, XML tags and PEM armor.
 _FORM: Final = re.compile(r"[-\[\]{},\s]*|</?[a-z][A-Za-z:-]*/?>|<\?xml [^>]*>|-----(?:BEGIN|END) [A-Z0-9 ]+-----")
 _SECTION: Final = re.compile(r"\[+(.+?)\]+")
 _COMMENT: Final = re.compile(r"[#;]+ ([A-Za-z ,.]+)")
-_PADDED: Final = re.compile(r"(?=.*[a-z])[A-Za-z0-9+/]+={1,2}")  # the end of base64, not a name without a value
+_PADDED: Final = re.compile(r"(?=.*[a-z])[A-Za-z0-9+/]+={1,2}")  # base64 padding, not a `name=` without a value
 _ITEM: Final = re.compile(r"- +(.*)|(\".*\"),?")
 _FIELDS: Final = (
     re.compile(r"""(?:- +)?(["'])(?P<key>[^"']*)\1\s*[:=]\s*(?P<value>.*?),?"""),
@@ -58,7 +59,7 @@ _FIELDS: Final = (
     re.compile(r"<(?P<key>[\w:-]+)>(?P<value>.*)</(?P=key)>"),
 )
 _QUOTED: Final = re.compile(r"""(["'])(.*?)\1(?:\s+[#;].*)?""")
-#: Fields among others on a line: of a connection string, a query, a netrc, a header.
+#: Fields that share a line with others, as in a connection string, a query string, a netrc file or a header.
 _INLINE: Final = re.compile(
     r"""(?<![\w.-])(?:([\w.-]++)=|(password|bearer|basic) ++)("[^"]*"|'[^']*'|[^\s;&]+)""", re.IGNORECASE
 )
@@ -66,12 +67,13 @@ _URL: Final = re.compile(
     r"""(?<![\w+.:-])[\w+.:-]+://(?:(?P<user>[^\s:/@]*+)(?::(?!\d+/)(?P<password>\S*))?@)?"""
     r"""[^\s/?#"']*+(?P<path>[^\s?#"']*+)(?P<query>[^\s"']*+)"""
 )
-#: `user:password`, also behind the host, port and database of a pgpass. An ARN and a repository have none.
+#: Matches `user:password`, also after the host, port and database of a pgpass line. ARNs and Git addresses do not
+#: match.
 _LOGIN: Final = re.compile(r"(?!arn:)(?:[\w.*-]++:[\d*]++:[\w.*-]++:)?[\w.@*-]++:(?!//|\S*\.git$)(\S+)")
 
 
 class _Key(Enum):
-    """What the name of a field says of its value."""
+    """What a field's name indicates about its value: a secret, an ordinary setting, or nothing."""
 
     SECRET = auto()
     SETTING = auto()
@@ -79,7 +81,7 @@ class _Key(Enum):
 
 
 def parts_of(secret: str) -> set[str]:
-    """The secret and its secret parts, except for those too short to be masked."""
+    """Return the secret and its sensitive parts, except those too short to be masked."""
     return {part for part in _of_secret(secret, _DEPTH_MAX) if len(part) >= limits.MASK_CHARS_MIN}
 
 
@@ -97,7 +99,7 @@ def _of_secret(text: str, depth: int) -> set[str]:
 
 
 def _of_document(text: str, key: _Key, depth: int) -> set[str] | None:
-    """The secret parts of a mapping or a list in JSON or YAML; None if the text is neither."""
+    """Return the sensitive parts of a JSON or YAML mapping or list, or None if `text` is neither."""
     if not re.search(r"^\s*[\[{-]|:\s", text):
         return None
     import yaml  # noqa: PLC0415 - most secrets are no documents
@@ -112,10 +114,14 @@ def _of_document(text: str, key: _Key, depth: int) -> set[str] | None:
 
 
 def _fields_of(node: object, key: _Key, seen: set[tuple[int, _Key]]) -> Iterator[tuple[_Key, str]]:
-    """All texts below a node. A name that says nothing is as secret as the one above it: `passwords: {ada: …}`."""
+    """Yield all strings under `node` with their classification.
+
+    A field with a neutral name counts as secret if its parent does, as in `passwords: {ada: …}`.
+    """
     if isinstance(node, str):
-        yield key, node.encode("utf-16", "surrogatepass").decode("utf-16", "replace")  # JSON escapes emoji in halves
-    elif (id(node), key) not in seen:  # aliases may repeat a node without end
+        # JSON escapes emoji as surrogate pairs.
+        yield key, node.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+    elif (id(node), key) not in seen:  # YAML aliases can repeat a node endlessly
         seen.add((id(node), key))
         for item in node if isinstance(node, list) else ():
             yield from _fields_of(item, key, seen)
@@ -126,7 +132,7 @@ def _fields_of(node: object, key: _Key, seen: set[tuple[int, _Key]]) -> Iterator
 
 
 def _of_line(line: str, depth: int) -> set[str]:
-    """The line and its secret parts; nothing for an ordinary line."""
+    """Return the line and its sensitive parts, or an empty set for a harmless line."""
     if _FORM.fullmatch(line) or (
         (title := _SECTION.fullmatch(line) or _COMMENT.fullmatch(line)) and _is_name(title[1])
     ):
@@ -137,10 +143,11 @@ def _of_line(line: str, depth: int) -> set[str]:
     if field := next(filter(None, (form.fullmatch(line) for form in _FIELDS)), None):
         key, value = _key_of(field["key"]), _unquoted(field["value"])
         parts |= _of_field(_Key.SETTING, field["key"], 0) | _of_field(key, value, depth)
-        if "\\" in value:  # dotenv and TOML have the escapes of JSON
-            with suppress(ValueError):  # also for half of a surrogate pair
+        if "\\" in value:  # dotenv and TOML use JSON's escapes
+            with suppress(ValueError):  # also raised for a lone surrogate
                 parts |= _of_field(key, json.loads(f'"{value}"').encode().decode(), depth)
-        # `ada=swordfish` looks like `tier=frontend`: the line is masked, but not the word, which other texts have.
+        # `ada=swordfish` cannot be distinguished from `tier=frontend`. The line is masked, but not the word alone,
+        # which may occur in unrelated output.
         is_ordinary = key is not _Key.NOTHING or len(value) < limits.MASK_CHARS_MIN or not _WORDS.fullmatch(value)
     else:
         item = _ITEM.fullmatch(line)
@@ -149,7 +156,7 @@ def _of_line(line: str, depth: int) -> set[str]:
 
 
 def _of_field(key: _Key, value: str, depth: int) -> set[str]:
-    """The value of a field and its secret parts; nothing for an ordinary one."""
+    """Return a field's value and its sensitive parts, or an empty set for a harmless value."""
     if _NO_VALUE.fullmatch(value):
         return set()
     if depth and value.startswith(("[", "{")) and (parts := _of_document(value, key, depth - 1)) is not None:
@@ -166,17 +173,17 @@ def _of_field(key: _Key, value: str, depth: int) -> set[str]:
 
 
 def _inside(line: str, depth: int) -> set[str]:
-    """The secrets that stand among other things on a line."""
+    """Return the secrets embedded in a line: in URLs, `name=value` pairs and `user:password` logins."""
     parts = {part for url in _URL.finditer(line) for part in _of_url(url)}
     for name, word, value in _INLINE.findall(line) if depth else ():
         parts |= _of_field(_Key.SECRET if word else _key_of(name), _unquoted(value), depth - 1)
     if (login := _LOGIN.fullmatch(line)) and not (login[1].startswith(("/", "~/")) and _is_name(login[1])):
-        parts |= {login[1], login[1].rpartition("@")[0]} - {""}  # `user:password@tcp(host)/shop` of MySQL
+        parts |= {login[1], login[1].rpartition("@")[0]} - {""}  # MySQL's `user:password@tcp(host)/shop`
     return parts
 
 
 def _of_url(url: re.Match[str]) -> set[str]:
-    """Its password, and tokens in the place of the user or in the path, as they are written and as they are meant."""
+    """Return a URL's password and any tokens in its user, path or query, both as written and percent-decoded."""
     pieces = (url["user"] or "", *url["path"].split("/"), *re.split("[?&#=]", url["query"]))
     parts = {piece for piece in pieces if not _is_name(unquote(piece)) or _UUID.fullmatch(piece)}
     parts |= {url["password"]} if url["password"] else set()
@@ -191,10 +198,10 @@ def _key_of(name: str) -> _Key:
 
 
 def _is_name(text: str) -> bool:
-    """Whether it looks like what people call things: `eu-central-1`, `IfNotPresent`, `/etc/app.conf`."""
+    """Return whether `text` resembles an ordinary name, such as `eu-central-1`, `IfNotPresent` or `/etc/app.conf`."""
     return all(_NAME_PIECE.fullmatch(piece) for piece in _NAME_SIGNS.split(text))
 
 
 def _unquoted(value: str) -> str:
-    """A value without its quotes, or without the comment behind it."""
+    """Strip the quotes or the trailing comment from a value."""
     return quoted[2] if (quoted := _QUOTED.fullmatch(value)) else re.split(r"\s[#;]", value, maxsplit=1)[0].rstrip()

@@ -1,8 +1,8 @@
-"""One output stream on its way to the master: what waits, what was sent, and what each answer means.
+"""The sender's state machine for one log stream: queued data, unacknowledged frames and the master's responses.
 
-Pure logic: it neither waits nor reads a clock; the outbox does. The master answers every message once and in order, so
-a count tells which message an answer belongs to. A gap is sent alone, once everything before it is answered, and the
-rest waits for its answer: so the answer cannot be confused with that of a frame.
+This is pure logic. The outbox does all waiting and reads the clock. The master responds to every message exactly once
+and in order, so counting matches responses to messages. A gap is sent alone, after all earlier messages are
+acknowledged, and later data waits for its response. That response can therefore never be confused with a frame's.
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ from pistage.core import limits
 from pistage.value import Mutable
 from pistage.wire import GapReason, OutputAck, OutputFrame, OutputGap
 
-#: A tail may be kept for long: smaller pieces share one time stamp, so that there are not too many.
+#: A tail may be buffered for a long time. Smaller writes are merged under one timestamp to bound the number of chunks.
 _TAIL_CHUNK_BYTES_MIN = 4 * limits.KIB
-#: Unanswered frames of one stream, up to 4 MiB; a master would only hold more of them in memory.
+#: The limit of unacknowledged frames per stream (up to 4 MiB). More would only occupy the master's memory.
 _UNDER_WAY_MAX = 16
 
 
 class Standing(StrEnum):
-    """How the stream stands with the master that it is sent to."""
+    """The protocol state of a log stream with respect to the current master."""
 
-    UNASKED = "unasked"  # it must be asked how much it has, before anything is sent
+    UNASKED = "unasked"  # the master must be queried for its length before data is sent
     ASKED = "asked"
-    KNOWN = "known"  # output is sent, and answered
-    REFUSED = "refused"  # for good: the step fails
-    CLOSED = "closed"  # it accepts nothing more, not even gaps
+    KNOWN = "known"  # data is being sent and acknowledged
+    REFUSED = "refused"  # rejected permanently: the step fails
+    CLOSED = "closed"  # the master accepts nothing more, not even gaps
 
 
 class StreamKey(NamedTuple):
@@ -40,11 +40,11 @@ class StreamKey(NamedTuple):
 
 
 class QueuedChunk(Mutable, kw_only=False):
-    """Output bytes from `offset` on, collected in pieces that are joined once, when they are sent."""
+    """Queued log bytes that start at `offset`. The individual writes are joined only once, when they are sent."""
 
     offset: int
     at: int  # milliseconds UTC
-    due: float  # monotonic seconds; until then more may be added
+    due: float  # monotonic seconds; more data may be added until then
     pieces: list[bytes]
     length: int
 
@@ -58,13 +58,13 @@ class QueuedChunk(Mutable, kw_only=False):
         self.length += len(data)
 
     def whole(self) -> bytes:
-        """The bytes, joined; kept joined in case they must be sent again."""
+        """Return the joined bytes, and cache the result in case they must be resent."""
         if len(self.pieces) > 1:
             self.pieces = [b"".join(self.pieces)]
         return self.pieces[0]
 
     def cut(self, count: int) -> None:
-        """Drop `count` bytes at the beginning, but not all."""
+        """Drop the first `count` bytes. `count` must be less than the length."""
         self.offset += count
         self.length -= count
         whole = 0
@@ -77,7 +77,7 @@ class QueuedChunk(Mutable, kw_only=False):
 
 
 class QueuedGap(Mutable, kw_only=False):
-    """Missing output; `length` is 0 if it is not known how much."""
+    """A queued marker for missing log output. `length` is 0 if the amount is unknown."""
 
     offset: int
     at: int
@@ -89,72 +89,72 @@ class QueuedGap(Mutable, kw_only=False):
         return self.offset + self.length
 
     def cut(self, count: int) -> None:
-        """Drop `count` bytes at the beginning."""
+        """Drop the first `count` bytes."""
         self.offset += count
         self.length -= count
 
 
 class OutputStream:
-    """The state of one stream. After calling anything but `due`, ask for `due` again: it may have changed.
+    """The send state of one log stream. Call `due` again after any other method, since its result may have changed.
 
-    Once the master keeps no more (`is_full`), further output goes to `tail`, which `trim_tail` bounds and `end_tail`
-    sends.
+    Once the master's size limit is reached (`is_full`), further output goes to `tail`. `trim_tail` bounds the tail, and
+    `end_tail` queues it for sending.
     """
 
     def __init__(self, key: StreamKey, *, is_new: bool, kept: tuple[int, int] = (0, 0)) -> None:
         self.key = key
-        self.acked = kept[0]  # how much the master holds durably
-        self.missing = kept[1]  # how much of that is gaps
-        self.end = kept[0]  # how much was printed
-        self.held = 0  # bytes waiting to be sent or answered
+        self.acked = kept[0]  # bytes that the master has stored durably
+        self.missing = kept[1]  # bytes of `acked` that are gaps
+        self.end = kept[0]  # total bytes printed
+        self.held = 0  # bytes waiting to be sent or acknowledged
         self.held_back = 0  # bytes in the tail
         self.tail: deque[QueuedChunk | QueuedGap] | None = None
         self.is_ended = False  # nothing more is printed, so everything is due
         self.refusal = ""
         self.refused_since = 0.0
         self._is_new = is_new
-        self._standing = Standing.KNOWN if is_new else Standing.UNASKED  # nobody has anything of a new stream
+        self._standing = Standing.KNOWN if is_new else Standing.UNASKED  # no master has data of a new stream
         self._waiting: deque[QueuedChunk | QueuedGap] = deque()
         self._under_way: deque[QueuedChunk | QueuedGap] = deque()
         self._sent = self._answered = 0  # messages in this session
-        self._stale = 0  # answers up to this number belong to messages that have been sent again since
+        self._stale = 0  # responses up to this number are for messages that were resent since
         self._retry_at = 0.0
         self._sent_at = 0.0  # monotonic seconds
 
     @property
     def is_over(self) -> bool:
-        """Whether the master accepts nothing more, not even gaps."""
+        """Return whether the master accepts nothing more, not even gaps."""
         return self._standing is Standing.CLOSED
 
     @property
     def is_hopeless(self) -> bool:
-        """Whether the refusal is final."""
+        """Return whether the master has rejected the stream permanently."""
         return self._standing is Standing.REFUSED
 
     @property
     def is_full(self) -> bool:
-        """Whether the master keeps no more, so that further output goes to the tail."""
+        """Return whether the master's size limit is reached, so that further output goes to the tail."""
         return self.tail is not None
 
     @property
     def takes_all(self) -> bool:
-        """Whether output need not wait for room, because little or none of it is held."""
+        """Return whether new output can skip waiting for buffer space, because little or none of it is buffered."""
         return self.is_full or self.is_over
 
     @property
     def is_settled(self) -> bool:
-        """Whether the master has everything it will ever have of the stream."""
+        """Return whether the master has received everything that it will accept of the stream."""
         if self.is_over:
             return True
         if self._waiting or self._under_way or self.tail is not None or self.acked < self.end:
             return False
         is_known = self._standing is Standing.KNOWN
-        return is_known or (self._is_new and not self.end)  # a new master may lack what another had
+        return is_known or (self._is_new and not self.end)  # a new master may lack data that the previous one had
 
-    # --- what is printed ----------------------------------------------------------------------------------------
+    # --- input --------------------------------------------------------------------------------------------------
 
     def add(self, offset: int, data: bytes, *, at: int, now: float) -> bool:
-        """Accept output, except what the master already has; returns whether `due` may have become earlier."""
+        """Queue output, skipping bytes that the master already has. Return whether `due` may have become earlier."""
         self.end = offset + len(data)
         if (known := self.acked - offset) > 0:
             data, offset = data[known:], offset + known
@@ -182,7 +182,7 @@ class OutputStream:
         return self.tail is None or now < last.due or last.length < _TAIL_CHUNK_BYTES_MIN
 
     def add_gap(self, offset: int, reason: GapReason, *, at: int) -> None:
-        """Record an unknown amount of missing output at `offset`, the end of the stream so far."""
+        """Record an unknown amount of missing output at `offset`, the current end of the stream."""
         if self.acked <= offset and not self.is_over:
             (self._waiting if self.tail is None else self.tail).append(QueuedGap(offset, at, 0, reason))
 
@@ -200,7 +200,7 @@ class OutputStream:
                 self.held_back -= excess
 
     def end_tail(self, at: int) -> None:
-        """Queue the tail for sending, after a gap that says how much is missing before it."""
+        """Queue the tail for sending, preceded by a gap for the omitted bytes."""
         assert self.tail is not None, "the stream is not full"
         base = self._waiting[-1].end if self._waiting else self.acked
         if self.end - self.held_back == base:
@@ -217,10 +217,10 @@ class OutputStream:
         self.tail, self._waiting = self._waiting, deque([QueuedGap(self.acked, at, 0, GapReason.LIMIT)])
         self.held_back, self.held = self.held, 0
 
-    # --- what is sent -------------------------------------------------------------------------------------------
+    # --- sending ------------------------------------------------------------------------------------------------
 
     def due(self) -> float | None:
-        """When `take` will have something to send, in monotonic seconds; None if not before something changes."""
+        """Return the monotonic time at which `take` will have a message, or None until the state changes."""
         match self._standing:
             case Standing.UNASKED:
                 has_question = bool(self._waiting) or (self.is_ended and not self.is_settled)
@@ -231,7 +231,7 @@ class OutputStream:
                 return None
 
     def _next_due(self) -> float | None:
-        """When the first of what waits is sent."""
+        """Return when the first queued item may be sent, or None if it cannot be sent yet."""
         is_alone = bool(self._under_way) and isinstance(self._under_way[0], QueuedGap)
         if not self._waiting or is_alone or len(self._under_way) >= _UNDER_WAY_MAX:
             return None
@@ -240,12 +240,15 @@ class OutputStream:
             return self._retry_at if self._answered >= self._sent else None
         if self.is_ended or len(self._waiting) > 1 or _is_large(first.length):
             return self._retry_at
-        # As in Nagle's algorithm (RFC 896), small frames wait while an answer is outstanding. So the busier the masters
-        # are, the fewer frames they get.
+        # As in Nagle's algorithm (RFC 896), small frames wait while an acknowledgement is outstanding. The busier the
+        # masters are, the fewer frames they receive.
         return None if self._under_way else max(self._retry_at, first.due)
 
     def take(self, *, at: int, now: float) -> OutputFrame | OutputGap:
-        """The next message to send; `at` is now in milliseconds UTC, `now` in monotonic seconds."""
+        """Return the next message to send.
+
+        `at` is the current UTC time in milliseconds, and `now` is monotonic seconds.
+        """
         self._sent += 1
         self._sent_at = now
         if self._standing is Standing.UNASKED:
@@ -272,27 +275,27 @@ class OutputStream:
         return OutputFrame(attempt_id=attempt_id, step=step, stream=stream, offset=offset, at=at, data=data)
 
     def _rewind(self) -> None:
-        """Queue all unanswered messages again."""
+        """Requeue all unacknowledged messages."""
         self._waiting.extendleft(reversed(self._under_way))
         self._under_way.clear()
         self._stale = self._sent
 
-    # --- what the master says -----------------------------------------------------------------------------------
+    # --- responses from the master ------------------------------------------------------------------------------
 
     def begin_session(self) -> None:
-        """Begin with a new master, which is asked first how much it has."""
+        """Reset the stream for a new session, in which the master is first queried for its length."""
         self._rewind()
         self._sent = self._answered = self._stale = 0
-        if self._standing not in {Standing.REFUSED, Standing.CLOSED}:  # those hold for all masters
+        if self._standing not in {Standing.REFUSED, Standing.CLOSED}:  # these states apply to all masters
             self._standing = Standing.UNASKED
         self._retry_at = 0.0
 
     def on_ack(self, ack: OutputAck, *, at: int) -> None:
-        """Take an acknowledgement: the master holds `ack.length` bytes."""
+        """Handle an acknowledgement that the master has stored `ack.length` bytes."""
         self._answered += 1
         if ack.length > self.acked:
             self.refusal = ""
-        if self._answered <= self._stale:  # the message was sent again since, and that answer counts
+        if self._answered <= self._stale:  # the message was resent, and the later response counts
             if ack.length > self.acked:
                 self._forget(ack)
             return
@@ -312,7 +315,7 @@ class OutputStream:
                 self._fill()
 
     def _on_gap_ack(self, gap: QueuedGap, ack: OutputAck) -> None:
-        """The master has a gap or, if it is full and the gap has a length, takes nothing more."""
+        """Handle the response to a gap. If the gap has a length and the master is full, it accepts nothing more."""
         self.refusal = ""
         if gap.length and ack.is_full:
             self._give_up(ack)
@@ -322,7 +325,7 @@ class OutputStream:
         self._forget(ack)
 
     def on_refused(self, reason: str, *, is_final: bool, now: float, retry_s: float) -> None:
-        """The master refused a message: retry after `retry_s`, unless the refusal is final."""
+        """Handle a rejected message: retry after `retry_s`, unless the rejection is final."""
         self._answered += 1
         self._rewind()
         if not self.refusal:
@@ -332,7 +335,7 @@ class OutputStream:
         self._retry_at = now + retry_s
 
     def _forget(self, ack: OutputAck) -> None:
-        """Drop what the master has. It has a gap of unknown length once it has what follows the gap."""
+        """Drop acknowledged data. A gap of unknown length counts as acknowledged once the data after it is."""
         self.acked, self.missing = ack.length, ack.missing
         for queue in (self._under_way, self._waiting):
             while queue and queue[0].offset < self.acked:
@@ -346,7 +349,7 @@ class OutputStream:
                 queue.popleft()
 
     def _lose(self, ack: OutputAck, at: int) -> None:
-        """The master has less than was acknowledged, so masters were lost: record the loss as a gap, and continue."""
+        """Record a gap and continue when the master has less than was acknowledged, which means that masters were lost."""
         self._rewind()
         first = self._waiting[0] if self._waiting else None
         if isinstance(first, QueuedGap) and first.reason is GapReason.LOST and first.offset == self.acked:
@@ -356,7 +359,7 @@ class OutputStream:
         self.acked, self.missing = ack.length, ack.missing
 
     def _give_up(self, ack: OutputAck) -> None:
-        """The master accepts not even a gap: all further output counts as missing."""
+        """Close the stream because the master does not even accept a gap. All further output counts as missing."""
         self.acked, self.missing = ack.length, ack.missing
         self._waiting.clear()
         self._under_way.clear()

@@ -1,4 +1,11 @@
-"""Runtimes: run steps in containers, in a sandbox or as plain processes, behind one interface."""
+"""Runtimes, which execute steps behind one interface: `docker`, `oci`, `kubernetes`, `sandbox` and `host`.
+
+`create` builds the configured runtime. `common` defines the interface and shared helpers. `docker`, `oci` and
+`kubernetes` run containers, and `process` implements `sandbox` and `host`. `supervisor` talks to the C program that
+runs inside step containers.
+
+See docs/internals/decisions/0015-what-stands-beside-a-step.md.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +20,7 @@ from pistage.errors import Code, PistageError
 
 
 def refuse_unless_allowed(settings: AgentConfig) -> None:
-    """PistageError `usage` for a runtime that the settings must allow, and do not."""
+    """Raise PistageError `usage` if the `host` runtime is configured without `allow_host_runtime`."""
     if settings.runtime == "host" and not settings.allow_host_runtime:
         raise PistageError(
             Code.USAGE,
@@ -25,9 +32,9 @@ def refuse_unless_allowed(settings: AgentConfig) -> None:
 def create(
     settings: AgentConfig, agent_id: Callable[[], str], lease_left_s: Callable[[], float] = lambda: math.inf
 ) -> Runtime:
-    """Create the configured runtime; PistageError `usage` if it is not allowed.
+    """Create the configured runtime. Raises PistageError `usage` if it is not allowed.
 
-    `lease_left_s` says how long work may go on if no master answers any more.
+    `lease_left_s` returns how long work may continue if no master responds again.
     """
     refuse_unless_allowed(settings)
     match settings.runtime:

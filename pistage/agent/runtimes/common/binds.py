@@ -1,4 +1,4 @@
-"""Which directories of the host a container may mount, and how they are opened without following a task's links."""
+"""Bind mount checks: which host paths a container may mount, and opening them without following symbolic links."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ _WITHOUT_ENGINE: Final = "the action 'Build and Push Image' needs no engine, and
 
 
 def allowed_bind(source: str, roots: Iterable[str]) -> tuple[str, str]:
-    """The one of `roots` that has `source`, and its normalised path; ExecutionError `refused` if it is not allowed."""
+    """Return the entry of `roots` that contains `source`, and the normalized path.
+
+    Raises ExecutionError `refused` if mounting the path is not allowed.
+    """
     path = posixpath.normpath(source)
     root = next((root for root in roots if path == root or path.startswith(root.rstrip("/") + "/")), None)
     if posixpath.basename(path) in _SOCKETS:
@@ -30,7 +33,7 @@ def allowed_bind(source: str, roots: Iterable[str]) -> tuple[str, str]:
 
 
 def open_bind(root: str, path: str, source: str) -> int:
-    """A descriptor of the directory or file at `path`, below `root`; ExecutionError `refused` for anything else."""
+    """Open the directory or regular file at `path` under `root`. Raises ExecutionError `refused` for anything else."""
     descriptor = _open_beneath(root, posixpath.relpath(path, root), source)
     if stat.S_IFMT(os.fstat(descriptor).st_mode) not in {stat.S_IFDIR, stat.S_IFREG}:
         os.close(descriptor)
@@ -39,20 +42,23 @@ def open_bind(root: str, path: str, source: str) -> int:
 
 
 def refuse_engine_socket(descriptor: int, source: str, socket_path: str) -> None:
-    """ExecutionError `refused` if the open directory contains the socket of an engine."""
+    """Raise ExecutionError `refused` if the open directory contains the container engine's socket."""
     if contains(descriptor, Path(socket_path)):
         raise refused(f"{source} contains the engine's own socket, which gives access to the whole machine")
 
 
 def contains(descriptor: int, path: Path) -> bool:
-    """Whether an open directory is above `path`. Compared by identity, not by name: names may change meanwhile."""
+    """Return whether an open directory is an ancestor of `path`. Inodes are compared, since names may change."""
     opened = os.fstat(descriptor)
     above = Path(os.path.realpath(path)).parents
     return any(os.path.exists(one) and os.path.samestat(opened, one.stat()) for one in above)  # noqa: PTH110 - never raises
 
 
 def _open_beneath(root: str, below: str, source: str) -> int:
-    """Open `below` under `root` without following links in it. Links in `root` itself are the administrator's."""
+    """Open the relative path `below` under `root` without following symbolic links.
+
+    Links in `root` itself are followed, because the administrator configured it.
+    """
     flags = os.O_PATH | os.O_CLOEXEC
     try:
         descriptor = os.open(root, flags | os.O_DIRECTORY)
@@ -62,7 +68,7 @@ def _open_beneath(root: str, below: str, source: str) -> int:
                 descriptor = os.open(part, flags | os.O_NOFOLLOW, dir_fd=parent)
             finally:
                 os.close(parent)
-            # With O_PATH the link itself is opened; it is refused here, whether it is the last part or not.
+            # With O_PATH the link itself is opened, so it is rejected here for every path component.
             if stat.S_ISLNK(os.fstat(descriptor).st_mode):
                 os.close(descriptor)
                 raise refused(f"{source} leads through a symbolic link ({part}), which is not followed")

@@ -1,4 +1,7 @@
-"""`oci_best_effort`: a task runs without what the machine cannot give, as in a sandbox, and its notes say so."""
+"""The `oci_best_effort` setting: run a task without the features that the machine lacks, as the sandbox does.
+
+The attempt's notes list what was omitted.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ _NO_DRIVERS: Final = "external networks and drivers need an engine: the run has 
 
 
 def notes_of_effort(assign: Assign, machine: OciMachine) -> tuple[str, ...]:
-    """What an attempt goes without."""
+    """Return a note for each requested feature that the attempt runs without."""
     lacks = {
         _NO_LIMITS: any(possible_resources(one.resources, machine) != one.resources for one in assign.task.containers),
         _ONLY_ROOT: machine.settings.oci_best_effort and machine.privileges.has_only_root,
@@ -27,19 +30,19 @@ def notes_of_effort(assign: Assign, machine: OciMachine) -> tuple[str, ...]:
 
 
 def possible_resources(wanted: Resources, machine: OciMachine) -> Resources:
-    """The limits that a container gets."""
+    """Return a container's limits, without CPU and memory in best-effort mode if they cannot be enforced."""
     return Resources(gpus=wanted.gpus) if machine.settings.oci_best_effort and not machine.host.can_limit else wanted
 
 
 def with_possible_user(image: StoredImage, machine: OciMachine) -> StoredImage:
-    """The image as steps run in it."""
+    """Return the image with its user reset to root, in best-effort mode on a machine that has no other users."""
     if machine.settings.oci_best_effort and machine.privileges.has_only_root:
         return replace(image, configuration=replace(image.configuration, user=""))
     return image
 
 
 def with_possible_drivers(assign: Assign, machine: OciMachine) -> Assign:
-    """The assignment with the networks and volumes that it gets."""
+    """Return the assignment with default network and volume drivers in best-effort mode, or else unchanged."""
     if not machine.settings.oci_best_effort:
         return assign
     volumes = tuple(one if one.is_external else Volume(name=one.name) for one in assign.volumes)

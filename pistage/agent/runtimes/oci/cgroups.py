@@ -1,4 +1,4 @@
-"""Where the control groups of containers are, if the agent can have any. runc makes, limits and removes them."""
+"""Finds the cgroup under which the agent may create containers, if any. runc creates and removes their cgroups."""
 
 from __future__ import annotations
 
@@ -20,24 +20,29 @@ NO_CGROUPS: Final = (
 _TOP: Final = "sys/fs/cgroup"
 _OURS: Final = "pistage"
 _MOVED: Final = "init"
-_MOVES_MAX: Final = 5  # processes fork meanwhile
+_MOVES_MAX: Final = 5  # several rounds, because processes may fork during the move
 _NEEDED: Final = frozenset({"cpu", "memory", "pids"})
 
 
 class ContainerGroups(Frozen):
-    """The groups of containers are below `parent`, a path in the hierarchies that are mounted at `top`."""
+    """The location and capabilities of the cgroups for containers.
+
+    They are created below `parent`, a path in the cgroup hierarchies that are mounted at `top`.
+    """
 
     top: Path
     parent: PurePosixPath
-    is_unified: bool  # version 2
+    is_unified: bool  # cgroup v2
     limits_swap: bool
-    can_limit: bool = True  # processors and memory; root's containers need a group anyway, which closes devices
+    # Whether CPU and memory can be limited. Root's containers need a cgroup in any case, to block access to devices.
+    can_limit: bool = True
 
     @classmethod
     def find(cls, *, is_rootless: bool, root: Path = Path("/")) -> ContainerGroups | None:
-        """Those of this machine, whose files are below `root`; None if this user can make none.
+        """Find the cgroups for containers on this machine, or return None if this user cannot create any.
 
-        In a container, it moves the container's processes out of the way.
+        System files are read below `root`. If the agent runs in a container, this moves that container's processes to a
+        child cgroup.
         """
         top = root / _TOP
         is_unified = (top / "cgroup.controllers").exists()
@@ -51,23 +56,23 @@ class ContainerGroups(Frozen):
         return cls(top=top, parent=above / _OURS, is_unified=is_unified, limits_swap=limits_swap, can_limit=can_limit)
 
     def path_of(self, container: str) -> str:
-        """`cgroupsPath` of a container."""
+        """Return the `cgroupsPath` for a container's specification."""
         return str(self.parent / container)
 
     def has_killed(self, container: str) -> bool:
-        """Whether the kernel has killed a process of a running container for memory."""
+        """Return whether the OOM killer has killed a process of a running container."""
         group = self.path_of(container).lstrip("/")
         file = f"{group}/memory.events" if self.is_unified else f"memory/{group}/memory.oom_control"
         return has_killed_for_memory(self.top / file)
 
 
 def would_move_processes(root: Path = Path("/")) -> bool:
-    """Whether `ContainerGroups.find` would move processes, which stay where they are put."""
+    """Return whether `ContainerGroups.find` would move processes to another cgroup, which is never undone."""
     return bool(_in_the_way(root / _TOP)) and os.access(root / _TOP, os.W_OK)
 
 
 def _delegated(root: Path) -> PurePosixPath | None:
-    """The highest group above this process that its user may divide."""
+    """Return the highest ancestor of this process's cgroup in which its user may create child cgroups."""
     lines = _text_in(root / "proc/self/cgroup").splitlines()
     own = next((PurePosixPath(line[3:]) for line in lines if line.startswith("0::/")), PurePosixPath("/"))
     for group in reversed(own.parents) if ".." not in own.parts else ():
@@ -83,17 +88,17 @@ def _can_divide(group: Path) -> bool:
 
 
 def _in_the_way(group: Path) -> list[str]:
-    """The processes that keep a group from giving its controllers to those below it.
+    """Return the processes that prevent a cgroup from enabling controllers for its children.
 
-    Only the machine's own top may have both, and only that has no `cgroup.type`.
+    Only the machine's root cgroup may have both processes and such children, and only it has no `cgroup.type`.
     """
     return _text_in(group / "cgroup.procs").split() if (group / "cgroup.type").exists() else []
 
 
 def _vacate(top: Path) -> None:
-    """Move the processes of a container's top to a group below it, where its limits still hold for them.
+    """Move the processes of a container's top cgroup into a child, where the same limits still apply.
 
-    Else runc would turn the whole tree into one of threads, in which nothing can limit memory any more.
+    Otherwise runc would make the whole tree threaded, and memory could not be limited in it.
     """
     for _ in range(_MOVES_MAX):
         for process in _in_the_way(top):

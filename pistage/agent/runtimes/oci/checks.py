@@ -1,6 +1,6 @@
-"""Trials of the runtime `oci` on this machine, for `doctor` and for the choice of a runtime.
+"""Tests whether the `oci` runtime works on this machine, for `pistage doctor` and for choosing a runtime.
 
-They use a directory of their own, so that an agent that runs here is not disturbed.
+The tests use a temporary directory, so that they do not disturb a running agent.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ from pistage.wire import new_id
 
 
 async def try_runtime(settings: AgentConfig) -> tuple[str, tuple[str, ...]]:
-    """Open the runtime: its program, and what the machine lacks. PistageError if it can start no container."""
+    """Open the runtime, and return the path of runc or crun and the features that the machine lacks.
+
+    Raise `PistageError` if no container can be started.
+    """
     with _scratch(settings) as directory:
         own = settings.model_copy(update={"data_dir": directory, "images_dir": None})
         runtime = OciRuntime(own, logs_lacks=False, is_trial=True)
@@ -36,7 +39,7 @@ async def try_runtime(settings: AgentConfig) -> tuple[str, tuple[str, ...]]:
 
 @contextlib.asynccontextmanager
 async def image_store(settings: AgentConfig) -> AsyncIterator[tuple[ImageStore, str]]:
-    """The store of an agent with these settings, and a holder that is released at the end."""
+    """Open the image store for these agent settings, and yield it with a holder id that is released on exit."""
     async with unopened_store(settings) as store:
         await store.open()
         holder = new_id()
@@ -48,7 +51,7 @@ async def image_store(settings: AgentConfig) -> AsyncIterator[tuple[ImageStore, 
 
 @contextlib.asynccontextmanager
 async def unopened_store(settings: AgentConfig) -> AsyncIterator[ImageStore]:
-    """The store of an agent with these settings, only to be read: its directory is not made."""
+    """Yield the image store for these agent settings for reading only, without creating its directory."""
     async with contextlib.AsyncExitStack() as stack:
         directory = stack.enter_context(_scratch(settings))
         privileges = await Privileges.open(directory)
@@ -61,14 +64,14 @@ async def unopened_store(settings: AgentConfig) -> AsyncIterator[ImageStore]:
 
 @contextlib.contextmanager
 def _scratch(settings: AgentConfig) -> Iterator[Path]:
-    """A directory on the file system of the agent's, since not each can hold containers."""
+    """Yield a temporary directory on the data directory's file system, since not all can hold containers."""
     near = next(path for path in (settings.data_dir, *settings.data_dir.absolute().parents) if os.access(path, os.F_OK))
     with tempfile.TemporaryDirectory(prefix=".pistage-trial-", dir=near, ignore_cleanup_errors=True) as name:
         yield Path(name)
 
 
 async def _lend(lent: asyncio.Future[asyncio.TaskGroup]) -> None:
-    """Own a group of background tasks until this is cancelled."""
+    """Create a task group, publish it through `lent`, and keep it open until canceled."""
     async with asyncio.TaskGroup() as group:
         lent.set_result(group)
         await asyncio.Event().wait()

@@ -1,7 +1,7 @@
-"""A command in a container: started once, and read from its spool files up to their trailers (run.c).
+"""Runs a command in an OCI container exactly once, and reads its output from its spool files (run.c).
 
-The files are in the bundle, so they outlast the agent and the container. The link only tells when there is more, and
-holds up a command whose output is not taken.
+The files are in the container's bundle, so they outlive both the agent and the container. They end with trailers that
+carry the exit status. The supervisor connection only signals new output and applies backpressure to the command.
 """
 
 from __future__ import annotations
@@ -34,30 +34,33 @@ _TAIL_BYTES: Final = 4_096
 
 
 class OciCommand:
-    """See `Running`. `key` is unique in the container. No step knows the `salt`, so none can print a trailer."""
+    """A command that the supervisor runs in an OCI container; implements `Running`.
+
+    `key` must be unique within the container. Steps do not know `salt`, so they cannot fake a trailer.
+    """
 
     def __init__(self, container: OciContainer, key: str, salt: str) -> None:
         self._container = container
         self._key = key
         self._nonce = hashlib.sha256(f"{salt}/{key}".encode()).hexdigest()[:24]
-        self._link: SocketLink | None = None  # that has started it
+        self._link: SocketLink | None = None  # the connection that started the command
         self._is_killed = False
         self.container = container.id
 
     @property
     def has_spool(self) -> bool:
-        """Whether the supervisor has begun it."""
+        """Return whether the supervisor has started the command, which creates its spool directory."""
         return os.path.lexists(self._container.home / self._key)
 
     async def start(
         self, words: Sequence[str], env: Mapping[str, str], *, workdir: str, stdin: str = "", before: Sequence[bytes]
     ) -> None:
-        """Start it after the orders `before`, unless that has been done."""
+        """Start the command unless it was already started. The supervisor orders in `before` are sent first."""
         about = start_words(words, env, key=self._key, nonce=self._nonce, workdir=workdir, stdin=stdin)
         try:
             self._link = await self._linked(*before, order(SupervisorOrder.RUN, *about))
         except LinkBrokenError:
-            if not self.has_spool:  # else it has begun, and `ended` finds out what became of it
+            if not self.has_spool:  # otherwise the command did start, and `ended` determines its result
                 raise
 
     async def _linked(self, *orders: bytes) -> SocketLink:
@@ -70,7 +73,7 @@ class OciCommand:
         return link
 
     def let_go(self) -> None:
-        """Nobody is going to follow it."""
+        """Close the connection that started the command. Call this if its output will not be followed."""
         if self._link is not None:
             self._link.close()
             self._link = None
@@ -86,7 +89,7 @@ class OciCommand:
             may_print = link is not None
             while True:
                 while any([await spool.has_fed(reader, sink) for spool in spools]):  # noqa: ASYNC110 - no wait
-                    await asyncio.sleep(0)  # a sink that takes everything never waits
+                    await asyncio.sleep(0)  # yield to the event loop, in case the sink never blocks
                 if reader.exit is not None:
                     return reader.exit
                 if link is None or not may_print:
@@ -95,16 +98,16 @@ class OciCommand:
                 may_print = await link.has_rung()
 
     async def _watching(self) -> SocketLink | None:
-        """A link that rings while the command runs; None if its container has ended."""
+        """Return a connection that signals the command's new output, or None if the container has stopped."""
         while True:
             with suppress(LinkBrokenError):
                 return await self._linked(order(SupervisorOrder.WATCH, self._key))
             if not self._container.is_there:
                 return None
-            await asyncio.sleep(_AGAIN_S)  # it can have no more processes now
+            await asyncio.sleep(_AGAIN_S)  # the container is at its process limit
 
     async def _untold(self, *, has_spools: bool) -> Exit:
-        """What ran the command has ended without a trailer."""
+        """Determine the exit status when the command's wrapper ended without writing a trailer."""
         container = self._container
         is_oom, runs = container.has_killed_for_memory, await container.answers()
         if is_oom and has_spools:
@@ -122,7 +125,10 @@ class OciCommand:
         return Exit(code=_KILLED)
 
     def last_words(self, count: int) -> tuple[Exit | None, bytes]:
-        """For a command that nobody follows: how it has ended, if it has, and about so many bytes of each stream."""
+        """Return the exit status, if any, and about the last `count` bytes of each output stream.
+
+        This is for commands whose output is not being followed.
+        """
         said, scanners = b"", {stream: TrailerScanner(self._nonce) for stream in _FILES}
         for stream, scanner in scanners.items():
             with closing(self._spool(stream, 0)) as spool:
@@ -133,7 +139,7 @@ class OciCommand:
         return _Spool(self._container.home / self._key, stream, offset)
 
     async def signal(self, name: str) -> None:
-        """See `Running`. Where the supervisor cannot kill, as in a fork bomb, the whole container ends."""
+        """Send a signal to the command. If a kill fails, as with a fork bomb, stop the whole container."""
         try:
             async with asyncio.timeout(_SIGNAL_S):
                 await self._container.carry_out(order(SupervisorOrder.SIGNAL, name, self._key))
@@ -142,14 +148,17 @@ class OciCommand:
         else:
             is_told = True
         if name == "KILL":
-            if self._is_killed or not is_told:  # the caller repeats it only for a command that has not ended
+            if self._is_killed or not is_told:  # a second KILL means that the first did not stop the command
                 with suppress(ExecutionError):
                     await self._container.stop()
             self._is_killed = True
 
 
 class _Spool:
-    """One stream of a command, from an offset on. Steps can replace its file, so only a plain one is opened."""
+    """Reads the spool file of one output stream from an offset.
+
+    Steps can replace the file, so it is only opened if it is a regular file.
+    """
 
     def __init__(self, directory: Path, stream: int, offset: int) -> None:
         self._directory = directory
@@ -162,7 +171,7 @@ class _Spool:
         return self._file is not None
 
     async def has_fed(self, reader: TrailerReader, sink: Sink) -> bool:
-        """Give the next piece to the `reader` of `sink`; False if there is none now."""
+        """Feed the next chunk to `reader`, and return False if there is none yet."""
         if reader.scanners[self._stream].exit is not None or (file := self._opened()) is None:
             return False
         if sink.is_discarding:  # only the trailer matters
@@ -173,7 +182,7 @@ class _Spool:
         return bool(piece)
 
     def end(self, count: int) -> bytes:
-        """Its last bytes."""
+        """Return the last `count` bytes of the spool file."""
         if (file := self._opened()) is None:
             return b""
         return os.pread(file, count, max(0, os.fstat(file).st_size - count))

@@ -1,4 +1,7 @@
-"""A container: its bundle, its start and its removal. The supervisor is its first process, and starts all commands."""
+"""Creates, starts and removes an OCI container and its bundle.
+
+The supervisor is the container's first process, and starts all commands.
+"""
 
 from __future__ import annotations
 
@@ -25,27 +28,30 @@ from pistage.core.plans.plan import FailureClass
 from pistage.core.plans.users import is_root
 from pistage.value import replace
 
-#: Names of networks, each with a container's aliases there.
+#: The networks that a container joins, as pairs of a network name and the container's aliases in it.
 Joined = Sequence[tuple[str, Sequence[str]]]
 _GONE_S: Final = 60.0
 _AGAIN_S: Final = 0.05
 
 
 class OciContainer:
-    """The container `name` of an attempt, whichever agent process has made it. It need not exist."""
+    """A handle for the container `name` of an attempt. It may not exist yet, or may predate an agent restart."""
 
     def __init__(self, machine: OciMachine, attempt_id: str, name: str) -> None:
         self._machine = machine
         self._attempt_id = attempt_id
-        self._child: int | None = None  # its runc, if this process has started that
+        self._child: int | None = None  # pid of runc, if this agent process started it
         self._turn = asyncio.Lock()
         self.name = name
         self.id = f"{attempt_id}-{name}"
         self.bundle = machine.attempts / attempt_id / name
-        self.home = self.bundle / "home"  # it sees this as the supervisor's directory
+        self.home = self.bundle / "home"  # mounted in the container as the supervisor's directory
 
     async def start(self, image: StoredImage, wish: ContainerWish, networks: Joined | None) -> None:
-        """Make it, in place of what there is of it, and wait until it answers. With None it has no network at all."""
+        """Create and start the container, replacing any leftovers, and wait until its supervisor responds.
+
+        If `networks` is None, the container has no network at all.
+        """
         if self.bundle.exists():
             await self.remove()
         hostname = hashlib.sha256(self.id.encode()).hexdigest()[:12]
@@ -79,22 +85,22 @@ class OciContainer:
 
     @asynccontextmanager
     async def linked(self) -> AsyncIterator[SocketLink]:
-        """A link for a block."""
+        """Open a connection to the container's supervisor for the duration of the block."""
         with closing(SocketLink(self.bundle)) as link:
             yield link
 
     async def carry_out(self, *orders: bytes) -> None:
-        """Have the supervisor carry out orders. ExecutionError if one fails."""
+        """Have the supervisor execute orders. Raise `ExecutionError` if one fails."""
         async with self.linked() as link:
             await link.carry_out(*orders)
 
     @property
     def is_there(self) -> bool:
-        """Whether it runs, is starting, or has only just ended."""
+        """Return whether the container is running, starting, or has only just exited."""
         return is_listening(self.bundle)
 
     async def answers(self) -> bool:
-        """Whether it runs; waits for one that is starting."""
+        """Return whether the container's supervisor responds, waiting for it if it is still starting."""
         try:
             await self.carry_out()
         except LinkBrokenError:
@@ -102,7 +108,10 @@ class OciContainer:
         return True
 
     def become(self, user: str) -> bytes:
-        """The order after which a link acts as a user of the image; ExecutionError `refused` if there is only root."""
+        """Return the supervisor order that switches a connection to one of the image's users.
+
+        Raise `ExecutionError` (`refused`) for a non-root user if this agent's containers can only have root.
+        """
         privileges = self._machine.privileges
         if not privileges.has_only_root:
             return order(SupervisorOrder.USER, user or "0")
@@ -113,12 +122,15 @@ class OciContainer:
 
     @property
     def has_killed_for_memory(self) -> bool:
-        """Whether the kernel has done that in it; known only while it runs."""
+        """Return whether the OOM killer has killed a process in the container. Only known while it runs."""
         groups = self._machine.host.groups
         return groups is not None and groups.has_killed(self.id)
 
     async def stop(self) -> None:
-        """Kill all its processes; on return they are gone, and its files are there. ExecutionError if they are not."""
+        """Kill all the container's processes and wait until they are gone, leaving its files in place.
+
+        Raise `ExecutionError` if they cannot be killed.
+        """
         said = "it does not end"
         try:
             async with asyncio.timeout(_GONE_S), self._turn:
@@ -128,7 +140,7 @@ class OciContainer:
                 while self._machine.runc.knows(self.id) or self.is_there:
                     try:
                         await self._machine.runc.delete(self.id)
-                    except ToolError as error:  # its own runc may be doing the same
+                    except ToolError as error:  # the container's own runc may be deleting it concurrently
                         said = str(error)
                     await asyncio.sleep(_AGAIN_S)
         except OSError as error:
@@ -137,17 +149,20 @@ class OciContainer:
         self._machine.networks.detach(self.id)
 
     async def remove(self) -> None:
-        """Stop it, and remove its files. ExecutionError if that fails."""
+        """Stop the container and remove its files. Raise `ExecutionError` on failure."""
         await self.stop()
         await self._machine.remove(self.bundle)
 
 
 def _lay_out(upper: Path, image: StoredImage, files_of_etc: Iterable[str]) -> None:
-    """Lay over the image what an engine does: mount points that are no links, and two files that programs look for."""
+    """Add to the overlay's upper directory what Docker adds to an image.
+
+    These are mount points that cannot be symlinks, and /.dockerenv and /etc/mtab, which programs check for.
+    """
     for point in ("/proc", "/sys", "/dev", HOME):
         make_directory(upper / point.lstrip("/"))
     (upper / ".dockerenv").touch()
-    # An overlay shows a directory with the owner and mode of its topmost layer, and the agent can give only root.
+    # An overlay directory takes its owner and mode from the topmost layer, and the agent can only create it as root.
     places = (image.directory / layer / "etc" for layer in image.layers)
     etc = next((place.lstat() for place in places if os.path.lexists(place)), None)
     if etc is None or (stat.S_ISDIR(etc.st_mode) and (etc.st_uid, etc.st_gid) == (os.geteuid(), os.getegid())):

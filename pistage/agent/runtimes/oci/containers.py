@@ -1,6 +1,7 @@
-"""The containers of one attempt: each is made once, by whichever agent process needs it first.
+"""Manages the OCI containers of one attempt, and ensures that each is created only once across agent restarts.
 
-None outlasts a reboot, and an attempt of an earlier boot makes none. So no note has to reach the disk before a start.
+No container survives a reboot, and an attempt from before a reboot creates none. Journal entries therefore need not be
+flushed to disk before a container starts.
 """
 
 from __future__ import annotations
@@ -22,12 +23,15 @@ from pistage.core.plans.plan import FailureClass
 
 log = logging.getLogger(__name__)
 
-_SALT: Final = "oci:salt"  # note
-_USED: Final = "oci:used:"  # note, before the name of a container in which a command may have begun
+_SALT: Final = "oci:salt"  # journal key
+_USED: Final = "oci:used:"  # journal key prefix that marks a container in which a command may have started
 
 
 class AttemptContainers:
-    """The containers of an attempt by their names: those of contexts, `sN` for services, `files`, and installers."""
+    """The containers of one attempt, by name.
+
+    There is one per context, `sN` for each service, `files` for workspace access, and one per package installation.
+    """
 
     def __init__(self, machine: OciMachine, attempt_id: str, notebook: Notebook) -> None:
         assert ids.is_id(attempt_id), "the directory is named by an id of ours"
@@ -38,17 +42,20 @@ class AttemptContainers:
         self._turns: dict[str, asyncio.Lock] = {}
         self._open: set[str] = set()
         self._removals: dict[str, asyncio.Task[None]] = {}
-        self.network = f"pistage-{attempt_id}"  # of its services
+        self.network = f"pistage-{attempt_id}"  # the network for the attempt's services
 
     def named(self, name: str) -> OciContainer:
-        """A container, which need not exist."""
+        """Return the handle for the named container, which need not exist."""
         assert name.replace("-", "").isalnum(), "containers are named by us and by the planner"
         if name not in self._known:
             self._known[name] = OciContainer(self._machine, self._attempt_id, name)
         return self._known[name]
 
     async def opened(self, name: str, make: Callable[[OciContainer], Awaitable[None]]) -> OciContainer:
-        """The container, started by `make` unless it runs. ExecutionError `lost` if it has ended after it was used."""
+        """Return the named container, calling `make` to start it if it is not running.
+
+        Raise `ExecutionError` (`lost`) if it stopped after commands had run in it.
+        """
         container = self.named(name)
         async with self._turns.setdefault(name, asyncio.Lock()):
             if name not in self._open and not (self._notebook.is_inherited and await container.answers()):
@@ -61,22 +68,22 @@ class AttemptContainers:
         return container
 
     def command(self, name: str, key: str) -> OciCommand:
-        """The command of that key in a container; it need not have been started."""
+        """Return the handle for command `key` in the named container. It need not have been started."""
         if (salt := self._notebook.read(_SALT)) is None:
             self._notebook.write(_SALT, salt := os.urandom(12).hex())
         return OciCommand(self.named(name), key, salt)
 
     def is_used(self, name: str) -> bool:
-        """Whether a command may have begun in a container."""
+        """Return whether a command may have started in the named container."""
         return bool(self._notebook.read(_USED + name))
 
     def note_use(self, name: str) -> None:
-        """Call before a command is started."""
+        """Record that the named container is in use. Call this before starting a command in it."""
         if not self.is_used(name):
             self._notebook.write(_USED + name, True)
 
     def remove_in_background(self, name: str) -> None:
-        """Remove a container that is not needed any more."""
+        """Start removing a container that the attempt has finished using."""
         if name not in self._removals:
             self._removals[name] = begin_in(self._machine.background, self._try_to_remove(self.named(name)))
 
@@ -98,13 +105,13 @@ class AttemptContainers:
 
 
 async def stop_containers(machine: OciMachine, attempt_id: str, named: Callable[[str], OciContainer]) -> None:
-    """Stop every container that has a bundle in the directory of an attempt."""
+    """Stop every container that has a bundle in the attempt's directory."""
     bundles = (machine.attempts / attempt_id).glob("*")
     await all_of(named(bundle.name).stop() for bundle in bundles if bundle.name != WORKSPACE_DIRECTORY)
 
 
 async def remove_attempt(machine: OciMachine, attempt_id: str, named: Callable[[str], OciContainer]) -> None:
-    """Stop them, and remove all that the attempt has on this machine."""
+    """Stop an attempt's containers, and remove or release everything that it has on this machine."""
     await stop_containers(machine, attempt_id, named)
     machine.networks.detach_attempt(attempt_id)
     await machine.remove(machine.attempts / attempt_id)

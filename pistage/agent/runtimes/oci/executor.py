@@ -1,4 +1,4 @@
-"""Executes an attempt in containers of runc, and owns them."""
+"""Runs an attempt in runc containers, and manages their lifecycle."""
 
 from __future__ import annotations
 
@@ -48,12 +48,12 @@ from pistage.value import replace
 from pistage.wire import Assign
 from pistage.wire.bundles import BundleEntry
 
-_STARTED: Final = "exec:"  # note, before the key of a command
-_FILES: Final = "files"  # the container that has the workspace and no step
+_STARTED: Final = "exec:"  # journal key prefix that marks a command as started
+_FILES: Final = "files"  # the helper container that mounts the workspace and runs no step
 
 
 class OciExecutor:
-    """See `Executor`. Each context has a container, from its first command to its last."""
+    """The `Executor` of the oci runtime. Each context has a container from its first command to its last."""
 
     def __init__(
         self, machine: OciMachine, packages: OciPackages, assign: Assign, notebook: Notebook, fetch_login: FetchLogin
@@ -65,7 +65,7 @@ class OciExecutor:
         tags = AttemptTags(machine.images.tags, assign, notebook, fetch_login)
         self._images = AttemptImages(machine.images.of(assign.attempt_id), assign, fetch_login, tags)
         self.pulls = self._images.pulls
-        self._known_images: dict[str, StoredImage] = {}  # by context
+        self._known_images: dict[str, StoredImage] = {}  # keyed by context id
         self._containers = AttemptContainers(machine, assign.attempt_id, notebook)
         self._commands: list[OciCommand] = []
         self._services = [
@@ -74,7 +74,7 @@ class OciExecutor:
         ]
 
     async def wait_for_place(self, tell: TellWaiting) -> bool:
-        """See `Executor`: the masters have reserved it."""
+        """Return at once, because the masters have already reserved capacity for the attempt."""
         return False
 
     async def resolve_tags(self) -> None:
@@ -82,7 +82,7 @@ class OciExecutor:
 
     async def prepare(self) -> None:
         for context in self._assign.task.contexts:
-            self._networks(context)  # for its refusals
+            self._networks(context)  # reject unsupported networks early
         if len(self._assign.task.containers) > 1:
             await self._machine.images.reserve(self._assign.attempt_id, self._assign.task.images)
 
@@ -105,7 +105,10 @@ class OciExecutor:
         return running
 
     async def _forward_ports(self, context: Context) -> None:
-        """Once for each container: the supervisor starts no command twice."""
+        """Forward the services' ports into a context's container.
+
+        Repeated calls are safe, because the supervisor never starts a command twice.
+        """
         if words := forward_words(supervisor.PATH, (route for one in self._services for route in one.routes())):
             forwarder = self._containers.command(context.id, "ports")
             await forwarder.start(words, {}, workdir="/", before=())
@@ -122,7 +125,7 @@ class OciExecutor:
         return ShellPlace(pipes=SocketPipes(link.socket), env=command.env, workdir=command.workdir)
 
     async def _prepared(self, context: Context, command: StepCommand) -> tuple[StepCommand, list[bytes]]:
-        """The command with all its variables, and the orders that write its files and turn into its user."""
+        """Return the command with its full environment, and the orders that write its files and switch user."""
         container, image = await self._opened(context), await self._image(context)
         command = output_files.with_directories(self._assign.task, command)
         before: list[bytes] = []
@@ -140,7 +143,7 @@ class OciExecutor:
         return self._known_images[context.id]
 
     async def _opened(self, context: Context) -> OciContainer:
-        """The container of a context, with its directories."""
+        """Return a context's running container, with its directories created."""
         container = await self._containers.opened(context.id, partial(self._make, context))
         if not self._containers.is_used(context.id):
             image = (await self._image(context)).configuration
@@ -194,7 +197,10 @@ class OciExecutor:
         return await OciTree(container, top=directory).small_files(variable)
 
     async def workspace(self) -> FileTree:
-        """See `Executor`: by a container of its own, for those of the steps are there only while they run."""
+        """Return the workspace, accessed through a dedicated container.
+
+        Step containers cannot be used, because they exist only while their steps run.
+        """
         step = self._assign.task.first_step()
         context = self._assign.task.context_of(step)
         user = step.user or (await self._image(context)).configuration.user
@@ -215,7 +221,7 @@ class OciExecutor:
         context = self._assign.task.context_of(step)
         if step.user or not context.image:
             return step.user
-        with suppress(ExecutionError, RegistryError):  # the step tells what is wrong with its image
+        with suppress(ExecutionError, RegistryError):  # image errors are reported when the step starts
             if await self._machine.images.is_there(self._assign.attempt_id, context.image):
                 return (await self._image(context)).configuration.user
         return None
@@ -229,7 +235,7 @@ class OciExecutor:
         return OciTree(partial(self._opened, context), top="/", become=self._containers.named(context.id).become(user))
 
     async def complaints(self) -> Sequence[str]:
-        """See `Executor`: failures of services."""
+        """Return messages that describe failed services."""
         return [said for service in self._services if (said := await service.complaint()) is not None]
 
     def retire(self, context: Context) -> None:
@@ -246,7 +252,7 @@ class OciExecutor:
 
 
 class OciTree(AttendedTree):
-    """See `AttendedTree`: in the container that `opened` gives, running."""
+    """An `AttendedTree` for the files in an OCI container. `opened` must return the running container."""
 
     def __init__(self, opened: Callable[[], Awaitable[OciContainer]], *, top: str, become: bytes = b"") -> None:
         super().__init__(top, spools=HOME, become=become)

@@ -1,4 +1,4 @@
-"""Shared by all attempts of the runtime oci: its directories, runc, images, networks and packages."""
+"""Resources that all attempts of the oci runtime share: directories, runc, images, networks and packages."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ _FULL_BYTES: Final = 16 * limits.MIB
 
 
 class OciMachine(Frozen):
-    """What is there once the runtime is open. Only the agent's user may enter `root`: it has files of containers."""
+    """The shared resources of an opened oci runtime.
+
+    Only the agent's user may enter `root`, because it contains the containers' files.
+    """
 
     settings: AgentConfig
     root: Path
@@ -38,7 +41,7 @@ class OciMachine(Frozen):
 
     @property
     def attempts(self) -> Path:
-        """It has a directory for each attempt, with `workspace` and the bundles of its containers."""
+        """Return the parent of the attempt directories, each of which holds a workspace and container bundles."""
         return self.root / "attempts"
 
     @property
@@ -50,8 +53,9 @@ class OciMachine(Frozen):
         return self.root / "packages"
 
     async def remove(self, tree: Path) -> None:
-        """Remove a tree that containers have written to, if it is there. ExecutionError if some of it stays."""
-        if not await run_in_thread(_is_removed, tree):  # such as files of other users, for an agent that is not root
+        """Remove a directory tree that containers wrote to, if it exists. Raise `ExecutionError` on failure."""
+        # A rootless agent cannot directly remove the files of other container users.
+        if not await run_in_thread(_is_removed, tree):
             try:
                 await self.privileges.remove(tree)
             except ToolError as error:
@@ -64,7 +68,7 @@ def _is_removed(tree: Path) -> bool:
 
 
 def make_directory(path: Path, mode: int = 0o755) -> Path:
-    """Make a directory that a container sees, unless it is there; its mode does not depend on the agent's umask."""
+    """Create a directory for a container if it is missing, with `mode` regardless of the agent's umask."""
     try:
         path.mkdir(parents=True)
     except FileExistsError:
@@ -74,12 +78,12 @@ def make_directory(path: Path, mode: int = 0o755) -> Path:
 
 
 def is_full(directory: Path) -> bool:
-    """Whether its disk has so little room that this explains a failure."""
+    """Return whether the directory's disk has so little free space that this could explain a failure."""
     room = os.statvfs(directory)
     return room.f_bavail * room.f_frsize < _FULL_BYTES
 
 
 def no_room(error: OSError) -> ExecutionError:
-    """The error for what keeps a container's files from being made."""
+    """Convert an `OSError` from creating a container's files into an `ExecutionError`."""
     failure = FailureClass.LOST if error.errno in SHORTAGE_ERRNOS else FailureClass.FAILURE
     return ExecutionError(failure, f"its container could not be created: {error}")

@@ -1,4 +1,4 @@
-"""What the containers of an attempt mount: volumes and the workspace, which are directories of the agent, and binds."""
+"""The mounts of OCI containers: bind mounts, and volumes and the workspace, which are directories of the agent."""
 
 from __future__ import annotations
 
@@ -18,13 +18,16 @@ from pistage.config.local_mounts import opened_paths
 from pistage.core.plans.plan import Context, Mount, Service
 from pistage.wire import Assign
 
-#: Its name in the directory of an attempt, beside those of containers.
+#: The name of the workspace in an attempt's directory, which also holds the container bundles.
 WORKSPACE_DIRECTORY = "workspace"
 
 
 @contextmanager
 def mounts_of(machine: OciMachine, assign: Assign, context: Context | Service) -> Iterator[list[DirectoryMount]]:
-    """The mounts of a context, for the time in which its container starts. ExecutionError `refused` for a wrong one."""
+    """Yield the mounts of a context or service. Start its container inside the block.
+
+    Raise `ExecutionError` (`refused`) for a mount that is not allowed.
+    """
     with ExitStack() as stack:
         try:
             mounts = [
@@ -40,7 +43,10 @@ def mounts_of(machine: OciMachine, assign: Assign, context: Context | Service) -
 
 
 def empty_volumes(machine: OciMachine, assign: Assign, context: Context | Service) -> list[str]:
-    """Where a context has writable volumes that are empty. Their first user gets them, also external ones."""
+    """Return the mount points of a context's empty writable volumes.
+
+    The first user of such a volume becomes its owner, even if the volume is external.
+    """
     names = volume_names(assign)
     mounts = (mount for mount in context.mounts if mount.kind == "volume" and not mount.is_read_only)
     return [mount.target for mount in mounts if _is_empty(machine.volumes / names[mount.source])]
@@ -70,7 +76,7 @@ def _bind(machine: OciMachine, mount: Mount, stack: ExitStack) -> DirectoryMount
     if (engine := socket_path(engine_address(settings.engine))) and os.path.lexists(engine):
         binds.refuse_engine_socket(descriptor, mount.source, engine)
     found = Path(f"/proc/self/fd/{descriptor}").readlink()
-    # Who can write a bundle or a layer decides what runc and other runs are given.
+    # A step that could write to a bundle or an image layer would control the input of runc and of other runs.
     for own in (machine.root, settings.images_dir or settings.data_dir / "images"):
         if binds.contains(descriptor, own) or found.is_relative_to(own.resolve()):
             what = f"{mount.source} has the agent's own containers or images ({own}), which no step may reach"

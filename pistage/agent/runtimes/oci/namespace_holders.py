@@ -1,4 +1,7 @@
-"""Holders: processes that outlive the agent to keep a namespace, or a network, and are found again by a file."""
+"""Holder processes, which keep a Linux namespace or a network alive across agent restarts.
+
+A restarted agent finds each one through its PID file.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +21,10 @@ from pistage.wire.clock import boot_id
 
 _START_TIMEOUT_S: Final = 30.0
 _END_TIMEOUT_S: Final = 10.0
-#: Says its process id, and becomes the holder. Nobody reads what that prints later, which must not end it.
+#: Prints its pid, then executes the holder's command. SIGPIPE is ignored, because later output has no reader.
 _BEGIN: Final = 'trap "" PIPE; printf "%010d" $$; exec "$@"'
-#: Arguments: the directory and the name of its file. It ends by itself once that is gone, or names another process.
+#: The arguments are the directory and name of the PID file. The script exits once that file is gone or names another
+#: process.
 _HOLD: Final = """
 cd "$1"
 {setup}
@@ -30,12 +34,12 @@ while sleep 30 && read -r pid rest <"$2" && [ "$pid" = $$ ]; do :; done
 
 
 def holding(file: Path, setup: str = "") -> list[str]:
-    """The command of a holder that only keeps its namespaces, after the shell's commands of `setup` have run there."""
+    """Return the command line of a holder that runs the shell commands in `setup`, then idles."""
     return ["/bin/sh", "-ec", _HOLD.format(setup=setup), "pistage-holder", str(file.parent), file.name]
 
 
 class Holder(Frozen):
-    """A process in a session of its own. `birth` tells it from any other that has, or will have, its id."""
+    """A detached process that keeps a namespace alive. `birth` identifies it even if its pid is reused."""
 
     file: Path
     pid: int
@@ -43,7 +47,7 @@ class Holder(Frozen):
 
     @classmethod
     def find(cls, file: Path) -> Holder | None:
-        """The holder that was started with this file, if it still runs. A copy of the directory has none."""
+        """Return the holder recorded in a PID file, or None if it is not running or the directory is a copy."""
         try:
             pid, birth, place = file.read_text(encoding="ascii").split()
             is_here = place == _place_of(file)
@@ -54,7 +58,10 @@ class Holder(Frozen):
 
     @classmethod
     def start(cls, file: Path, argv: Sequence[str]) -> Holder:
-        """Start a program, and block until it says that it is ready by a byte on standard output. ToolError if not."""
+        """Start a holder, and block until it signals readiness by writing a byte to stdout.
+
+        Raise `ToolError` if it does not become ready.
+        """
         words = ["setsid", "--fork", "/bin/sh", "-c", _BEGIN, "sh", *argv]
         pipe, nothing = subprocess.PIPE, subprocess.DEVNULL
         try:
@@ -79,12 +86,13 @@ class Holder(Frozen):
         return bool(self.birth) and _birth_of(self.pid) == self.birth
 
     def stop(self) -> None:
-        """End it with its children, and block until it has ended."""
+        """Kill the holder and its children, and block until it has exited."""
         with contextlib.suppress(ProcessLookupError):
             if self.is_alive:
                 os.killpg(self.pid, signal.SIGKILL)
         deadline = time.monotonic() + _END_TIMEOUT_S
-        while self.is_alive and time.monotonic() < deadline:  # it is no child, and not every Python has pidfd_open
+        # poll, because it is not a child process and not every Python has pidfd_open.
+        while self.is_alive and time.monotonic() < deadline:
             time.sleep(0.002)
         self.file.unlink(missing_ok=True)
 
@@ -95,7 +103,7 @@ def _place_of(file: Path) -> str:
 
 
 def _birth_of(pid: int) -> str:
-    """The boot and the time in which a process began; "" if it has ended."""
+    """Return the boot id and start time of a process, or "" if it has exited."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
     except OSError:

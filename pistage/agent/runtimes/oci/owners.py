@@ -1,4 +1,7 @@
-"""The owners of running containers, found without a data directory: each runc has its owner in its environment."""
+"""Finds the owners of running OCI containers without a data directory, to clean up orphans.
+
+Each runc process carries its container's owner in an environment variable.
+"""
 
 from __future__ import annotations
 
@@ -23,12 +26,12 @@ _SIGNALS_MAX, _AGAIN_S = 50, 0.1
 
 
 def variables_of(owner: WorkOwner) -> dict[str, str]:
-    """What marks the runc of a container. The container does not get it."""
+    """Return the environment that marks a runc process with its owner. The container does not inherit it."""
     return {_VARIABLE: f"{owner.cluster_id}/{owner.agent_id}/{owner.run_id}/{owner.attempt_id}"}
 
 
 def find_owners() -> dict[int, WorkOwner]:
-    """The owners of the containers that this user may end, by the process id of their runc. It blocks."""
+    """Return the owner of each container that this user may kill, keyed by runc's pid. This call blocks."""
     owners = {}
     for process in Path("/proc").iterdir():
         with suppress(OSError):
@@ -39,7 +42,10 @@ def find_owners() -> dict[int, WorkOwner]:
 
 
 async def end_containers(owner: WorkOwner) -> None:
-    """End its containers: runc passes the signal on, and removes their control groups. ExecutionError if one stays."""
+    """Stop all containers of `owner`, or raise `ExecutionError`.
+
+    runc forwards the signal to each container and removes its cgroups.
+    """
     for _ in range(_SIGNALS_MAX):
         if not (pids := [pid for pid, one in (await run_in_thread(find_owners)).items() if one == owner]):
             return

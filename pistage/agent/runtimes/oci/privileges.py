@@ -1,7 +1,8 @@
-"""How a program becomes root for images, mounts, networks and runc.
+"""Provides root privileges for unpacking images, mounts, networks and runc, using a user namespace if rootless.
 
-For root that takes nothing. An ordinary user gets one user and mount namespace for each agent directory, in which they
-are root and their ranges of /etc/subuid and /etc/subgid are the ids from 1 on. Its holder outlives the agent.
+An agent that runs as root needs nothing. An ordinary user gets one user and mount namespace per agent directory. In it,
+the user is root, and their ranges from /etc/subuid and /etc/subgid are mapped to the ids from 1 upward. The process
+that holds the namespace outlives the agent.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from pistage.background import run_in_thread
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen
 
-#: The ids that images expect: `nobody` is 65,534.
+#: The number of ids that images expect, since `nobody` is 65,534.
 IDS_OF_IMAGES: Final = 65_536
 _RANGES_MAX: Final = 32
 _UNSHARE: Final = ("unshare", "--user", "--mount", "--propagation", "slave")
@@ -30,9 +31,10 @@ _SUBORDINATE_HINT: Final = (
 
 
 class Privileges(Frozen):
-    """Root, or root of a namespace. The user ids 0 to `uids` - 1 exist there, and the group ids likewise.
+    """Runs programs as real root, or as root of a user namespace.
 
-    `lacks` are sentences about what this machine cannot give, for `doctor` and the notes of attempts.
+    User ids from 0 to `uids` - 1 are available, and group ids likewise. `lacks` describes missing features, for
+    `pistage doctor` and for the notes of attempts.
     """
 
     holder: Holder | None = None
@@ -42,12 +44,16 @@ class Privileges(Frozen):
 
     @classmethod
     async def open(cls, directory: Path) -> Privileges:
-        """Find the namespace of this directory, or make it. PistageError `usage` if the machine gives none."""
+        """Find or create the user namespace for an agent directory.
+
+        Raise `PistageError` (`usage`) if the machine does not allow one.
+        """
         if os.geteuid() == 0:
             return cls(uids=_mapped("self", "uid_map"), gids=_mapped("self", "gid_map"))
         file, why = _file_in(directory), ""
         holder = Holder.find(file)
-        if holder is not None and not _mapped(str(holder.pid), "gid_map"):  # an agent was killed while it made it
+        # An agent was killed while creating the namespace.
+        if holder is not None and not _mapped(str(holder.pid), "gid_map"):
             await run_in_thread(holder.stop)
             holder = None
         if holder is None:
@@ -61,64 +67,74 @@ class Privileges(Frozen):
 
     @property
     def is_rootless(self) -> bool:
-        """Whether root is that of a user namespace: it makes no devices, and overlay needs `userxattr`."""
+        """Return whether root is only root of a user namespace.
+
+        Devices cannot be created in that case, and overlay mounts need `userxattr`.
+        """
         return self.holder is not None or self.uids < 2**32 - 1
 
     @property
     def has_only_root(self) -> bool:
-        """Whether containers can have no other user."""
+        """Return whether root is the only user that containers can have."""
         return min(self.uids, self.gids) == 1
 
     @property
     def prefix(self) -> tuple[str, ...]:
-        """The words before a command that make it root. It begins in `/`, and no process stays in between."""
+        """Return the arguments to prepend to a command so that it runs as root.
+
+        The command starts in `/`, and no intermediate process remains.
+        """
         if self.holder is None:
             return ()
         return ("nsenter", f"--target={self.holder.pid}", "--user", "--mount", "--preserve-credentials", "--")
 
     @property
     def is_lost(self) -> bool:
-        """Whether somebody has killed the holder. Then nothing starts under `prefix`: `open` makes a new namespace."""
+        """Return whether the namespace's holder process was killed.
+
+        If so, commands with `prefix` fail until `open` creates a new namespace.
+        """
         return self.holder is not None and not self.holder.is_alive
 
     def seen(self, path: Path) -> Path:
-        """The path by which the agent sees an absolute `path` with the mounts that were made under `prefix`.
+        """Return the path through which the agent sees the absolute `path` in the mount namespace.
 
-        The agent has only its own rights there: it cannot read the private files of other users of containers. A
-        symbolic link with an absolute target leads to the agent's own root.
+        The agent has only its own permissions there, so it cannot read the private files of other container users. An
+        absolute symlink resolves against the agent's own root.
         """
         return path if self.holder is None else Path(f"/proc/{self.holder.pid}/root{path}")
 
     def refusal_of(self, uid: int, gid: int) -> str:
-        """Why no process or file can have these ids, as a sentence; "" if it can."""
+        """Return why this uid and gid cannot be used, or "" if they can."""
         if uid < self.uids and gid < self.gids:
             return ""
         return f"this agent cannot run as {uid}:{gid}" + "".join(f": {lack}" for lack in self.lacks)
 
     async def call(self, *argv: str, stdin: bytes = b"") -> bytes:
-        """Run a program as root, and return its standard output. ToolError if it fails."""
+        """Run a program as root and return its stdout. Raise `ToolError` if it fails."""
         return await call_tool([*self.prefix, *argv], stdin=stdin)
 
     async def remove(self, *paths: Path) -> None:
-        """Remove files and trees, whoever owns them, but nothing that is mounted in them. ToolError if some stay."""
+        """Remove files and trees regardless of owner, without crossing mounts. Raise `ToolError` on failure."""
         argv = [*self.prefix, "rm", "-rf", "--one-file-system", "--", *(str(path.absolute()) for path in paths)]
         await call_tool(argv, timeout_s=600)
 
     async def release(self) -> None:
-        """End the namespace, with its mounts. For an agent that stops while it has no containers."""
+        """Destroy the namespace and its mounts. Call this only when the agent stops and has no containers."""
         if self.holder is not None:
             await run_in_thread(self.holder.stop)
 
 
 def subordinate_ranges(text: str, names: Sequence[str]) -> list[tuple[int, int]]:
-    """The first id and the length of each range that /etc/subuid or /etc/subgid gives to one of these names."""
+    """Parse /etc/subuid or /etc/subgid, and return the first id and length of each range for `names`."""
     ranges: list[tuple[int, int]] = []
     for line in text.splitlines():
         match line.strip().split(":"):
             case [name, first, count] if name in names and all(n.isascii() and n.isdigit() for n in (first, count)):
                 begin, length = int(first[:20]), int(count[:20])
                 overlaps = any(begin < other + size and other < begin + length for other, size in ranges)
-                if length and begin + length < 2**32 and not overlaps:  # the kernel would refuse the whole map
+                # One invalid range would make the kernel reject the whole map.
+                if length and begin + length < 2**32 and not overlaps:
                     ranges.append((begin, length))
     return ranges[:_RANGES_MAX]
 
@@ -128,7 +144,10 @@ def _file_in(directory: Path) -> Path:
 
 
 async def _new_namespace(file: Path) -> tuple[Holder, str]:
-    """A holder with all ids that the user can have, and what went wrong if those are fewer than they should be."""
+    """Create a user namespace with all ids that the user may have.
+
+    Return its holder, and the reason if mapping the subordinate ids failed.
+    """
     why = ""
     try:
         uids, gids = _ranges_in("subuid"), _ranges_in("subgid")
@@ -165,7 +184,7 @@ def _ranges_in(name: str) -> list[tuple[int, int]]:
 
 
 def _map_of(own: int, ranges: Sequence[tuple[int, int]]) -> list[str]:
-    """The arguments of newuidmap: triples of the first id inside, the first outside, and their number."""
+    """Return the arguments for newuidmap: triples of first inner id, first outer id and count."""
     numbers, inside = [0, own, 1], 1
     for first, count in ranges:
         numbers += [inside, first, count]
@@ -174,7 +193,7 @@ def _map_of(own: int, ranges: Sequence[tuple[int, int]]) -> list[str]:
 
 
 def _mapped(process: str, name: str) -> int:
-    """How many ids from 0 on exist without a gap in the namespace of a process."""
+    """Return how many consecutive ids, starting at 0, are mapped in a process's user namespace."""
     lines = Path("/proc", process, name).read_text(encoding="ascii").splitlines()
     count = 0
     for inside, _, length in sorted(tuple(map(int, line.split())) for line in lines):

@@ -1,7 +1,7 @@
-"""The program that isolates containers: `runc`, or `crun`, which takes the same arguments.
+"""Starts and deletes containers with `runc`, or with `crun`, which takes the same arguments.
 
-It runs in the foreground of a session of its own. So it outlives the agent, hands a stop signal on to the container's
-first process, and removes the control groups and its state when that has ended, without being called again.
+runc runs in the foreground of its own session. It therefore outlives the agent, forwards a stop signal to the
+container's first process, and removes the cgroups and its state when that process exits, without being called again.
 """
 
 from __future__ import annotations
@@ -24,31 +24,31 @@ from pistage.agent.runtimes.oci.tools import find_tool, said_by, tool_environmen
 from pistage.core.plans.plan import FailureClass
 from pistage.value import Frozen, field
 
-_LISTENER: Final = 3  # as in keep.c
+_LISTENER: Final = 3  # file descriptor of the listening socket, as in keep.c
 _ERRORS: Final = "errors"
 _STOP_S: Final = 5.0
 _LOOK_S: Final = 0.01
 _MESSAGE: Final = re.compile(rb'^time=\S+ level=\w+ msg="((?:[^"\\\n]|\\.)*)".*$', re.MULTILINE)
 _SHORTAGES: Final = ("no space left", "quota exceeded", "cannot allocate memory", "too many open", "temporarily")
-#: Signals that Python, or what has started the agent, may ignore.
+#: Signals to reset for runc, because Python or the agent's parent may have set them to be ignored.
 _IGNORED: Final = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGPIPE, signal.SIGTERM, signal.SIGXFSZ)
 
 
 class Runc(Frozen):
-    """The program at `path`, with the state of this agent's containers in `state`."""
+    """Invokes the runc or crun binary at `path`, which stores the state of this agent's containers in `state`."""
 
     path: str
     state: Path
     privileges: Privileges
-    marks: Mapping[str, str] = field(default_factory=dict)  # variables of the runc of each container
+    marks: Mapping[str, str] = field(default_factory=dict)  # extra environment for each container's runc process
 
     @property
     def words(self) -> list[str]:
-        """The words before a subcommand. They need the prefix of `privileges`."""
+        """Return runc's command line up to the subcommand. It must be run with the `privileges` prefix."""
         return [self.path, "--root", str(self.state)]
 
     def run(self, name: str, bundle: Path, image: StoredImage, mounts: Sequence[DirectoryMount], listener: int) -> int:
-        """Start the container of a bundle, whose supervisor gets the socket `listener`; returns the child's id."""
+        """Start a bundle's container and return the child's pid. The supervisor inherits the socket `listener`."""
         options = f"lowerdir={':'.join(image.layers)}{',userxattr' if self.privileges.is_rootless else ''}"
         argv = [*self.privileges.prefix, str(supervisor.of_this_machine()), "launch", str(bundle)]
         argv += [str(image.directory), options, *(word for mount in mounts for word in _words_of(mount)), "--"]
@@ -56,7 +56,7 @@ class Runc(Frozen):
         return os.posix_spawn(
             find_tool(argv[0]) or argv[0],
             argv,
-            tool_environment() | {"GOMAXPROCS": "1", **self.marks},  # more threads of runc only cost time
+            tool_environment() | {"GOMAXPROCS": "1", **self.marks},  # more threads only slow runc down
             file_actions=[
                 (os.POSIX_SPAWN_DUP2, listener, _LISTENER),
                 (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
@@ -68,28 +68,31 @@ class Runc(Frozen):
         )
 
     def knows(self, name: str) -> bool:
-        """Whether something of a container is left: processes, control groups or only its state."""
+        """Return whether runc has state for a container, whose processes or cgroups may then still exist."""
         return (self.state / name).exists()
 
     async def delete(self, name: str) -> None:
-        """Kill a container, and remove its control groups and state. ToolError if that fails."""
+        """Kill a container and remove its cgroups and state. Raise `ToolError` on failure."""
         await self.privileges.call(*self.words, "delete", "--force", name)
 
 
 async def end_child(pid: int) -> None:
-    """End a child that `Runc.run` has returned, and reap it. If it does not end its container in time, that stays."""
+    """Terminate and reap a child process from `Runc.run`.
+
+    If runc does not stop its container in time, runc is killed and the container remains.
+    """
     clock = asyncio.get_running_loop().time
     began, wait_s = clock(), _LOOK_S
     with suppress(ChildProcessError):
         while not os.waitpid(pid, os.WNOHANG)[0]:  # noqa: ASYNC222 - it does not wait
-            # Again and again: a container that is still starting does not hear it.
+            # Repeat the signal, because a container that is still starting misses it.
             os.kill(pid, signal.SIGTERM if clock() - began < _STOP_S else signal.SIGKILL)
             await asyncio.sleep(wait_s)
             wait_s = min(1.5 * wait_s, 0.5)
 
 
 def failed_start(bundle: Path) -> ExecutionError:
-    """The error for a container that has ended before its supervisor answered."""
+    """Return the error for a container that exited before its supervisor responded."""
     try:
         output = (bundle / _ERRORS).read_bytes()
     except OSError:
@@ -102,7 +105,7 @@ def failed_start(bundle: Path) -> ExecutionError:
 
 
 def _words_of(mount: DirectoryMount) -> list[str]:
-    """A BIND of launch.c."""
+    """Return the BIND arguments of launch.c for a mount, or nothing if it has no descriptor."""
     if mount.descriptor is None:
         return []
     known = os.fstat(mount.descriptor)

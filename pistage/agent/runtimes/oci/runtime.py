@@ -1,4 +1,4 @@
-"""The runtime oci: steps in containers of their images, with runc and no daemon."""
+"""The daemonless `oci` runtime, which runs steps in containers with runc, as root or rootless."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ log = logging.getLogger(__name__)
 
 
 class OciRuntime:
-    """Runs steps in containers that runc makes on this machine."""
+    """The `Runtime` that runs steps in containers that runc creates on this machine."""
 
     name = "oci"
     is_lasting = True
@@ -66,14 +66,15 @@ class OciRuntime:
         is_trial: bool = False,
     ) -> None:
         self._settings, self._agent_id, self._is_trial = settings, agent_id, is_trial
-        self._logs_lacks = logs_lacks and not settings.oci_best_effort  # then the attempts that it concerns say it
+        # In best-effort mode, the affected attempts report them instead.
+        self._logs_lacks = logs_lacks and not settings.oci_best_effort
         self._root = settings.data_dir.absolute() / "oci"
         self._opened: tuple[OciMachine, OciPackages] | None = None
         self._closing = AsyncExitStack()
 
     @property
     def _machine(self) -> OciMachine:
-        if self._opened is None:  # a session may begin, and sweep, while it opens
+        if self._opened is None:  # a session with a master may start, and sweep, while the runtime opens
             raise ExecutionError(FailureClass.LOST, "the runtime is not open yet")
         return self._opened[0]
 
@@ -94,17 +95,20 @@ class OciRuntime:
 
     @property
     def program(self) -> str:
-        """The path of runc or crun, once it is open."""
+        """Return the path of runc or crun. The runtime must be open."""
         return self._machine.runc.path
 
     @property
     def lacks(self) -> tuple[str, ...]:
-        """What this machine cannot give, as sentences, once it is open."""
+        """Return messages about the features that this machine lacks. The runtime must be open."""
         machine = self._machine
         return (*machine.privileges.lacks, *([] if machine.host.can_limit else [NO_CGROUPS]), *machine.networks.lacks)
 
     async def open(self, background: asyncio.TaskGroup) -> None:
-        """See `Runtime`. It starts an empty container: an agent that can start none would attract every task."""
+        """Prepare the runtime, and verify it by starting an empty container.
+
+        An agent that cannot start containers would fail tasks quickly and so attract every task.
+        """
         try:
             await self._open(background)
         except PistageError as error:
@@ -116,7 +120,8 @@ class OciRuntime:
     async def _open(self, background: asyncio.TaskGroup) -> None:
         if not (programs := find_programs()):
             raise PistageError(Code.USAGE, "the runtime oci needs runc or crun", hint="install the package runc")
-        make_directory(self._root, 0o700).chmod(0o700)  # also one that was there: steps leave setuid programs in it
+        # Also fix an existing directory, because steps can leave setuid programs in it.
+        make_directory(self._root, 0o700).chmod(0o700)
         privileges = await Privileges.open(self._root)
         self._closing.push_async_callback(self._release, privileges)
         images, networks = ImageStore(self._settings, privileges), Networks(self._settings, self._root, privileges)
@@ -124,10 +129,10 @@ class OciRuntime:
         self._closing.push_async_callback(networks.close)
         await images.open(background)
         if is_full(self._root) and is_full(self._settings.images_dir or self._root):
-            await images.tidy(bytes_max=0)  # the housekeeper gets the images only once the runtime is open
+            await images.tidy(bytes_max=0)  # regular disk cleanup only covers images once the runtime is open
         await networks.open(background)
         groups = ContainerGroups.find(is_rootless=privileges.is_rootless)
-        if groups is not None and self._is_trial:  # runc would leave the common parent of containers behind
+        if groups is not None and self._is_trial:  # runc would leave the containers' parent cgroup behind
             groups = replace(groups, parent=groups.parent.parent)
         machine = OciMachine(
             settings=self._settings,
@@ -148,9 +153,9 @@ class OciRuntime:
             log.warning("%s", lack)
 
     async def _state(self) -> Path:
-        """runc's directory. Those of earlier boots go, and so does the original's if this directory is a copy.
+        """Return runc's state directory, and remove those from earlier boots or from a copied data directory.
 
-        runc does not sync its state, and cannot delete a container whose state a loss of power has left empty.
+        runc does not sync its state, and cannot delete a container whose state file is empty after a power loss.
         """
         state = self._root / f"runc-{self._root.stat().st_ino}-{boot_id()}"
         for other in set(self._root.glob("runc-*")) - {state}:
@@ -158,7 +163,7 @@ class OciRuntime:
         return state
 
     async def close(self) -> None:
-        """See `Runtime`: containers keep running."""
+        """Release the runtime's resources. Containers keep running."""
         await self._closing.aclose()
 
     async def _release(self, privileges: Privileges) -> None:
@@ -169,11 +174,11 @@ class OciRuntime:
         return (*self._machine.networks.lacks, *notes_of_effort(assign, self._machine))
 
     def languages(self) -> tuple[str, ...]:
-        """See `Runtime`: images provide them."""
+        """Return no script languages, because interpreters come from the images."""
         return ()
 
     def installs(self) -> tuple[str, ...]:
-        """See `Runtime`: images provide the installers."""
+        """Return no package installers, because they come from the images."""
         return ()
 
     def tag_resolver(self) -> TagResolver:
@@ -183,7 +188,7 @@ class OciRuntime:
         return await self._machine.images.id_of(name)
 
     async def gpus(self) -> Sequence[Gpu]:
-        """See `Runtime`: it gives none to containers."""
+        """Return no GPUs, because this runtime does not support them."""
         return ()
 
     def executor(
@@ -208,7 +213,10 @@ class OciRuntime:
         return {one for one in found if one.cluster_id == cluster_id and one.agent_id != self._agent_id()}
 
     async def remove_owned(self, owner: WorkOwner) -> None:
-        """See `OrphanFinder`. Their files and volumes are in the other agent's directory, or gone with it."""
+        """Stop another agent's orphaned containers.
+
+        Their files and volumes are in that agent's data directory, or were deleted with it.
+        """
         await owners.end_containers(owner)
 
     async def sweep(self, cluster_id: str, attempts: Collection[str], runs: Collection[str]) -> None:
@@ -223,14 +231,17 @@ class OciRuntime:
                 await machine.remove(volume)
 
     async def release(self, run_id: str) -> None:
-        """See `Runtime`. A network is only a name."""
+        """Remove a run's volumes. Its networks are only names and need no cleanup."""
         for volume in list(self._machine.volumes.glob(f"{OURS}*")):
             if volume.name.startswith(f"{OURS}{run_id}-"):
                 await self._machine.remove(volume)
 
 
 async def _with_working_program(machine: OciMachine, programs: Sequence[str]) -> OciMachine:
-    """The machine with the first of the programs that starts a container; PistageError `usage` if none does."""
+    """Return `machine` with the first of `programs` that can start a container.
+
+    Raise `PistageError` (`usage`) if none can.
+    """
     reasons = []
     for path in programs:
         tried = replace(machine, runc=replace(machine.runc, path=path))

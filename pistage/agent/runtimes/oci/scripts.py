@@ -1,4 +1,7 @@
-"""Requirements of scripts: installed once, by a container of their own, and mounted read-only into the others."""
+"""Installs the packages that scripts require in the oci runtime.
+
+Each package set is installed once, in a dedicated container, and mounted read-only into step containers.
+"""
 
 from __future__ import annotations
 
@@ -19,20 +22,23 @@ from pistage.core.plans.plan import Program
 
 
 class OciPackages:
-    """The sets of packages of an agent."""
+    """The agent's cache of installed package sets for scripts."""
 
     def __init__(self, machine: OciMachine) -> None:
         self._machine = machine
         self.shelf = Packages(machine.packages, self._removed)
 
     def path_of(self, program: Program, image: StoredImage) -> str:
-        """Where a container has the requirements of a script; "" if there are none."""
+        """Return the path of a script's packages inside a container, or "" if it requires none."""
         return f"{programs.PACKAGES}/{self._key(program, image)}" if program.requirements else ""
 
     async def mount_of(
         self, program: Program, image: StoredImage, holder: str, container: Callable[[str], OciContainer]
     ) -> DirectoryMount:
-        """The requirements of a script, installed if necessary, in the `container` of a name."""
+        """Return the mount for a script's packages, installing them if necessary.
+
+        `container` returns the handle for a named container, and is used to create the installer.
+        """
         key = self._key(program, image)
         directory = self._machine.packages / key
 
@@ -42,7 +48,7 @@ class OciPackages:
         async def make() -> None:
             installer = container(f"install-{key}")
             try:
-                await installer.remove()  # that of an earlier agent process
+                await installer.remove()  # a container may be left from before an agent restart
                 await self._machine.remove(directory)
                 mount = DirectoryMount(source=make_directory(directory), target=programs.PACKAGES)
                 await self._install(program, image, installer, mount)
@@ -62,7 +68,7 @@ class OciPackages:
     async def _install(
         self, program: Program, image: StoredImage, installer: OciContainer, packages: DirectoryMount
     ) -> None:
-        """Without anything from the definition, since other runs share the result."""
+        """Install a script's packages. Nothing else from the pipeline file is used, since runs share the result."""
         source = programs.source_of(self._machine.settings, program)
         words = programs.install_words(
             program, program.command, source, packages=programs.PACKAGES, index=programs.INDEX
@@ -80,7 +86,10 @@ class OciPackages:
         await programs.install(program, run)
 
     async def _removed(self, key: str) -> bool:
-        """Remove a set, unless a container has it: one of an earlier agent process does not hold it on the shelf."""
+        """Remove a package set, and return False if a container still mounts it.
+
+        Bundles are checked, because the cache does not track containers from before an agent restart.
+        """
         for bundle in self._machine.attempts.glob("*/*"):
             with suppress(FileNotFoundError):
                 if bundle.name != WORKSPACE_DIRECTORY and key.encode() in (bundle / "config.json").read_bytes():

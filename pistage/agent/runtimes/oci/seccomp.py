@@ -1,7 +1,7 @@
-"""The system calls that containers may make: what an engine allows by default to its default capabilities.
+"""The seccomp profile for containers: the system calls that Docker allows with its default capabilities.
 
-Every other call fails with EPERM. Among those are mounts, namespaces, modules, key rings, BPF, io_uring, and setting
-the clock. runc passes over the names that an architecture does not have.
+Every other call fails with EPERM, including those for mounts, namespaces, modules, keyrings, BPF, io_uring and setting
+the clock. runc ignores names that an architecture does not have.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import errno
 import functools
 from typing import Any, Final
 
-#: By subject, with the forms that machines of 32 bits have.
+#: Allowed system calls by topic, including their 32-bit variants.
 _ALLOWED: Final = {
     "descriptors": "close close_range dup dup2 dup3 fcntl fcntl64 flock ioctl pipe pipe2 eventfd eventfd2 memfd_create",
     "contents": """read readv pread64 preadv preadv2 write writev pwrite64 pwritev pwritev2 lseek _llseek sendfile
@@ -56,7 +56,7 @@ _ALLOWED: Final = {
     "the machine": "uname sysinfo getrusage getrandom",
 }
 _ARM: Final = "arm_fadvise64_64 arm_sync_file_range sync_file_range2 breakpoint cacheflush set_tls"
-#: For each architecture of images: libseccomp's names of the programs that run there, and the calls of its own.
+#: For each image architecture: libseccomp's names for the ABIs that run on it, and its specific system calls.
 _ARCHITECTURES: Final = {
     "amd64": ("X86_64 X86", "arch_prctl modify_ldt uretprobe"),
     "386": ("X86", "modify_ldt"),
@@ -67,14 +67,15 @@ _ARCHITECTURES: Final = {
     "s390x": ("S390X", "s390_runtime_instr"),
 }
 _NEW_NAMESPACES: Final = 0x7E02_0000  # the flags CLONE_NEW… of `clone`
-_PERSONALITIES: Final = (0, 0x8, 0x2_0000, 0x2_0008, 0xFFFF_FFFF)  # Linux, of 32 bits, both as version 2.6; asking
-#: The first family of sockets that is refused. AF_VSOCK, which no namespace confines, is among the later ones.
+# Linux, 32-bit Linux, each of them with UNAME26, and the query value.
+_PERSONALITIES: Final = (0, 0x8, 0x2_0000, 0x2_0008, 0xFFFF_FFFF)
+#: The first socket family that is blocked. The later ones include AF_VSOCK, which no namespace confines.
 _AF_ALG: Final = 38
 
 
 @functools.cache
 def seccomp_profile(architecture: str) -> dict[str, Any]:
-    """`linux.seccomp` of a container's specification. Do not change what it returns."""
+    """Return `linux.seccomp` for a container's specification. The result is cached and must not be modified."""
     programs, own = _ARCHITECTURES[architecture]
     flags_at = 1 if architecture == "s390x" else 0
     return {
@@ -83,7 +84,7 @@ def seccomp_profile(architecture: str) -> dict[str, Any]:
         "syscalls": [
             {"names": " ".join([*_ALLOWED.values(), own]).split(), "action": "SCMP_ACT_ALLOW"},
             _allowed_if("clone", "MASKED_EQ", _NEW_NAMESPACES, index=flags_at),
-            # Its flags are where no filter can read them. Libraries fall back on `clone` if it does not exist.
+            # A filter cannot read the flags of `clone3`. Libraries fall back to `clone` on ENOSYS.
             {"names": ["clone3"], "action": "SCMP_ACT_ERRNO", "errnoRet": errno.ENOSYS},
             *(_allowed_if("personality", "EQ", one) for one in _PERSONALITIES),
             _allowed_if("socket", "LT", _AF_ALG),

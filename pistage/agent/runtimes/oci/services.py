@@ -1,4 +1,4 @@
-"""Services: each has a container, in a network that the attempt has for them."""
+"""Service containers in the oci runtime. They run in a network that belongs to the attempt."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _KILLED = 137
 
 
 class OciService(SupervisedService):
-    """One service, in the container `name`."""
+    """A service that runs under the supervisor in the OCI container `name`."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class OciService(SupervisedService):
         self._assign = assign
 
     def routes(self) -> list[tuple[ServicePort, str]]:
-        """Its ports, each with its address."""
+        """Return the service's ports, each paired with the container's IP address."""
         address = self._machine.networks.address_of(self._containers.named(self._name).id)
         return [(port, address) for port in self._service.ports]
 

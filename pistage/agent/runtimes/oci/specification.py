@@ -1,8 +1,8 @@
-"""The only place that writes the specification of a container (OCI Runtime Specification, config.json).
+"""Builds a container's config.json (OCI Runtime Specification). No other module defines container settings.
 
-`ContainerWish` can express no more than a task may ask for. Namespaces, capabilities, devices, the seccomp profile and
-the masked paths are constants, the same that an engine gives by default. As there, `noNewPrivileges` is off, so that
-`sudo` and `ping` work in images as people expect.
+`ContainerWish` can express only what a task is allowed to request. Namespaces, capabilities, devices, the seccomp
+profile and the masked paths are constants that match Docker's defaults. As in Docker, `noNewPrivileges` is off, so that
+`sudo` and `ping` work as users expect.
 """
 
 from __future__ import annotations
@@ -43,15 +43,15 @@ _READ_ONLY: Final = tuple(f"/proc/{name}" for name in ("bus", "fs", "irq", "sys"
 _INERT: Final = ("nosuid", "nodev", "noexec")
 _TERMINALS_GROUP: Final = 5
 _FILES_MAX: Final = 1_048_576
-_MEMORY_MIN: Final = 6 * limits.MIB  # as of Docker: runc itself starts within the limit
+_MEMORY_MIN: Final = 6 * limits.MIB  # the same minimum as in Docker, because runc itself starts within the limit
 _PERIOD_US: Final = 100_000
 _QUOTA_MIN_US: Final = 1_000
 
 
 class DirectoryMount(Frozen):
-    """A directory or file of this machine in a container. `source` is the agent's own, or has been checked.
+    """A host directory or file to mount into a container. `source` belongs to the agent or has been checked.
 
-    With `descriptor`, which is open, a task can rename what leads there: only that very file is mounted.
+    An open `descriptor` is given if a task could rename a component of the path. Only that exact file is then mounted.
     """
 
     source: Path
@@ -61,7 +61,7 @@ class DirectoryMount(Frozen):
 
 
 class ContainerWish(Frozen):
-    """All that can be said of a container. Without `endpoint` it has no network."""
+    """The settings that can be requested for an OCI container. Without `endpoint`, it has no network."""
 
     env: Mapping[str, str] = field(default_factory=dict)
     mounts: Sequence[DirectoryMount] = ()
@@ -71,23 +71,26 @@ class ContainerWish(Frozen):
 
 
 class ContainerHost(Frozen):
-    """What the specification depends on of the machine. `gids` is the number of groups that exist there."""
+    """The properties of the machine that a container's specification depends on.
+
+    `gids` is the number of available group ids.
+    """
 
     architecture: str
     groups: ContainerGroups | None
     gids: int
-    masked: tuple[str, ...] = ()  # besides the paths that every machine has
+    masked: tuple[str, ...] = ()  # machine-specific paths to mask, in addition to the standard ones
 
     @property
     def can_limit(self) -> bool:
-        """Whether containers can have limits of processors and memory."""
+        """Return whether containers can have CPU and memory limits."""
         return self.groups is not None and self.groups.can_limit
 
 
 def specification_of(wish: ContainerWish, host: ContainerHost, *, name: str, hostname: str) -> dict[str, Any]:
-    """The config.json of the container `name`; ExecutionError `refused` for what it cannot be given.
+    """Return the config.json for container `name`. Raise `ExecutionError` (`refused`) for unsupported requests.
 
-    Its bundle has the directories `root` and `home`, and as `binds/N` each mount with a descriptor.
+    The bundle must contain the directories `root` and `home`, and `binds/N` for each mount that has a descriptor.
     """
     network = {"type": "network"} | ({"path": wish.endpoint.namespace} if wish.endpoint else {})
     kinds = ["pid", "mount", "ipc", "uts", *(["cgroup"] if host.groups is None or host.groups.is_unified else [])]
@@ -96,7 +99,8 @@ def specification_of(wish: ContainerWish, host: ContainerHost, *, name: str, hos
         "root": {"path": "root"},
         "hostname": hostname,
         "process": _process({"PATH": _PATH, "HOSTNAME": hostname, **wish.env}, host),
-        "mounts": [*_own_mounts(wish, host), *_wished_mounts(wish), _bind("home", HOME)],  # last: nothing covers it
+        # The supervisor's directory comes last, so that no mount covers it.
+        "mounts": [*_own_mounts(wish, host), *_wished_mounts(wish), _bind("home", HOME)],
         "linux": {
             "namespaces": [*({"type": kind} for kind in kinds), network],
             "sysctl": dict(wish.endpoint.sysctls) if wish.endpoint else {},
@@ -109,13 +113,16 @@ def specification_of(wish: ContainerWish, host: ContainerHost, *, name: str, hos
 
 
 def throttle_counters(root: Path = Path("/")) -> tuple[str, ...]:
-    """Where the machine counts how often its processors were too hot. Engines mask it: it tells of others' work."""
+    """Return the paths of the CPU thermal throttling counters.
+
+    Docker masks them, because they leak information about other workloads.
+    """
     found = root.glob("sys/devices/system/cpu/cpu[0-9]*/thermal_throttle")
     return tuple(sorted(f"/{path.relative_to(root)}" for path in found))
 
 
 def _process(env: Mapping[str, str], host: ContainerHost) -> dict[str, Any]:
-    # Without a control group nothing else stops a fork bomb.
+    # Without a cgroup, only the NPROC limit stops a fork bomb.
     most = {"NOFILE": _FILES_MAX} | ({} if host.groups else {"NPROC": limits.PIDS_MAX})
     return {
         "args": [supervisor.PATH, "keep"],
@@ -147,7 +154,7 @@ def _limits(wanted: Resources, host: ContainerHost, name: str) -> dict[str, Any]
     if wanted.cpus_milli:  # an agent may offer more cores than there are
         quota_us = min(wanted.cpus_milli, 1000 * (os.cpu_count() or 1)) * _PERIOD_US // 1000
         held["cpu"] = {"period": _PERIOD_US, "quota": max(quota_us, _QUOTA_MIN_US)}
-    if wanted.memory_bytes:  # the same figure for both: no swap beyond the limit
+    if wanted.memory_bytes:  # equal limits prevent the use of swap beyond the memory limit
         held["memory"] = dict.fromkeys(("limit", "swap") if groups.limits_swap else ("limit",), wanted.memory_bytes)
     return {"cgroupsPath": groups.path_of(name), "resources": held}
 
@@ -175,7 +182,7 @@ def _wished_mounts(wish: ContainerWish) -> list[dict[str, Any]]:
         source = str(mount.source) if mount.descriptor is None else f"binds/{pinned}"
         pinned += mount.descriptor is not None
         binds[target] = _bind(source, target, *(_read_only(mount) if mount.is_read_only else ()))
-    return [binds[target] for target in sorted(binds)]  # each after those that it lies in
+    return [binds[target] for target in sorted(binds)]  # sorting mounts parents before their children
 
 
 def _checked_target(target: str) -> str:
@@ -196,10 +203,13 @@ def _bind(source: str, target: str, *options: str) -> dict[str, Any]:
 
 
 def _read_only(mount: DirectoryMount) -> list[str]:
-    """With the restrictions that its source has. runc 1.1 would lift them, which a user namespace forbids."""
+    """Return the options for a read-only mount, including the restrictions that its source already has.
+
+    runc 1.1 would otherwise try to lift those restrictions, which a user namespace forbids.
+    """
     try:
         flags = os.statvfs(mount.source if mount.descriptor is None else mount.descriptor).f_flag
-    except OSError:  # runc will say what is wrong with it
+    except OSError:  # runc will report the problem
         flags = 0
     restrictions = {"nosuid": os.ST_NOSUID, "nodev": os.ST_NODEV, "noexec": os.ST_NOEXEC}
     return ["ro", *(option for option, flag in restrictions.items() if flags & flag)]

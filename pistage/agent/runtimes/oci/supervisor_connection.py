@@ -1,4 +1,4 @@
-"""A connection to the supervisor of a container, by the socket in its bundle (keep.c)."""
+"""Connects to the supervisor of an OCI container through the Unix socket in its bundle (keep.c)."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ from pistage.core import limits
 from pistage.core.plans.plan import FailureClass
 
 _SILENCE_S: Final = 120.0
-_BACKLOG: Final = 4_096  # beyond it a connection is refused
+_BACKLOG: Final = 4_096  # further connections are refused
 _RECEIVED_BYTES: Final = 128 * limits.KIB
 
 
 class LinkBrokenError(ExecutionError):
-    """The supervisor does not answer. Its container has ended, or can have no more processes."""
+    """The supervisor does not respond, because its container has stopped or reached its process limit."""
 
     def __init__(self, why: str) -> None:
         super().__init__(FailureClass.LOST, f"its container is gone: {why}")
 
 
 def listen(bundle: Path) -> socket.socket:
-    """Make the socket of a bundle. Connections wait there until the supervisor runs."""
+    """Create a bundle's listening socket. Connections are queued until the supervisor runs."""
     listener = socket.socket(socket.AF_UNIX)
     try:
         with _address(bundle) as address:
@@ -48,7 +48,7 @@ def listen(bundle: Path) -> socket.socket:
 
 
 def is_listening(bundle: Path) -> bool:
-    """Whether the container of a bundle runs, is starting, or its runc is still removing it."""
+    """Return whether a bundle's container is running, starting, or still being removed by runc."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
         try:
             with _address(bundle) as address:
@@ -61,7 +61,7 @@ def is_listening(bundle: Path) -> bool:
 
 
 class SocketLink:
-    """See `SupervisorLink`. LinkBrokenError if it breaks."""
+    """A `SupervisorLink` over the bundle's Unix socket. Methods raise `LinkBrokenError` if the connection breaks."""
 
     def __init__(self, bundle: Path) -> None:
         self._frames = FrameReader(LinkBrokenError)
@@ -77,16 +77,16 @@ class SocketLink:
             raise LinkBrokenError(f"it cannot be reached ({error.strerror})") from None
 
     def close(self) -> None:
-        """Close it. A command that it has started goes on."""
+        """Close the connection. A command that was started through it keeps running."""
         self.socket.close()
 
     async def write_in(self, data: bytes) -> None:
-        """Send bytes."""
+        """Send raw bytes to the supervisor."""
         async with _patience():
             await asyncio.get_running_loop().sock_sendall(self.socket, data)
 
     async def ask(self, answer: SupervisorAnswer, *orders: bytes) -> None:
-        """Send orders, and wait for this answer. ExecutionError if one of them fails."""
+        """Send orders and wait for the response `answer`. Raise `ExecutionError` if an order fails."""
         await self.write_in(b"".join(orders))
         if (await self._next()).kind is not answer:
             raise LinkBrokenError("its supervisor does not answer as it should")
@@ -102,7 +102,10 @@ class SocketLink:
         return VerbOutput(STDERR if kind is SupervisorAnswer.STDERR else STDOUT, data)
 
     async def has_rung(self) -> bool:
-        """After BEGUN: wait until the command may have printed more. False once what ran it has ended."""
+        """Wait until the command may have new output, and return False once its wrapper has exited.
+
+        Call this only after the `BEGUN` response.
+        """
         try:
             return bool(await asyncio.get_running_loop().sock_recv(self.socket, _RECEIVED_BYTES))
         except OSError:
@@ -132,7 +135,7 @@ async def _patience() -> AsyncIterator[None]:
 
 @contextmanager
 def _address(bundle: Path) -> Iterator[str]:
-    """A name of the socket that is short enough, however long the path of the bundle is."""
+    """Yield a path to the bundle's socket that stays within the length limit for socket addresses."""
     directory = os.open(bundle, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         yield f"/proc/self/fd/{directory}/socket"

@@ -1,4 +1,4 @@
-"""Programs of the machine that the runtime calls: where they are, and calls with a deadline."""
+"""Finds and runs the external programs that the oci runtime needs, with a timeout."""
 
 from __future__ import annotations
 
@@ -17,31 +17,35 @@ _SAID_CHARS: Final = 600
 
 
 class ToolError(Exception):
-    """A program of the machine failed. The text is what it said."""
+    """An external program failed. The message is its error output."""
 
 
 def tool_environment() -> dict[str, str]:
-    """The environment of such programs: none of the agent's secrets, and a PATH with what Debian keeps from users."""
+    """Return the environment for external programs.
+
+    It has none of the agent's secrets, and its PATH includes the sbin directories, which Debian omits for ordinary
+    users.
+    """
     return {"PATH": f"{os.environ.get('PATH') or os.defpath}:/usr/local/sbin:/usr/sbin:/sbin", "LC_ALL": "C"}
 
 
 def find_tool(name: str) -> str | None:
-    """The path of a program; None if it is not installed."""
+    """Return the path of a program, or None if it is not installed."""
     return shutil.which(name, path=tool_environment()["PATH"])
 
 
 def find_programs() -> list[str]:
-    """The paths of runc and crun, as far as they are installed, the preferred one first."""
+    """Return the paths of runc and crun, if installed, in order of preference."""
     return [path for name in ("runc", "crun") if (path := find_tool(name)) is not None]
 
 
 def said_by(output: bytes) -> str:
-    """The end of a program's output, on one line."""
+    """Return the end of a program's output as a single line."""
     return end_of("; ".join(output.decode("utf-8", "replace").strip().splitlines()), _SAID_CHARS)
 
 
 async def call_tool(argv: Sequence[str], *, stdin: bytes = b"", timeout_s: float = _CALL_TIMEOUT_S) -> bytes:
-    """Run a program and return its standard output; ToolError if it fails. A caller that is cancelled kills it."""
+    """Run a program and return its stdout. Raise `ToolError` if it fails, and kill it on cancellation."""
     pipe = asyncio.subprocess.PIPE
     try:
         process = await asyncio.create_subprocess_exec(

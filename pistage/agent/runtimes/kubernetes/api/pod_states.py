@@ -1,4 +1,4 @@
-"""What Kubernetes says of a pod, as far as the agent heeds it. None of it says how a step has ended."""
+"""Extracts the parts of a Kubernetes pod's status that the agent needs. A step's result never comes from here."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Final
 from pistage.agent.runtimes.kubernetes.api.client import Manifest
 from pistage.value import Frozen, field
 
-#: The labels of what the agent makes begin with this.
+#: The prefix of the labels on objects that the agent creates.
 LABEL: Final = "pistage/"
-#: Why a container waits whose turn has not come.
+#: The waiting reason of a container that is queued behind an init container.
 _NOT_REACHED: Final = "PodInitializing"
-#: The kubelet tells an eviction for a limit of the pod from one for the node's sake only in its message.
+#: Only the kubelet's message distinguishes an eviction for the pod's own disk limit from one for node pressure.
 _DISK_LIMIT: Final = re.compile(
     r'Usage of EmptyDir volume "(?P<volume>[^"]+)" exceeds|Container (?P<container>\S+) exceeded its local ephemeral'
     r"|Pod ephemeral local storage usage exceeds"
@@ -21,49 +21,53 @@ _DISK_LIMIT: Final = re.compile(
 
 
 class ContainerState(Frozen):
-    """A container. `ended` is the kubelet's word for how its first life has ended; "" while that has not."""
+    """The status of one container in a pod.
+
+    `ended` is the kubelet's reason for the container's termination, even if it has since restarted, or "" if it has
+    never terminated.
+    """
 
     is_running: bool = False
-    waits: str = ""  # the kubelet's word for why, such as ErrImagePull
+    waits: str = ""  # the kubelet's waiting reason, such as ErrImagePull
     ended: str = ""
-    message: str = ""  # about either
+    message: str = ""  # details of the termination or the wait
     image_id: str = ""
     image: str = ""
-    user: int | None = None  # as admitted
+    user: int | None = None  # `runAsUser` after admission
     exit_code: int | None = None
     restarts: int = 0
 
     @property
     def ending(self) -> str:
-        """How it has ended, in words."""
+        """Return a human-readable description of the container's termination."""
         code = "" if self.exit_code is None else f", exit code {self.exit_code}"
         return f"{self.ended}{code}{self.message and ': '}{self.message.strip()}"
 
     @property
     def is_oom(self) -> bool:
-        """Whether the kernel has killed all of it for memory."""
+        """Return whether the whole container was OOM-killed."""
         return self.ended == "OOMKilled" or "OOM-killed" in self.message
 
 
 class PodState(Frozen):
-    """A pod. `end` says in a sentence why Kubernetes ends it or has ended it; "" if it does not."""
+    """The status of a pod. `end` explains why Kubernetes is terminating or has terminated it, and is otherwise ""."""
 
     uid: str
     cluster_id: str = ""
     attempt_id: str = ""
     node: str = ""
-    unscheduled: str = ""  # why no node takes it
+    unscheduled: str = ""  # why the pod cannot be scheduled
     end: str = ""
     is_deleted: bool = False
     containers: Mapping[str, ContainerState] = field(default_factory=dict)
-    #: The init container or sidecar that all of `containers` wait for, with its name.
+    #: The name and state of the init container or sidecar that all of `containers` are waiting for.
     blocker: tuple[str, ContainerState] | None = None
-    #: If it was evicted for a disk limit of its own: the containers that have this limit.
+    #: If the pod was evicted for exceeding its own disk limit, the containers that have this limit.
     over_disk_limit: tuple[str, ...] = ()
 
 
 def state_of(pod: Manifest, *, is_gone: bool = False) -> PodState:
-    """The state in a pod's manifest; `is_gone` if that is its last."""
+    """Build a `PodState` from a pod's manifest. `is_gone` means that the pod has been deleted."""
     about, status = pod["metadata"], pod.get("status") or {}
     conditions = {one["type"]: one for one in status.get("conditions") or ()}
     scheduled, labels = conditions.get("PodScheduled", {}), about.get("labels") or {}
@@ -84,14 +88,18 @@ def state_of(pod: Manifest, *, is_gone: bool = False) -> PodState:
 
 
 def security_of(pod: Manifest, container: str) -> Manifest:
-    """The security context of a container, with what it inherits from its pod."""
+    """Return a container's security context, including the fields that it inherits from its pod."""
     spec = pod.get("spec") or {}
     own = next((one.get("securityContext") for one in spec.get("containers", ()) if one["name"] == container), None)
     return {**(spec.get("securityContext") or {}), **(own or {})}
 
 
 def _blocker(pod: Manifest, status: Manifest) -> tuple[str, ContainerState] | None:
-    """They start in order, so only the last one reached can block: an earlier sidecar that fails again does not."""
+    """Return the name and state of the init container that blocks the pod, if any.
+
+    Init containers start in order, so only the last one reached can block. An earlier sidecar that fails later does
+    not.
+    """
     statuses = {one["name"]: one for one in status.get("initContainerStatuses") or ()}
     for spec in reversed((pod.get("spec") or {}).get("initContainers") or ()):
         said = statuses.get(spec["name"])

@@ -1,4 +1,4 @@
-"""The one watch on the agent's pods: a list, and from then on their changes."""
+"""Tracks all of an agent's pods with a single Kubernetes list-and-watch."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ _RETRY_MAX_S: Final = 5.0
 
 
 class WatchedPod:
-    """A pod that an attempt looks at. `state` is None until it is seen, and stays as it was last once it is gone."""
+    """A pod whose status an attempt is following.
+
+    `state` is None until the pod is first seen, and retains its last value after the pod is deleted.
+    """
 
     def __init__(self, state: PodState | None) -> None:
         self.state = state
@@ -29,49 +32,49 @@ class WatchedPod:
         self._changed = asyncio.Event()
 
     def update(self, state: PodState) -> None:
-        """Take its new state."""
+        """Store the pod's new state and notify waiters."""
         self.state = state
         self._changed.set()
         self._changed = asyncio.Event()
         self.on_change()
 
     async def wait(self, most_s: float) -> None:
-        """Wait for its next change, but no longer than this."""
+        """Wait for the pod's next state change, for at most `most_s` seconds."""
         with suppress(TimeoutError):
             async with asyncio.timeout(most_s):
                 await self._changed.wait()
 
 
 class PodWatch:
-    """The pods that a selector of labels selects. Call `relist` once, and then run `serve`."""
+    """Watches the pods that match a label selector. Call `relist` once, and then run `serve`."""
 
     def __init__(self, api: KubernetesApi, selector: str) -> None:
         self._api = api
         self._query = {"labelSelector": selector}
         self._version = ""
         self._watched: dict[str, WatchedPod] = {}
-        self.pods: dict[str, PodState] = {}  # that exist, by name
+        self.pods: dict[str, PodState] = {}  # existing pods, by name
         self.trouble = ""
 
     def follow(self, name: str) -> WatchedPod:
-        """Look at a pod, from before it is created until `forget`."""
+        """Return the `WatchedPod` for a pod that need not exist yet. It is updated until `forget` is called."""
         return self._watched.setdefault(name, WatchedPod(self.pods.get(name)))
 
     def forget(self, name: str) -> None:
-        """No attempt looks at this pod any more."""
+        """Stop following a pod, because no attempt needs it."""
         self._watched.pop(name, None)
 
     def is_followed(self, name: str) -> bool:
-        """Whether an attempt looks at this pod."""
+        """Return whether an attempt is following the named pod."""
         return name in self._watched
 
     def note_created(self, pod: Manifest) -> None:
-        """A request has found a pod. If the watch was faster, it knows better."""
+        """Record a pod from an API response, unless the watch has already seen it and so has newer data."""
         if self.follow(pod["metadata"]["name"]).state is None:
             self._take(pod)
 
     async def relist(self) -> None:
-        """List all pods. Those that were known before, and are not among them, are gone."""
+        """List all pods, and mark previously known pods that are missing from the list as deleted."""
         missing = set(self.pods)
         async for page in self._api.pages("pods", self._query):
             for pod in page["items"] or ():
@@ -84,7 +87,7 @@ class PodWatch:
         self._version = page["metadata"]["resourceVersion"]
 
     async def serve(self) -> None:
-        """Follow the changes until cancelled."""
+        """Watch for pod changes until canceled, listing again after errors."""
         wait_s = _RETRY_MIN_S
         while True:
             try:
@@ -94,7 +97,7 @@ class PodWatch:
                 await self._follow_changes()
                 wait_s = _RETRY_MIN_S
             except (KubernetesError, KubernetesGoneError) as error:
-                self._version = ""  # also after a failure: only a list shows at once that the server is back
+                self._version = ""  # list again, because only a list shows at once that the server is back
                 if not (isinstance(error, KubernetesError) and error.status == HTTPStatus.GONE):
                     self.trouble = f"Kubernetes at {self._api.address} does not show its pods: {error}"
                     log.log(logging.WARNING if wait_s == _RETRY_MIN_S else logging.DEBUG, "%s", self.trouble)

@@ -1,4 +1,4 @@
-"""Looks up the current leader and the URLs of the masters in the cluster."""
+"""Resolves the current leader and the URLs of the masters in the cluster."""
 
 from __future__ import annotations
 

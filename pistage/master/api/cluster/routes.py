@@ -1,4 +1,4 @@
-"""Routes of the cluster: its masters, and copies of its state."""
+"""API routes for the cluster of masters: status, leadership transfer, removing a master, and state snapshots."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from pistage.value import Mutable, field
 
 
 class ClusterHandlers(Mutable, kw_only=False):
-    """Handlers of /api/v1/cluster."""
+    """The routes under /api/v1/cluster, which show and change the set of masters and download the state."""
 
     replica: Replica
     masters: Masters
@@ -51,7 +51,7 @@ class ClusterHandlers(Mutable, kw_only=False):
     snapshots: Snapshots
     audit: AuditTrail
     refuse_unless_space: Callable[[], None]
-    #: One copy at a time: the few threads also resolve the names of masters.
+    #: Allows one copy at a time, because the small thread pool also resolves the host names of masters.
     _copying: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @Route("GET", "/api/v1/cluster", Permission.USER, By.THIS_MASTER, query="each", answers={200: ClusterAnswer})
@@ -93,10 +93,14 @@ class ClusterHandlers(Mutable, kw_only=False):
         return http.answer(body, headers=freshness(self.masters))
 
     async def _with_own_state(self, request: web.Request, master: MasterOfGroup, here: ClusterAnswer) -> MasterOfGroup:
-        """`master` with what it says of itself, as `own`: None if it does not answer. This one says `here`."""
+        """Return `master` with its self-reported state in `own`, which is None if that master does not respond.
+
+        `here` is the status of this master, which needs no request.
+        """
         is_here = master["id"] == here["node"]
         said = here if is_here else master["url"] and await fetch_from_master(self.masters, request, master["url"])
-        if not isinstance(said, dict) or said.get("node") != master["id"]:  # another one may have its address
+        # Another master may have taken over the address.
+        if not isinstance(said, dict) or said.get("node") != master["id"]:
             return master | {"own": None}
         own = OwnState(
             applied_index=said["applied_index"],
@@ -131,7 +135,7 @@ class ClusterHandlers(Mutable, kw_only=False):
             # Hold the lock until the copy is done, even if the client hangs up.
             copy = await finish_even_if_cancelled(copying, discard=lambda copy: loop.run_in_executor(None, copy.close))
         try:
-            if request.method == "GET":  # before the first byte, since a part of it tells as much
+            if request.method == "GET":  # audit before the first byte, because a partial download also exposes data
                 await self.audit.write_or_keep(entry_of(request, BACKUP_ACTION))
             size = copy.seek(0, 2)
             copy.seek(0)
@@ -145,7 +149,7 @@ class ClusterHandlers(Mutable, kw_only=False):
             await response.write(digest.digest())
             await response.write_eof()
         finally:
-            # Closing frees the space, which takes a while. Not awaited, so that a cancelled request cannot prevent it.
+            # Closing frees the disk space, which is slow. It is not awaited, so that cancellation cannot prevent it.
             loop.run_in_executor(None, copy.close)
         return response
 
@@ -188,10 +192,11 @@ class ClusterHandlers(Mutable, kw_only=False):
         if not reference:
             raise PistageError(Code.INVALID, "no master is named", hint='send {"master": id or URL}')
         replica = self.replica
-        is_out = ids.is_id(reference) and reference not in replica.membership.members  # removed before: a repeat
+        # A retried request; the master is already removed.
+        is_out = ids.is_id(reference) and reference not in replica.membership.members
         node_id = reference if is_out else self.members.resolve(reference)
         removed = Member(id=node_id, url=self.masters.url_of(node_id))
-        await self.members.until_news()  # the others must be able to decide without it
+        await self.members.until_news()  # the remaining masters must still have a quorum
         if node_id == replica.node_id:
             successor = self._successor(is_leader_removed=True)
             await replica.transfer(successor)
@@ -201,7 +206,10 @@ class ClusterHandlers(Mutable, kw_only=False):
         return http.answer(RemovedMaster(removed=removed, masters=list(map(self._master, replica.membership.members))))
 
     def _successor(self, *, is_leader_removed: bool = False) -> str:
-        """The most advanced follower that votes. PistageError `conflict` without one, or if too few would be left."""
+        """Return the voting follower whose log is most up to date.
+
+        Raises PistageError `conflict` if there is none, or if removing the leader would leave no quorum.
+        """
         replica = self.replica
         others = [voter for voter in replica.membership.voters if voter != replica.node_id]
         if not replica.is_leading:
@@ -219,7 +227,7 @@ class ClusterHandlers(Mutable, kw_only=False):
 
 
 def _reference_in(body: bytes) -> str:
-    """The master that the body names, "" if it names none."""
+    """Return the master id or URL from a request body, or "" if the body has none."""
     try:
         return MasterBody.model_validate(json.loads(body or b"{}")).master
     except (ValueError, RecursionError):
@@ -233,5 +241,8 @@ def _read_part(file: BinaryIO, add_to_digest: Callable[[bytes], None]) -> bytes:
 
 
 def _is_open_without_tls(settings: MasterConfig) -> bool:
-    """Whether other machines can speak plain HTTP to this master. Its URL may be one of loopback all the same."""
+    """Return whether other machines can reach this master over plain HTTP.
+
+    This depends on the listen address. The master's URL may be a loopback address regardless.
+    """
     return settings.tls != "on" and not is_loopback(split_address(settings.listen)[0])

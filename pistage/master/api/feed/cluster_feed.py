@@ -1,4 +1,4 @@
-"""The feed of this master: notes what each command changes, and tells all listeners of it at a bounded rate."""
+"""This master's change feed, which records what each Raft command changes and notifies listeners at a limited rate."""
 
 from __future__ import annotations
 
@@ -19,55 +19,62 @@ from pistage.master.api.feed.recent_changes import ChangedThing, FeedPosition, R
 from pistage.master.consensus.replica import Replica
 from pistage.value import Frozen
 
-_PACE_S: Final = 0.25  # between two events of a busy run
-_PACE_OF_EACH_S: Final = 0.001  # with so much more time for each listener, all of them cost a few percent of a core
+_PACE_S: Final = 0.25  # minimum interval between two events of a busy run
+_PACE_OF_EACH_S: Final = 0.001  # interval per listener, which limits their total cost to a few percent of a core
 _READ_AT_ONCE: Final = 128
-_BATCH_BYTES: Final = 64 * limits.KIB  # sent at once to a listener
+_BATCH_BYTES: Final = 64 * limits.KIB  # maximum sent to a listener at once
 _BATCHES_KEPT: Final = 64
 _WOKEN_AT_ONCE: Final = 32
 
 
 class FeedBatch(Frozen, kw_only=False):
-    """Events for a listener as they are sent, and its position after them."""
+    """A batch of encoded events for a listener, and the listener's feed position after them."""
 
     events: bytes
     position: FeedPosition
 
 
 class FeedStatus(Frozen, kw_only=False):
-    """Who leads, and whether what this master says may be old."""
+    """The current leader, and whether this master's state may be stale."""
 
     leader: str | None
     is_stale: bool
 
 
 class Audience(Frozen):
-    """What a listener is told of: its project, of that only the runs if it `is_visitor`, and maybe the cluster."""
+    """Determines which changes a listener may see.
+
+    A listener sees the changes in its project, or only the runs if it is a visitor. A cluster administrator also sees
+    cluster-wide changes.
+    """
 
     project: str
     is_visitor: bool = False
     is_operator: bool = False
 
     def hears(self, change: RecentChange) -> bool:
-        """Whether a change, which is encoded, is for this audience."""
+        """Return whether this audience may see a change. The change must already be encoded, which sets its project."""
         if not change.project:
             return self.is_operator
         return change.project == self.project and (change.thing.kind == "run" or not self.is_visitor)
 
 
 class ClusterFeed:
-    """Wrap each listener in `listening`, and call `next_batch` and `wait` in a loop. `serve` must run meanwhile."""
+    """Distributes changes of the cluster state to clients as server-sent events.
+
+    For each listener, enter `listening` and call `next_batch` and `wait` in a loop. `serve` must be running meanwhile.
+    """
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._ring = RecentChanges(replica.applied_index)
-        self._told = self._ring.newest  # the listeners are told of changes up to here
+        self._told = self._ring.newest  # changes up to here are published to listeners
         self._news = asyncio.Event()
-        self._waiting: dict[asyncio.Future[None], None] = {}  # in the order in which they came
+        self._waiting: dict[asyncio.Future[None], None] = {}  # in arrival order
         self._batches: dict[tuple[FeedPosition, Audience], FeedBatch] = {}
         self._reading = asyncio.Lock()
         self._listeners, self._places = 0, SharedPlaces("listeners")
-        self.is_over = False  # this master stops
+        self.is_over = False  # this master is stopping
         self.status = self._status_now()
         replica.on_applied(self._note)
 
@@ -75,8 +82,8 @@ class ClusterFeed:
 
     @contextmanager
     def listening(self, *, is_visitor: bool = False, project: str = DEFAULT_PROJECT) -> Iterator[None]:
-        """Count a listener while the block runs. PistageError `unavailable` if there are too many."""
-        most = limits.LISTENERS_MAX // 2 if is_visitor else limits.LISTENERS_MAX  # they must leave room for members
+        """Register a listener for the duration of the block. Raises PistageError `unavailable` if there are too many."""
+        most = limits.LISTENERS_MAX // 2 if is_visitor else limits.LISTENERS_MAX  # reserve capacity for members
         if self._listeners >= most:
             raise PistageError(Code.UNAVAILABLE, f"{most} others listen here", hint="try again")
         self._listeners += 1
@@ -88,21 +95,24 @@ class ClusterFeed:
 
     @property
     def newest(self) -> FeedPosition:
-        """The position of a listener that has seen everything."""
+        """Return the position of a listener that has seen all changes."""
         return self._ring.newest
 
     def position_of(self, index: int) -> FeedPosition | None:
-        """The position of a listener that has all changes up to that log index; None if it has missed too much."""
+        """Return the position of a listener that has all changes up to a log index, or None if it is too far behind."""
         return self._ring.position_of(index)
 
     async def next_batch(self, position: FeedPosition, audience: Audience) -> FeedBatch | None:
-        """The events for an audience after a position, b"" if there are none now; None if some are forgotten."""
+        """Return the events after `position` that `audience` may see.
+
+        The batch is empty if there are no new events. Returns None if some of the changes were already evicted.
+        """
         if (known := self._batches.get((position, audience))) is not None:
             return known
         told, changes = self._told, self._ring.since(position)
         if changes is None:
             return None
-        # A listener that comes from another master may be ahead of this one: it must not hear of older states.
+        # A listener that comes from another master may be ahead of this one, and must not receive older states.
         changes = [change for change in changes if change.number <= told.number and change.index > position.entry]
         await self._encode(changes)
         end = FeedPosition(max(told.number, position.number), max(told.entry, position.entry))
@@ -112,7 +122,7 @@ class ClusterFeed:
         return batch
 
     async def wait(self, position: FeedPosition, status: FeedStatus) -> bool:
-        """Wait for changes after the position, or for another status. False if a sign of life is due instead."""
+        """Wait for changes after `position` or for a status change. Returns False if a heartbeat is due first."""
         if self._told.number > position.number or self.status != status or self.is_over:
             return True
         place: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -126,10 +136,10 @@ class ClusterFeed:
             self._waiting.pop(place, None)
         return True
 
-    # --- the service ------------------------------------------------------------------------------------------------
+    # --- background task --------------------------------------------------------------------------------------------
 
     async def serve(self) -> None:
-        """Tell the listeners of changes, several times a second at most."""
+        """Publish changes to the listeners, at most a few times per second."""
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._watch_status())
@@ -153,7 +163,7 @@ class ClusterFeed:
         await self._wake()
 
     async def _wake(self) -> None:
-        """Wake the listeners, a few in each round of the loop, which has other work to do."""
+        """Wake the listeners, a few per event loop iteration, so that other work is not delayed."""
         waiting, self._waiting = iter(self._waiting), {}
         while some := list(islice(waiting, _WOKEN_AT_ONCE)):
             for place in some:
@@ -164,7 +174,7 @@ class ClusterFeed:
     async def _encode(self, changes: Sequence[RecentChange]) -> None:
         if all(change.event is not None for change in changes):
             return
-        async with self._reading:  # who comes later finds the events of who came first
+        async with self._reading:  # later callers reuse the events that earlier ones encoded
             new = [change for change in changes if change.event is None]
             for start in range(0, len(new), _READ_AT_ONCE):
                 async with self._replica.reader.snapshot() as snapshot:
@@ -183,7 +193,7 @@ class ClusterFeed:
         is_stale = replica.leader is None or (replica.leader == replica.node_id and not replica.is_leading)
         return FeedStatus(replica.leader, is_stale)
 
-    # --- what changes -----------------------------------------------------------------------------------------------
+    # --- recording changes ------------------------------------------------------------------------------------------
 
     def _note(self, outcome: Outcome) -> None:
         ring, index = self._ring, outcome.index
@@ -209,13 +219,13 @@ class ClusterFeed:
 
 
 def _batch_of(changes: Sequence[RecentChange], end: FeedPosition, audience: Audience) -> FeedBatch:
-    """The events of the changes, as many as are sent at once. `end` is the position after all of them."""
+    """Build a batch from as many of the changes as the size limit allows. `end` is the position after all of them."""
     parts: list[bytes] = []
     size = 0
     for change, following in zip_longest(changes, changes[1:]):
         if not change.event:
             continue
-        # A client that gets no further than this event must also get the others of the same entry when it returns.
+        # A client that reconnects after this event must still get the remaining changes of the same log entry.
         is_last = following is None or following.index > change.index
         index = change.index if is_last else change.index - 1
         parts.append(b"id: %d\n%b" % (index, for_visitor(change.event) if audience.is_visitor else change.event))

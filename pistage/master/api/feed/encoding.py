@@ -1,4 +1,4 @@
-"""Turns changes into server-sent events, with one look at the state for many of them."""
+"""Encodes cluster changes as server-sent events, reading the state for many changes at once."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from pistage.master.api.views import runs as views
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import cluster_queries
 
-#: The kind of a schedule of which only the id is known.
+#: The change kind for a schedule that is known only by its id.
 SCHEDULE_ID: Final = "schedule id"
-#: Things that the log names by an id: their names stand in the state.
+#: Kinds of object that the Raft log identifies by id, so that their names must be read from the state.
 _NAMED: Final[dict[str, Literal["agent", "schedule"]]] = {"agent": "agent", SCHEDULE_ID: "schedule"}
 
 
 async def encode_changes(snapshot: Snapshot, changes: Sequence[RecentChange], ring: RecentChanges) -> None:
-    """Give each change its event, from the present state of the thing."""
+    """Set the event of each change, based on the current state of the changed object."""
     by_kind: dict[str, list[RecentChange]] = {}
     for change in changes:
         if change.is_gone:
@@ -31,7 +31,7 @@ async def encode_changes(snapshot: Snapshot, changes: Sequence[RecentChange], ri
         if kind == "run":
             runs = await views.runs_of(snapshot, [change.thing.id for change in some])
             for change in some:
-                run = runs.get(change.thing.id)  # None: removed since, which is a change of its own
+                run = runs.get(change.thing.id)  # None if removed since, which is a separate change
                 ring.set_event(change, b"" if run is None else event_text("run", run), run["project"] if run else "")
         elif (table := _NAMED.get(kind)) is not None:
             named = await cluster_queries.named(snapshot, table, [change.thing.id for change in some])
@@ -45,12 +45,12 @@ async def encode_changes(snapshot: Snapshot, changes: Sequence[RecentChange], ri
 
 
 def event_text(kind: str, data: Mapping[str, object]) -> bytes:
-    """An event without its id, which its last change gives it."""
+    """Encode a server-sent event without its id, which is added when the event is sent."""
     return f"event: {kind}\ndata: {json.dumps(data, ensure_ascii=False)}\n\n".encode("utf-8", "replace")
 
 
 def for_visitor(event: bytes) -> bytes:
-    """The event of a run with the fields that visitors see. That of a removal has only its kind and id."""
+    """Reduce a run event to the fields that visitors may see. Removal events have only a kind and id, and pass as is."""
     if not event.startswith(b"event: run\n"):
         return event
     return event_text("run", anonymous_fields.RUN(json.loads(event.partition(b"\ndata: ")[2])))

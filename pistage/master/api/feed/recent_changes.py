@@ -1,4 +1,4 @@
-"""The latest changes of the cluster, one for each thing that changed: a ring of bounded size."""
+"""A bounded buffer of recent cluster changes, with at most one entry per changed object."""
 
 from __future__ import annotations
 
@@ -10,18 +10,22 @@ from pistage.core import limits
 from pistage.value import Mutable
 
 _CHANGES_MAX: Final = 8_192
-_BYTES_MAX: Final = 16 * limits.MIB  # of the events that are encoded already
+_BYTES_MAX: Final = 16 * limits.MIB  # total size of the encoded events
 
 
 class FeedPosition(NamedTuple):
-    """How far a listener is: it has the changes up to this number, and so all of the log up to this entry."""
+    """A listener's progress in the change feed.
+
+    The listener has all changes up to the sequence `number`, and therefore all changes up to the Raft log index
+    `entry`.
+    """
 
     number: int
     entry: int
 
 
 class ChangedThing(NamedTuple):
-    """What changed: by its id, or by its name and the project in which it has that."""
+    """The key of a changed object: its kind, and either its id or its name and project."""
 
     kind: str
     id: str
@@ -29,18 +33,18 @@ class ChangedThing(NamedTuple):
 
 
 class RecentChange(Mutable, kw_only=False):
-    """The last change of a thing. `event` is None until somebody needs it, and b"" if there is nothing to say."""
+    """The latest change to one object. `event` is None until a listener needs it, and b"" if there is nothing to send."""
 
     number: int
     index: int
     thing: ChangedThing
     is_gone: bool
-    project: str  # whose listeners get it; "" for operators
+    project: str  # whose listeners get the event; "" for cluster administrators
     event: bytes | None = None
 
 
 class RecentChanges:
-    """Remembers the last change of each thing. An older one of the same thing is forgotten: its state has passed."""
+    """Stores the latest change to each object. A newer change replaces an older one, whose state is obsolete."""
 
     def __init__(self, index: int) -> None:
         self._changes: OrderedDict[ChangedThing, RecentChange] = OrderedDict()
@@ -48,7 +52,7 @@ class RecentChanges:
         self.newest = self._oldest = FeedPosition(0, index)
 
     def add(self, index: int, thing: ChangedThing, *, project: str = "", is_gone: bool = False) -> None:
-        """Note that entry `index` of the log changed a thing. The project may be told later, with `set_event`."""
+        """Record that Raft log entry `index` changed an object. The project may be set later, with `set_event`."""
         if (known := self._changes.pop(thing, None)) is not None:
             self._bytes -= len(known.event or b"")
         self.newest = FeedPosition(self.newest.number + 1, index)
@@ -56,24 +60,24 @@ class RecentChanges:
         self._forget_oldest()
 
     def pass_entry(self, index: int) -> None:
-        """Note that entry `index` was applied, whatever it changed."""
+        """Record that Raft log entry `index` was applied, whether or not it changed anything."""
         self.newest = FeedPosition(self.newest.number, index)
 
     def restart(self, index: int) -> None:
-        """Forget everything, since what changed up to `index` is not known."""
+        """Discard all changes, because the changes up to `index` are unknown."""
         self._changes.clear()
         self._bytes = 0
         self.newest = self._oldest = FeedPosition(self.newest.number + 1, index)
 
     def set_event(self, change: RecentChange, event: bytes, project: str) -> None:
-        """Keep the event of a change for the other listeners."""
+        """Cache the encoded event of a change for other listeners."""
         change.event, change.project = event, project
         if self._changes.get(change.thing) is change:
             self._bytes += len(event)
             self._forget_oldest()
 
     def position_of(self, index: int) -> FeedPosition | None:
-        """The position of a listener that has everything up to that entry; None if it has missed too much."""
+        """Return the position of a listener that has all changes up to a log index, or None if it is too far behind."""
         if index < self._oldest.entry:
             return None
         for change in reversed(self._changes.values()):
@@ -82,7 +86,7 @@ class RecentChanges:
         return FeedPosition(self._oldest.number, index)
 
     def since(self, position: FeedPosition) -> list[RecentChange] | None:
-        """The changes after a position, the oldest first; None if some are forgotten."""
+        """Return the changes after `position`, oldest first, or None if some of them were evicted."""
         if position.number < self._oldest.number:
             return None
         newer = takewhile(lambda change: change.number > position.number, reversed(self._changes.values()))

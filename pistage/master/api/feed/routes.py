@@ -1,4 +1,4 @@
-"""The route of the cluster's events."""
+"""The API route that streams cluster changes as server-sent events."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from pistage.value import Mutable
 
 
 class FeedHandlers(Mutable, kw_only=False):
-    """The handler of /api/v1/events."""
+    """The route /api/v1/events, which streams the change feed to one client."""
 
     replica: Replica
     masters: Masters
@@ -47,7 +47,7 @@ class FeedHandlers(Mutable, kw_only=False):
     and anonymous visitors get only runs.""")
     async def events(self, request: web.Request) -> web.StreamResponse:
         feed = self.feed
-        audience = Audience(  # the gate hangs up on a listener who may hear less than this
+        audience = Audience(  # `ClientGate` disconnects the listener if it loses any of these rights
             project=self.callers.project_of(request),
             is_visitor=self.callers.is_visitor(request),
             is_operator=self.callers.caller_of(request).is_operator,
@@ -76,12 +76,15 @@ class FeedHandlers(Mutable, kw_only=False):
             return await sender.end()
 
     async def _position_of(self, index: int) -> FeedPosition | None:
-        """Where a client goes on that has all changes up to that entry. None if some of those after it are unknown."""
+        """Return the position at which to resume for a client that has all changes up to a log index.
+
+        Returns None if some of the later changes are unknown.
+        """
         replica = self.replica
         if index > replica.applied_index:
-            with suppress(PistageError):  # without a leader nobody can tell
+            with suppress(PistageError):  # without a leader, the index cannot be verified
                 await replica.read_barrier()
-                if index > replica.applied_index:  # it comes from another cluster, or from before a backup was restored
+                if index > replica.applied_index:  # the index is from another cluster, or predates a restore
                     return None
         return self.feed.position_of(index)
 

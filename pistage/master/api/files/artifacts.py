@@ -1,4 +1,4 @@
-"""Routes by which people see, download and remove the artifacts of a run, and see what the reports of its tests say."""
+"""API routes that list, download and remove the artifacts of a run, and show its test reports."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 from pistage.wire.bundles import BundleEntry
 
-ENTRIES_MAX: Final = 10_000  # in an answer
+ENTRIES_MAX: Final = 10_000  # per response
 _KINDS: Final = ("file", "directory", "link")
-_SLASHES: Final = 8  # before the path: /api/v1/runs/ID/artifacts/TASK/NAME/PATH
+_SLASHES: Final = 8  # number of slashes before PATH in /api/v1/runs/ID/artifacts/TASK/NAME/PATH
 
 
 class ArtifactHandlers(ClientHandlers, kw_only=False):
-    """Handlers under /api/v1/runs/{id}/artifacts."""
+    """The routes under /api/v1/runs/{id}/artifacts, and the route for a run's test results."""
 
     files: FileStorage
     tickets: FileTickets
@@ -140,7 +140,8 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
             return await page(snapshot, items)
 
     def _shown_path(self, request: web.Request, artifact: StoredArtifact, path: str) -> str:
-        holder = None  # older masters take no other, and as long as there is one the cluster has no users
+        # Older masters reject tickets that have a holder. While any of them remains, the cluster has no users.
+        holder = None
         if self.replica.command_version >= versions.BOUND_TICKETS_SINCE:
             holder = holder_of(self.callers.caller_of(request), self.callers.project_of(request))
         return shown_path(self.tickets, artifact.bundle, path, holder)
@@ -172,7 +173,7 @@ def _view(artifact: StoredArtifact) -> Artifact:
 
 
 def _listed(artifact: StoredArtifact, cursor: str | None, entries: Sequence[BundleEntry]) -> str:
-    """The JSON of a page. Names are escaped: they may have bytes that are no text, which UTF-8 cannot hold."""
+    """Encode a page of entries as ASCII-only JSON, because file names may contain bytes that are not valid UTF-8."""
     return json.dumps(ArtifactEntries(**_view(artifact), next=cursor, items=list(map(_entry, entries))))
 
 
@@ -188,7 +189,7 @@ def _entry(entry: BundleEntry) -> ArtifactEntry:
 
 
 def _download(names: tuple[str, ...], ending: str, *, etag: str) -> dict[str, str]:
-    """Headers of a file to keep: nothing in it is shown or run."""
+    """Return headers that make a browser save the file, and never display or execute it."""
     return {
         "Content-Type": "application/octet-stream",
         "Content-Disposition": attachment(names, ending),
@@ -198,7 +199,7 @@ def _download(names: tuple[str, ...], ending: str, *, etag: str) -> dict[str, st
 
 
 def _path_in(request: web.Request) -> str:
-    """The path of a file, byte for byte: names need not be text."""
+    """Return the file path from the request URL, preserving bytes that are not valid UTF-8."""
     raw = request.rel_url.raw_path.split("/", _SLASHES)[_SLASHES]
     return unquote_to_bytes(raw).decode("utf-8", "surrogateescape")
 
@@ -209,7 +210,7 @@ def _cursor_in(request: web.Request) -> tuple[int, str]:
 
 
 def _place_in(request: web.Request) -> tuple[int, int]:
-    """The number of the block of entries, and of the entry there, with which a page begins."""
+    """Parse the cursor into the number of a block of entries, and the index of the page's first entry in that block."""
     numbers = request.query.get("cursor", "0.0").split(".")
     if len(numbers) != 2 or not all(one.isascii() and one.isdigit() and len(one) < 10 for one in numbers):
         raise PistageError(Code.USAGE, "cursor: expected the 'next' of a page")

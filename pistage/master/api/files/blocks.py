@@ -1,4 +1,4 @@
-"""Routes by which agents store and read files, block by block, and by which masters copy them."""
+"""API routes for file blocks: agents upload and download artifacts and caches, and masters replicate them."""
 
 from __future__ import annotations
 
@@ -37,7 +37,11 @@ _TRANSFER_S: Final = limits.REQUEST_HEADER_TIMEOUT_S + limits.BLOCK_BYTES_MAX / 
 
 
 class AgentFileHandlers(Mutable, kw_only=False):
-    """Handlers for agents. One with the cluster's token may have any block, an invited one those of its own tasks."""
+    """The routes with which agents store and read artifacts and caches.
+
+    An agent that has the cluster token may access any block. An agent that joined with a join token may access only the
+    blocks of its own tasks.
+    """
 
     replica: Replica
     own_files: OwnFiles
@@ -102,7 +106,7 @@ class AgentFileHandlers(Mutable, kw_only=False):
 
 
 class PeerBlockHandlers(Mutable, kw_only=False):
-    """Handlers for other masters: only what is on this master's own disk."""
+    """The routes with which other masters replicate blocks. They access only this master's own disk."""
 
     replica: Replica
     files: FileStorage
@@ -149,7 +153,7 @@ async def _block_in(request: web.Request) -> bytes:
 
 
 async def _send(request: web.Request, data: bytes) -> web.StreamResponse:
-    """Send a block. Returns once it is sent: until then it is in memory."""
+    """Send a block, and return only after it is sent, because it occupies memory until then."""
     response = web.StreamResponse(headers={"Content-Length": str(len(data))})
     response.content_type = "application/octet-stream"
     await http.begin(request, response)

@@ -1,4 +1,4 @@
-"""Routes of caches: list them, and remove those of a pipeline."""
+"""API routes that list caches and stored task results, and remove those of a pipeline."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 from pistage.value import replace
 
-_KEY: Final = tuple[str, str, int, str, str, str, str, str, str]  # of a row, with which it begins
+_KEY: Final = tuple[str, str, int, str, str, str, str, str, str]  # types of the key columns at the start of a row
 _KEY_COLUMNS: Final = 9
 
 
 class CacheHandlers(ClientHandlers, kw_only=False):
-    """Handlers under /api/v1/caches."""
+    """The routes under /api/v1/caches, which list and remove caches."""
 
     @Route(
         "GET",

@@ -1,4 +1,4 @@
-"""Answers with the content of stored files: one of them, a part of it, or all as an archive."""
+"""Streams stored files as HTTP responses: one file, a byte range, or a tar archive of all files."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from pistage.wire.bundles import BundleEntry, BundleRoot, FileKind
 log = logging.getLogger(__name__)
 
 _BLOCK_S: Final = limits.REQUEST_HEADER_TIMEOUT_S + limits.BLOCK_BYTES_MAX / limits.BLOCK_RATE_MIN_BYTES_S
-_COLLECTED_BYTES: Final = 256 * limits.KIB  # of an archive of small files, before they are sent
+_COLLECTED_BYTES: Final = 256 * limits.KIB  # small files of an archive are buffered up to this size
 _TYPES: Final = {FileKind.FILE: tarfile.REGTYPE, FileKind.DIRECTORY: tarfile.DIRTYPE, FileKind.LINK: tarfile.SYMTYPE}
 
 Headers = Mapping[str, str]
@@ -29,7 +29,7 @@ Headers = Mapping[str, str]
 async def send_part(
     request: web.Request, reader: BundleReader, root: BundleRoot, place: tuple[int, int], headers: Headers
 ) -> web.StreamResponse:
-    """Answer with `place` of the content of a bundle, its offset and size, or the range of it that is asked for."""
+    """Stream part of a bundle's content, honoring the request's Range header. `place` is the part's offset and size."""
     offset, size = place
     if request.headers.get("If-Match", etag := headers.get("ETag", "")) != etag:
         raise PistageError(Code.CONFLICT, "the artifact has been replaced", hint="read its list again")
@@ -47,9 +47,9 @@ async def send_part(
 
 
 def _range_in(request: web.Request, size: int, etag: str) -> tuple[int, int] | None:
-    """The first byte that is asked for, and the one behind the last; None for the whole.
+    """Return the requested byte range as (start, exclusive end), or None to send everything.
 
-    Several ranges, and one of another version, count as none (RFC 9110, sections 13.1.5 and 14.2).
+    Multiple ranges, and a range of a different version, are ignored (RFC 9110, sections 13.1.5 and 14.2).
     """
     text = request.headers.get("Range", "")
     if not text or "," in text or request.headers.get("If-Range", etag) != etag:
@@ -68,7 +68,7 @@ def _range_in(request: web.Request, size: int, etag: str) -> tuple[int, int] | N
 async def send_archive(
     request: web.Request, reader: BundleReader, root: BundleRoot, headers: Headers
 ) -> web.StreamResponse:
-    """Answer with all files of a bundle as a tar archive, made while it is sent."""
+    """Stream all files of a bundle as a tar archive that is built on the fly."""
     await reader.refuse_unless_whole(root)
     response = web.StreamResponse(headers=headers)
     response.content_type = "application/x-tar"
@@ -80,7 +80,7 @@ async def send_archive(
 async def _write_all(
     request: web.Request, response: web.StreamResponse, pieces: AsyncGenerator[memoryview, None]
 ) -> None:
-    """Write the pieces. Each is in memory until it is sent, so a reader that takes none of them is disconnected."""
+    """Write the chunks to the response. A stalled client is disconnected, because unsent chunks occupy memory."""
     try:
         async with aclosing(pieces):
             async for piece in pieces:
@@ -88,7 +88,7 @@ async def _write_all(
                     async for part in http.in_parts(piece):
                         await response.write(part)
         await response.write_eof()
-    except (PistageError, TimeoutError) as error:  # after the answer has begun: a part of it must not look like all
+    except (PistageError, TimeoutError) as error:  # the response has started, and must not appear complete
         if isinstance(error, PistageError):
             log.warning("a download of stored files broke off: %s", error)
         request.protocol.force_close()

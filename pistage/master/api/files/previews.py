@@ -1,4 +1,7 @@
-"""Shows files of an artifact in a browser: a report works with its links, and can do nothing to the cluster."""
+"""Serves artifact files for viewing in a browser.
+
+HTML reports work with their relative links, but are sandboxed so that they cannot act on the cluster.
+"""
 
 from __future__ import annotations
 
@@ -23,23 +26,23 @@ from pistage.master.web.permissions import Permission, refuse_unless_permitted
 from pistage.value import Mutable
 from pistage.wire.bundles import FileKind
 
-#: The page has no origin: it cannot read or ask anything as the one who looks at it.
+#: The sandbox gives the page an opaque origin, so it cannot read data or send requests as the viewing user.
 POLICY: Final = "sandbox allow-scripts allow-popups allow-downloads"
 _HEADERS: Final = {
     "Content-Security-Policy": POLICY,
     "X-Content-Type-Options": "nosniff",
-    "Referrer-Policy": "no-referrer",  # the address is a permission
-    "Access-Control-Allow-Origin": "*",  # without an origin, the page is a stranger to its own files
+    "Referrer-Policy": "no-referrer",  # the URL itself grants access
+    "Access-Control-Allow-Origin": "*",  # with an opaque origin, the page's own files are cross-origin
     "Cache-Control": "private, max-age=3600",
 }
 _INDEX: Final = "index.html"
 _TEXTS: Final = frozenset({"", "cfg", "conf", "csv", "ini", "log", "lock", "md", "out", "toml", "txt", "yaml", "yml"})
-_SHOWN: Final = {"text/html": str, **TEXT, **BYTES}  # and whatever else a report has
-_TYPES: Final = mimetypes.MimeTypes()  # without those of the machine: all masters answer the same
+_SHOWN: Final = {"text/html": str, **TEXT, **BYTES}  # plus any other type that a report contains
+_TYPES: Final = mimetypes.MimeTypes()  # ignores the machine's MIME types, so that all masters respond alike
 
 
 class ShownFileHandlers(Mutable, kw_only=False):
-    """The handler of /files/{ticket}/{path}."""
+    """The route /files/{ticket}/{path}, which serves an artifact file to the holder of a signed URL."""
 
     replica: Replica
     directory: Directory
@@ -59,7 +62,7 @@ class ShownFileHandlers(Mutable, kw_only=False):
     async def show(self, request: web.Request) -> web.StreamResponse:
         bundle, holder = self.tickets.read(request.match_info["ticket"])
         if not (self._may_read(holder) and await self._is_kept(bundle, holder)):
-            await until_fresh(self.replica)  # another master may have made the address a moment ago
+            await until_fresh(self.replica)  # another master may have just issued the URL
             await self.directory.until_current()
             if not self._may_read(holder):
                 raise ended_ticket()
@@ -70,7 +73,7 @@ class ShownFileHandlers(Mutable, kw_only=False):
         is_directory = path.endswith("/") or not path
         found = await self.files.reader.find(bundle, root, path + _INDEX if is_directory else path)
         if found is not None and found.entry.kind is FileKind.DIRECTORY:
-            raise web.HTTPFound(f"{request.rel_url.raw_path}/")  # so that its relative links are right
+            raise web.HTTPFound(f"{request.rel_url.raw_path}/")  # so that relative links resolve correctly
         if found is None or found.entry.kind is not FileKind.FILE:
             raise PistageError(Code.NOT_FOUND, f"the artifact has no {_INDEX if is_directory else 'such file'} there")
         headers = _HEADERS | {"Content-Type": _type_of(found.entry.path)}
@@ -99,13 +102,16 @@ class ShownFileHandlers(Mutable, kw_only=False):
                 assert_never(other)
 
     async def _is_kept(self, bundle: str, holder: TicketHolder | None) -> bool:
-        """Whether the holder's project has the bundle. That another has the same files must not show."""
+        """Return whether the holder's project still has the bundle.
+
+        Only that project is checked, so that the response does not reveal that another project has the same files.
+        """
         async with self.replica.reader.single() as snapshot:
             return await artifact_queries.has_bundle(snapshot, bundle, None if holder is None else holder.project)
 
 
 def shown_path(tickets: FileTickets, bundle: str, path: str, holder: TicketHolder | None = None) -> str:
-    """The address at which a browser may read that file for some hours."""
+    """Return a signed URL path at which a browser can read an artifact file for a limited time."""
     return f"/files/{tickets.make(bundle, holder)}/{quote(path.encode('utf-8', 'surrogateescape'))}"
 
 

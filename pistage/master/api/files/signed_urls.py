@@ -1,8 +1,8 @@
-"""Addresses under which a browser may read the files of one artifact for some hours, and nothing else.
+"""Signed URLs ("tickets") that let a browser read the files of one artifact for a limited time.
 
-A page of an artifact may be anybody's. So a browser shows it as a page without an origin, which has no login, and its
-links to the other files of the artifact cannot have one either: their address is the permission. It names the
-credential that asked for it, and is good only while that may read the project.
+An artifact may contain untrusted HTML, so browsers display it with an opaque origin and without the session cookie. Its
+links to other files of the artifact therefore carry no login, and the URL itself must grant access. The URL identifies
+the credential that requested it, and is valid only while that credential may read the project.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _SIGNATURE_BYTES: Final = 16
 
 
 class HolderKind(StrEnum):
-    """By what a ticket was asked for."""
+    """The kind of credential with which a signed URL was requested."""
 
     TOKEN = auto()
     SESSION = auto()
@@ -35,7 +35,7 @@ class HolderKind(StrEnum):
 
 
 class TicketHolder(Frozen, kw_only=False):
-    """Who has asked for a ticket, and in which project. `digest` is that by which the state knows the credential."""
+    """The credential and project for which a signed URL was issued. `digest` identifies the credential in the state."""
 
     kind: HolderKind
     digest: str
@@ -43,7 +43,7 @@ class TicketHolder(Frozen, kw_only=False):
 
 
 def holder_of(caller: Caller, project: str) -> TicketHolder | None:
-    """The holder of a caller's tickets; None for the cluster's token, and where none is needed."""
+    """Return the holder to embed in a caller's signed URLs, or None for the cluster token or a cluster without login."""
     if caller.token is not None:
         return TicketHolder(HolderKind.TOKEN, caller.token.digest, project)
     if caller.session is not None:
@@ -52,14 +52,17 @@ def holder_of(caller: Caller, project: str) -> TicketHolder | None:
 
 
 class FileTickets:
-    """Makes and checks tickets. Those of one master are good at all others of the group."""
+    """Creates and verifies the tickets in signed URLs. A ticket from one master is valid on all masters in the cluster."""
 
     def __init__(self, token: str | None, group_id: str, now_ms: Callable[[], int]) -> None:
         self._key = hmac.digest((token or group_id).encode(), b"pistage shown files", "sha256")
         self._now_ms = now_ms
 
     def make(self, bundle: str, holder: TicketHolder | None = None) -> str:
-        """A ticket for the files of a bundle. Those of the same hour are equal, so that browsers can keep the files."""
+        """Create a ticket for the files of a bundle.
+
+        Tickets created in the same hour are identical, so that browsers can cache the files.
+        """
         hour = self._now_ms() // _HOUR_MS + _HOURS + 1
         said = hour.to_bytes(_HOUR_BYTES, "big") + bytes.fromhex(bundle)
         if holder is not None:
@@ -67,7 +70,10 @@ class FileTickets:
         return urlsafe_b64encode(said + self._sign(said)).decode().rstrip("=")
 
     def read(self, ticket: str) -> tuple[str, TicketHolder | None]:
-        """The bundle of a ticket, and its holder. PistageError `forbidden` if it is over, or was never made."""
+        """Verify a ticket, and return its bundle and holder.
+
+        Raises PistageError `forbidden` if it is expired or forged.
+        """
         try:
             raw = urlsafe_b64decode(ticket + "=" * (-len(ticket) % 4))
         except ValueError:
@@ -87,5 +93,5 @@ class FileTickets:
 
 
 def ended_ticket() -> PistageError:
-    """The error for a ticket that is not good, whatever the reason."""
+    """Build the error for an invalid ticket, which is the same for every cause."""
     return PistageError(Code.FORBIDDEN, "this address of a file is not good any more", hint="open the artifact again")

@@ -1,4 +1,4 @@
-"""The name under which a browser saves output and files."""
+"""Builds the file names under which browsers save downloaded logs and artifacts."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ _NOT_IN_NAMES: Final = frozenset('/\\:*?"<>|#%')
 
 
 def attachment(parts: Iterable[str], ending: str = ".log") -> str:
-    """The header Content-Disposition for a file named after these texts, with that `ending`.
+    """Return a Content-Disposition header for a file whose name is built from `parts` and `ending`.
 
-    See https://www.rfc-editor.org/rfc/rfc6266: clients that know `filename*` ignore the other name, which is in ASCII.
+    See https://www.rfc-editor.org/rfc/rfc6266: clients that support `filename*` ignore the ASCII fallback name.
     """
     kept = ["".join(map(_kept, part)).strip(" .-") for part in parts]
     name = "-".join(filter(None, kept))[:_CHARS_MAX].rstrip(" .-") or "output"
@@ -23,5 +23,5 @@ def attachment(parts: Iterable[str], ending: str = ".log") -> str:
 
 
 def _kept(character: str) -> str:
-    # Marks that turn the direction of text around are not printable, either: they could hide how a name ends.
+    # Bidirectional control characters also count as unprintable. They could disguise the file extension.
     return character if character.isprintable() and character not in _NOT_IN_NAMES else "-"

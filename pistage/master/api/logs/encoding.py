@@ -1,4 +1,4 @@
-"""Encodes output for an answer: lines in any format, and pieces as events that fit into a slice."""
+"""Encodes step logs for a response: lines in any format, and chunks as server-sent events of limited size."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from pistage.master.logs.reading.selection import StreamSelection
 from pistage.master.logs.reading.walk import OutputPiece
 from pistage.value import replace
 
-_PART_BYTES: Final = 8 * limits.KIB  # of a piece in an event: usually its JSON fits into a slice then
+_PART_BYTES: Final = 8 * limits.KIB  # chunk bytes per event; the JSON then usually stays within `SLICE_BYTES`
 
 
 class LineWriter:
-    """Writes lines and gaps to `sender`, as JSON, text or bytes. `more` is for `JsonFormat`."""
+    """Writes log lines and gaps to a response as JSON, text or raw bytes. `more` is passed to `JsonFormat`."""
 
     def __init__(
         self,
@@ -36,7 +36,7 @@ class LineWriter:
         self._text = LineFormat(has_controls=options.has_controls, has_times=options.has_times)
 
     async def line(self, line: LineSpan) -> None:
-        """Add a line to the answer, a long one in parts."""
+        """Add a line to the response, splitting a long line into parts."""
         if line.data is not None and line.length <= PART_BYTES:
             await self._write(line, line.data, is_cut=False)
             return
@@ -45,7 +45,7 @@ class LineWriter:
                 await self._write(line, data, is_cut=is_cut)
 
     async def gap(self, item: OutputPiece) -> None:
-        """Add a gap to the answer."""
+        """Add a marker for missing output to the response."""
         assert item.missing is not None, "a gap"
         if self._form is AnswerFormat.JSON:
             await self._sender.add(self._json.gap(item, item.missing) + "\n")
@@ -62,7 +62,7 @@ class LineWriter:
 
 
 def encode_events(json_format: JsonFormat, item: OutputPiece, data: bytes) -> Iterator[tuple[str, int, str]]:
-    """The events for a piece, each as (event id, the byte of the piece at which it ends, data)."""
+    """Split a log chunk into events. Yields each event's id, its end offset within the chunk, and its data."""
     at, size = 0, _PART_BYTES
     while True:
         part = data[at : at + size]

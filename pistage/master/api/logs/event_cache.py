@@ -1,4 +1,7 @@
-"""A cache of output as server-sent events, so that thousands of followers of a run share the reading and encoding."""
+"""Caches step logs as encoded server-sent events.
+
+Thousands of clients that follow the same run share the work of reading and encoding its logs.
+"""
 
 from __future__ import annotations
 
@@ -23,17 +26,17 @@ from pistage.value import Mutable, field
 
 _PAGE_RECORDS: Final = 64
 _PAGES_LOADED_AT_ONCE: Final = 8
-_PAGES_BYTES_MAX: Final = 16 * limits.MIB  # of all runs; a follower that is further behind reads from disk again
+_PAGES_BYTES_MAX: Final = 16 * limits.MIB  # total for all runs; clients that fall further behind read from disk
 _FEW_FOLLOWERS: Final = 50
 _PAUSE_OF_EACH_S, _PAUSE_MAX_S = 0.001, 1.0
 T = TypeVar("T")
 
 Gaps = Sequence[tuple[FrameRecord, MissingOutput]]
-Event = tuple[int, bytes]  # the byte of the piece at which it ends, and the event as it is sent
+Event = tuple[int, bytes]  # the event's end offset within its chunk, and the encoded event
 
 
 class EventPage(Mutable, kw_only=False):
-    """Consecutive records of a source, and their events as far as they were needed."""
+    """A cached page of consecutive log records from one source, with the events that have been encoded so far."""
 
     start: int
     items: Sequence[OutputPiece]
@@ -43,12 +46,12 @@ class EventPage(Mutable, kw_only=False):
 
     @property
     def end(self) -> int:
-        """The number of the next record after the page."""
+        """Return the number of the first record after this page."""
         return self.start + len(self.items)
 
 
 class EventCache:
-    """The cache for all runs that have followers."""
+    """An LRU cache of log pages, shared by all runs whose logs are being followed."""
 
     def __init__(self, files: OutputFiles, turns: FairShare) -> None:
         self.files, self.turns = files, turns
@@ -58,22 +61,22 @@ class EventCache:
         self._size = 0
 
     def of(self, run_id: str, sources: Sequence[str]) -> RunEvents:
-        """The events of a run, shared by its followers for as long as there are any."""
+        """Return the `RunEvents` of a run. Its followers share the object for as long as any of them is connected."""
         events = self._runs.get(run_id)
         if events is None:
             events = self._runs[run_id] = RunEvents(self, StreamSelection(run_id, sources, OutputQuery()))
         return events
 
     def page(self, source: str, start: int) -> EventPage | None:
-        """The cached page that begins at record `start`, if there is one."""
+        """Return the cached page that starts at record `start`, or None."""
         page = self._pages.get((source, start))
         if page is not None:
             self._pages.move_to_end((source, start))
         return page
 
     def store(self, source: str, page: EventPage) -> None:
-        """Cache a page."""
-        if (known := self._pages.pop((source, page.start), None)) is not None:  # an older, shorter one
+        """Add a page to the cache, evicting the least recently used pages if the cache is full."""
+        if (known := self._pages.pop((source, page.start), None)) is not None:  # an older, shorter page
             self._size -= known.size
         self._pages[source, page.start] = page
         self._size += page.size
@@ -83,7 +86,7 @@ class EventCache:
 
 
 class RunEvents:
-    """The events of one run. Concurrent followers that need the same page share one read."""
+    """Loads and encodes the log events of one run. Concurrent followers that need the same page share one read."""
 
     def __init__(self, cache: EventCache, selection: StreamSelection) -> None:
         self.selection = selection
@@ -97,27 +100,33 @@ class RunEvents:
         self._has_watcher = False
 
     def include(self, other: StreamSelection) -> None:
-        """Take over the sources that a follower has learned of since the first one came."""
+        """Adopt any log sources that a follower has discovered since this object was created."""
         if len(other.sources) > len(self.selection.sources):
             self.selection.sources = other.sources
             self.selection.set_attempts({**self.selection.attempts, **other.attempts})
 
     def cached_page(self, source: int, start: int) -> EventPage | None:
-        """The page that begins with record `start`, if it is cached."""
+        """Return the cached page that starts at record `start`, or None."""
         return self._cache.page(self._name_of(source), start)
 
     def _name_of(self, source: int) -> str:
-        """Events have the number of their source, so runs that show the same output share no pages."""
+        """Return the cache key of a source.
+
+        Events contain the index of their source, so two runs that show the same logs cannot share pages.
+        """
         run_id = self.selection.sources[source]
         return run_id if run_id == self.selection.run_id else f"{run_id} in {self.selection.run_id}"
 
     async def page(
         self, source: int, start: int, live: LiveRuns, news: asyncio.Event, count: int | None
     ) -> EventPage | None:
-        """The page from record `start` on, up to `count` if that is known. None if there are no such records yet."""
+        """Return the page that starts at record `start`, or None if that record does not exist yet.
+
+        `count` is the source's total number of records, if known.
+        """
         page = self.cached_page(source, start)
         if page is None:
-            # `news` is in the key: a follower that has seen newer news must not get an older, shorter answer.
+            # `news` is part of the key, so that a follower that saw a newer signal does not get an older, shorter page.
             page = await self.share((source, start, news), lambda: self._load(source, start, live, count))
         return page
 
@@ -145,13 +154,13 @@ class RunEvents:
         known = self.selection.attempts
         if any(item.record.attempt_id not in known and not item.record.is_barrier for item in items):
             await live.update_attempts(self.selection)
-        # An estimate that includes the events, which are encoded later.
+        # The size is an estimate that includes the events, which are encoded later.
         page = EventPage(start, items, data, 4096 + 3 * sum(map(len, data)) + 1024 * len(items))
         self._cache.store(self._name_of(source), page)
         return page
 
     async def share(self, key: object, make: Callable[[], Awaitable[T]]) -> T:
-        """The result of `make`, which runs only once for all concurrent callers with the same key."""
+        """Await `make` and return its result. Concurrent callers with the same key share a single call."""
         while (pending := self._pending.get(key)) is not None:
             try:
                 return cast(T, await asyncio.shield(pending))
@@ -159,7 +168,7 @@ class RunEvents:
                 task = asyncio.current_task()
                 if not pending.cancelled() or (task is not None and task.cancelling()):
                     raise
-                # The caller that ran `make` was cancelled: another one takes over.
+                # The caller that ran `make` was cancelled, so another caller takes over.
         pending = self._pending[key] = asyncio.get_running_loop().create_future()
         try:
             made = await make()
@@ -174,14 +183,14 @@ class RunEvents:
                 pending.cancel()
 
     async def is_over(self, live: LiveRuns, news: asyncio.Event) -> bool:
-        """Whether the run had ended at some time after `news` was returned."""
+        """Return whether the run has finished, based on a check made after `news` was obtained."""
         run_id = self.selection.run_id
         if not self._has_ended:
             self._has_ended = await self.share(("over", news), lambda: live.is_over(run_id, news))
         return self._has_ended
 
     async def gaps(self, what: str, source: int, live: LiveRuns) -> Gaps:
-        """The gaps of a source that are not in its records: `what` is "dropped" or "lost"."""
+        """Return the gaps of a source that its records do not contain. `what` is "dropped" or "lost"."""
         found = self._gaps.get((what, source))
         if found is None:
             make = live.dropped if what == "dropped" else live.lost
@@ -189,7 +198,7 @@ class RunEvents:
         return found
 
     def events(self, page: EventPage, number: int) -> Sequence[Event]:
-        """The events of the piece or gap with this number."""
+        """Return the events for the chunk or gap with this record number, encoding them on first use."""
         events = page.events.get(number)
         if events is None:
             here = number - page.start
@@ -197,7 +206,7 @@ class RunEvents:
         return events
 
     def encode(self, item: OutputPiece, data: bytes) -> Sequence[Event]:
-        """Encode a piece or a gap as events."""
+        """Encode a log chunk or a gap as server-sent events."""
         if item.missing is not None:
             return [(0, _event(str(item.id), "gap", self._json.gap(item, item.missing)))]
         return [
@@ -206,10 +215,10 @@ class RunEvents:
         ]
 
     async def wait(self, news: asyncio.Event) -> None:
-        """Wait for news, or until a heartbeat is due. Then wait for a turn and take it.
+        """Wait until there is new output or a heartbeat is due, then acquire a turn on the event loop.
 
-        Only one follower waits for the event itself, and then lets the others in by turns: waking a thousand tasks at
-        once for each line would block the event loop.
+        Only one follower waits for `news` itself, and then admits the others in turns. Waking a thousand tasks at once
+        for each line would block the event loop.
         """
         turns = self._cache.turns
         if self._has_watcher and not news.is_set():
@@ -221,7 +230,7 @@ class RunEvents:
             try:
                 async with asyncio.timeout(limits.SSE_HEARTBEAT_S):
                     await news.wait()
-                # Each line to each of many followers at once would take more than the master does otherwise.
+                # With many followers, batch the lines. Sending each line immediately would dominate the master's load.
                 if len(self._waiting) > _FEW_FOLLOWERS:
                     await asyncio.sleep(min(_PAUSE_MAX_S, len(self._waiting) * _PAUSE_OF_EACH_S))
             except TimeoutError:

@@ -1,4 +1,4 @@
-"""The stream of a run's output as server-sent events, for one of possibly thousands of followers."""
+"""Streams a run's logs as server-sent events to one of possibly thousands of followers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ _HEARTBEAT: Final = b": still here\n\n"
 
 
 class EventStream:
-    """Sends events from `start` on until the run ends, a slice in each turn. Holds no data while it waits."""
+    """Sends log events to one client, from `start` until the run finishes.
+
+    It sends one slice per turn on the event loop, and holds no log data while it waits.
+    """
 
     def __init__(
         self,
@@ -38,7 +41,7 @@ class EventStream:
         self._sent_at = time.monotonic()
 
     async def write(self) -> None:
-        """Send the whole stream."""
+        """Send the whole stream, including the final `end` event."""
         while self._source < len(self._selection.sources):
             self._run_events.include(self._selection)
             begins_at = self._at
@@ -53,7 +56,7 @@ class EventStream:
         await self._sender.end_events()
 
     async def _write_source(self) -> None:
-        """Send the output of a source; for the run itself, continue until it ends."""
+        """Send the logs of the current source. If the source is the run itself, continue until the run finishes."""
         run_id = self._selection.sources[self._source]
         is_growing = self._selection.is_growing(self._source)
         count = None if is_growing else await self._live.readable(run_id)
@@ -71,7 +74,7 @@ class EventStream:
                 if page is None:
                     if is_over:
                         return
-                    # Look once more for output that came just before the end.
+                    # Check once more for output that arrived just before the run finished.
                     is_over = await self._run_events.is_over(self._live, news)
                     if not is_over:
                         await self._run_events.wait(news)
@@ -81,12 +84,12 @@ class EventStream:
                     continue
             else:
                 await self._send_slice(page)
-            page = None  # free its memory: thousands of followers may wait here
+            page = None  # free the page, because thousands of followers may wait here
             await self._sender.drain()
             await self._turns.take()
 
     async def _send_slice(self, page: EventPage) -> None:
-        """Send the next slice without waiting for the reader, and end the turn."""
+        """Send the next slice without waiting for the client, and release the turn."""
         try:
             if events := self._slice_of(page):
                 await self._sender.write(b"".join(events))
@@ -95,7 +98,7 @@ class EventStream:
             self._turns.done()
 
     def _slice_of(self, page: EventPage) -> list[bytes]:
-        """The next events: as many as fit into a slice, at least one."""
+        """Return the next events, up to `SLICE_BYTES` in total. A single event may exceed the limit."""
         events: list[bytes] = []
         size = 0
         while self._at < page.end:
@@ -121,7 +124,7 @@ class EventStream:
         return selection.includes(self._source, record.key) and selection.query.includes_time(record.at)
 
     def _events(self, page: EventPage, record: FrameRecord) -> Sequence[Event]:
-        """The events of the current piece, after the bytes that the client already has."""
+        """Return the events of the current chunk, skipping the bytes that the client already has."""
         events = self._run_events.events(page, self._at)
         if not self._part:
             return events
@@ -132,7 +135,7 @@ class EventStream:
         return self._run_events.encode(OutputPiece(self._source, self._at, record, 0, self._part, len(data)), data)
 
     async def _write_gaps(self, what: str, first: int) -> None:
-        """Send the gaps that are not in the records, from number `first` on."""
+        """Send the gaps that the records do not contain, starting at number `first`."""
         number = 0 if what == "dropped" else SOURCE_RECORDS_MAX // 2
         for record, missing in await self._run_events.gaps(what, self._source, self._live):
             if number >= first and self._includes_gap(record):
@@ -150,11 +153,11 @@ class EventStream:
         return self._selection.origin(gap.attempt_id).is_of(self._selection.query.task)
 
     async def _send_heartbeat(self) -> None:
-        """Send a comment if nothing was sent for long. Called during a turn, which continues."""
+        """Send a heartbeat comment if the stream has been idle. The caller must hold a turn, and keeps it."""
         if time.monotonic() - self._sent_at >= limits.SSE_HEARTBEAT_S / 2:
             try:
                 await self._sender.write(_HEARTBEAT)
-            except BaseException:  # the stream ends here, so end the turn as well
+            except BaseException:  # the stream ends here, so release the turn
                 self._turns.done()
                 raise
             self._sent_at = time.monotonic()

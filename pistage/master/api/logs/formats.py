@@ -1,4 +1,4 @@
-"""Formats of output: pieces, gaps and lines as JSON, and as text for people."""
+"""Formats log chunks, gaps and lines as JSON or as human-readable text."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ _PAIRS_AT_ONCE = 4096
 
 
 class JsonFormat:
-    """Encodes pieces, gaps and lines of a selection as JSON text. The part that a stream's objects share is cached."""
+    """Encodes log chunks, gaps and lines as JSON. The fields that all objects of a stream share are encoded only once."""
 
     def __init__(self, selection: StreamSelection, more: str = "") -> None:
         self._selection = selection
-        self._more = more  # more keys and values for each object, with ", " at the end
+        self._more = more  # extra JSON members for each line, ending in ", "
         self._origins: dict[StreamKey, str] = {}
 
     def piece(self, item: OutputPiece, data: bytes) -> str:
-        """A piece. `data` are its bytes from `item.skip` on, or some of them."""
+        """Encode a log chunk. `data` holds some or all of its bytes, starting at `item.skip`."""
         try:
             content = f'"text": {quoted(data.decode())}'
         except UnicodeDecodeError:
@@ -41,7 +41,7 @@ class JsonFormat:
         )
 
     def gap(self, item: OutputPiece, missing: MissingOutput) -> str:
-        """A gap."""
+        """Encode a marker for missing output."""
         record = item.record
         return (
             f'{{"kind": "gap", "number": {item.id}, {self._origin(record)}, "offset": {record.offset}, '
@@ -50,7 +50,7 @@ class JsonFormat:
         )
 
     def line(self, line: LineSpan, data: bytes, *, is_cut: bool) -> str:
-        """A line, or a part of one."""
+        """Encode a line, or part of a long line."""
         record = line.record
         marks = (', "is_cut": true' if is_cut else "") + (', "is_open": true' if line.is_open else "")
         return (
@@ -73,28 +73,28 @@ class JsonFormat:
 
 
 class TextFormat:
-    """Turns pieces, in the order of arrival, into text."""
+    """Converts log chunks to text, in arrival order."""
 
     def __init__(self, *, has_controls: bool) -> None:
         self._has_controls = has_controls
         self._streams: dict[StreamKey, PlainBytes] = {}
-        self._is_at_start = True  # of a line
+        self._is_at_start = True  # the output is at the start of a line
 
     def piece(self, record: FrameRecord, data: bytes) -> str:
-        """The text of a piece. A character that is cut off waits for the next piece of its stream."""
+        """Return the text of a chunk. An incomplete character is held back until the stream's next chunk."""
         stream = self._streams.get(record.key)
         if stream is None:
             stream = self._streams[record.key] = PlainBytes(has_controls=self._has_controls)
         return self._note_line_end(stream.feed(data))
 
     def gap(self, record: FrameRecord, missing: MissingOutput) -> str:
-        """The rest of the stream, then the gap as a line in brackets."""
+        """Return the stream's buffered text, followed by a bracketed line that describes the gap."""
         stream = self._streams.pop(record.key, None)
         rest = "" if stream is None else self._note_line_end(stream.feed(b"", is_last=True))
         return rest + self._note_line_end(f"{'' if self._is_at_start else chr(10)}[{missing.text}]\n")
 
     def rest(self) -> str:
-        """The rest of every stream."""
+        """Flush and return the buffered text of all streams."""
         streams, self._streams = self._streams, {}
         return "".join(self._note_line_end(stream.feed(b"", is_last=True)) for stream in streams.values())
 
@@ -105,19 +105,19 @@ class TextFormat:
 
 
 class LineFormat:
-    """Turns lines into text, each with its time if `has_times`."""
+    """Converts log lines to text, prefixing each with a timestamp if `has_times` is true."""
 
     def __init__(self, *, has_controls: bool, has_times: bool) -> None:
         self._has_controls, self._has_times = has_controls, has_times
-        self._line: PlainBytes | None = None  # in the middle of its parts
+        self._line: PlainBytes | None = None  # set while a long line is written in parts
 
     def line(self, line: LineSpan, data: bytes, *, is_cut: bool) -> str:
-        """The text of a line, or of a part of one."""
+        """Return the text of a line, or of part of a long line."""
         head = f"{_time(line.record.at)} " if self._has_times and self._line is None else ""
         if self._line is None and not is_cut:
             text = data.decode("utf-8", "replace")
             if not self._has_controls and not text.isprintable():
-                text = to_plain_text(text).removesuffix("\n")  # of a return before the newline
+                text = to_plain_text(text).removesuffix("\n")  # produced by a carriage return before the newline
             return f"{head}{text}\n"
         if self._line is None:
             self._line = PlainBytes(has_controls=self._has_controls)
@@ -128,7 +128,7 @@ class LineFormat:
         return f"{head}{text if self._has_controls else text.removesuffix(chr(10))}\n"
 
     def gap(self, record: FrameRecord, missing: MissingOutput) -> str:
-        """A gap as a line in brackets."""
+        """Return a bracketed line that describes a gap."""
         return f"{f'{_time(record.at)} ' if self._has_times else ''}[{missing.text}]\n"
 
 

@@ -1,4 +1,4 @@
-"""The status of a run while its output is read: how far it is replicated, whether it has ended, what is missing."""
+"""Tracks a run while its logs are read: how much is replicated, whether the run has finished, and what is missing."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from pistage.value import Frozen, replace
 
 
 class OutputContext(Frozen, kw_only=False):
-    """The parts of a master that know how far the output of a run is."""
+    """The master components that track how much of a run's logs is stored and replicated."""
 
     replica: Replica
     output_store: OutputStore
@@ -31,23 +31,23 @@ class OutputContext(Frozen, kw_only=False):
 
 
 class LiveRunStatus(Frozen):
-    """Implements `LiveRuns` of `pistage.master.logs.reading.walk` for one answer, which `sender` sends.
+    """Implements the `LiveRuns` protocol of `pistage.master.logs.reading.walk` for the response that `sender` sends.
 
-    The methods without a description do what it says there.
+    Methods without a docstring are documented in the protocol.
     """
 
     context: OutputContext
     files: OutputFiles
     is_stale: bool
     includes_kept: bool
-    has_gaps: bool  # whether the answer can tell of gaps
+    has_gaps: bool  # whether the response format can report gaps
     sender: SlicedResponse
 
     def news(self, run_id: str) -> asyncio.Event:
         return self.context.output_store.signals.changed(run_id)
 
     async def readable(self, run_id: str) -> int:
-        """How many records may be read. PistageError `unavailable` if this master no longer leads."""
+        """Return how many log records may be read. Raises PistageError `unavailable` if this master lost leadership."""
         return OFFSET_MAX if self.is_stale else await self.context.replication.readable(run_id)
 
     async def is_over(self, run_id: str, news: asyncio.Event) -> bool:
@@ -99,14 +99,17 @@ class LiveRunStatus(Frozen):
         return [(record, missing) for record, missing in found if selection.query.includes_time(record.at)]
 
     async def refuse_if_lost(self, selection: StreamSelection) -> None:
-        """PistageError `storage` if any of the selection is lost. For an answer that would be empty without a word."""
+        """Raise PistageError `storage` if any of the selected logs are lost.
+
+        This is for responses that would otherwise be empty without an explanation.
+        """
         for source in range(len(selection.sources)):
             if lost := await replace(self, has_gaps=True).lost(selection, source):
                 count = sum(record.length for record, _ in lost)
                 raise PistageError(Code.STORAGE, f"the masters that had its {count:,} bytes are gone")
 
     async def layout(self, selection: StreamSelection) -> SelectionLayout:
-        """The layout of the output that may be read now."""
+        """Return the layout of the selected logs that are currently readable."""
         readable = [
             await self.readable(run_id) if self.is_read(selection, source) else 0
             for source, run_id in enumerate(selection.sources)
@@ -133,5 +136,7 @@ class LiveRunStatus(Frozen):
         ]
 
     def is_read(self, selection: StreamSelection, source: int) -> bool:
-        """Whether a source is read: the run's own output always, that of kept tasks on request."""
+        """Return whether a source is included: always for the run's own logs, and on request for tasks from earlier
+        runs.
+        """
         return self.includes_kept or selection.sources[source] == selection.run_id

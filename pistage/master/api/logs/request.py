@@ -1,4 +1,4 @@
-"""The options of a request for output, from its query and its headers."""
+"""Parses the options of a log request from its query string and headers."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from pistage.master.web import http
 from pistage.value import Frozen, replace
 
 STREAMS: Final = {"stdout": 1, "stderr": 2}
-OFFSET_MAX: Final = http.LAST_EVENT  # bytes, lines or records; beyond any file
+OFFSET_MAX: Final = http.LAST_EVENT  # in bytes, lines or records; larger than any log
 _EVENT_ID = re.compile(r"(\d{1,19})(?:\.(\d{1,18}))?", re.ASCII)
-_RUN_EVENT_MAX: Final = (1 << 63) - 1  # the largest integer of the state
+_RUN_EVENT_MAX: Final = (1 << 63) - 1  # the largest integer that SQLite stores
 WITHOUT_LIMIT: Final = 1 << 62
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _OFFSET = re.compile(r"-?\d{1,18}", re.ASCII)
 
 
 class AnswerFormat(Enum):
-    """The format of an answer."""
+    """The format of a log response: raw bytes, text, JSON Lines or server-sent events."""
 
     BYTES = auto()
     TEXT = auto()
@@ -37,9 +37,10 @@ class AnswerFormat(Enum):
 
 
 class OutputOptions(Frozen):
-    """Which output is wanted, and in which format. `by` is the unit of `offset` and `limit`.
+    """The options of a log request: which logs to return, and in which format.
 
-    `part` is the number of bytes that the client already has of the piece at `offset`.
+    `by` is the unit of `offset` and `limit`. `part` is the number of bytes of the chunk at `offset` that the client
+    already has.
     """
 
     form: AnswerFormat
@@ -49,8 +50,8 @@ class OutputOptions(Frozen):
     limit: int
     part: int = 0
     includes_kept: bool = False
-    pattern: LinePattern | None = None  # only lines that match; `limit` counts them
-    has_hits: bool = False  # only the numbers of the matching lines; `limit` is how many of them are listed
+    pattern: LinePattern | None = None  # return only matching lines; `limit` counts matches
+    has_hits: bool = False  # return only the line numbers of matches; `limit` caps how many are listed
     has_controls: bool = False
     has_times: bool = False
     is_by_time: bool = False
@@ -59,7 +60,7 @@ class OutputOptions(Frozen):
 
     @property
     def has_lines(self) -> bool:
-        """Whether the answer consists of lines, and not of pieces as they arrived."""
+        """Return whether the response consists of lines, as opposed to chunks in the form in which they arrived."""
         if self.pattern is not None:
             return True
         is_by_line = self.by is OutputUnit.LINE
@@ -69,20 +70,20 @@ class OutputOptions(Frozen):
 
     @property
     def counts_lines(self) -> bool:
-        """Whether `limit` counts lines."""
+        """Return whether `limit` counts lines."""
         return self.by is OutputUnit.LINE or self.pattern is not None
 
     @property
     def is_simple_stream(self) -> bool:
-        """Whether it is a stream of events from a known piece on, which needs no search for its start."""
+        """Return whether this is an event stream from a known chunk onward, whose start position needs no search."""
         is_all = self.by is OutputUnit.PIECE and self.offset >= 0 and self.limit == WITHOUT_LIMIT
         return self.form is AnswerFormat.EVENTS and is_all and not self.query.since
 
 
 def options_in(request: web.Request) -> OutputOptions:
-    """The options of a request. PistageError `usage` for invalid ones."""
+    """Parse the options of a log request. Raises PistageError `usage` if they are invalid."""
     query = request.query
-    # A link cannot say what it accepts.
+    # A download link cannot set the Accept header.
     form = AnswerFormat.BYTES if http.is_set(request, "download") else _form(request.headers.get("Accept", ""))
     usual = OutputUnit.BYTE if form in {AnswerFormat.BYTES, AnswerFormat.TEXT} else OutputUnit.PIECE
     options = OutputOptions(
@@ -104,7 +105,7 @@ def options_in(request: web.Request) -> OutputOptions:
 
 
 def query_in(request: web.Request) -> OutputQuery:
-    """The part of a request's options that selects output."""
+    """Parse the parameters that select logs by task, step, attempt, stream and time."""
     query = request.query
     stream = query.get("stream")
     if stream is not None and stream not in STREAMS:
@@ -120,7 +121,7 @@ def query_in(request: web.Request) -> OutputQuery:
 
 
 def pattern_in(request: web.Request) -> LinePattern | None:
-    """The pattern that lines must match, None without a search."""
+    """Return the search pattern that lines must match, or None if the request is not a search."""
     text = request.query.get("grep")
     if text is None:
         return None
@@ -128,13 +129,16 @@ def pattern_in(request: web.Request) -> LinePattern | None:
 
 
 def last_event(request: web.Request) -> tuple[int, int] | None:
-    """The last event that the client has, and how many bytes of it (0: all). None without a valid event id."""
+    """Return the number of the client's last event, and how many of its bytes the client has (0 means all).
+
+    Returns None if the request has no valid event id.
+    """
     match = _event_id_in(request)
     return None if match is None else (min(int(match[1]), OFFSET_MAX), int(match[2] or 0))
 
 
 def last_run_event(request: web.Request) -> int:
-    """The last event of a run that the client has, 0 for none. Ids after a restore are beyond `LAST_EVENT`."""
+    """Return the id of the last run event that the client has, or 0. After a restore, ids can exceed `LAST_EVENT`."""
     match = _event_id_in(request)
     number = 0 if match is None else int(match[1])
     return _RUN_EVENT_MAX if number == http.LAST_EVENT else min(number, _RUN_EVENT_MAX)
@@ -187,14 +191,14 @@ def _offset(text: str) -> int:
 
 
 def time_in(request: web.Request, name: str, default: int) -> int:
-    """A time of the query, milliseconds UTC. PistageError `usage` for anything else."""
+    """Parse a time parameter into Unix milliseconds. Raises PistageError `usage` if it is not a valid time."""
     text = request.query.get(name)
     if text is None:
         return default
     if text.isascii() and text.isdigit() and len(text) <= 15:
         return int(text)
     try:
-        moment = datetime.fromisoformat(text.replace(" ", "+"))  # a bare + in a query means a space
+        moment = datetime.fromisoformat(text.replace(" ", "+"))  # an unescaped + in a query is decoded as a space
     except ValueError:
         moment = None
     if moment is None or moment.tzinfo is None or moment < _EPOCH:

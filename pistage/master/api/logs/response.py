@@ -1,4 +1,4 @@
-"""Answers a request for output: finds where to begin, then reads, selects and encodes the output until its end."""
+"""Produces the response to a log request: finds the start position, then reads, filters and encodes the logs."""
 
 from __future__ import annotations
 
@@ -42,15 +42,15 @@ from pistage.master.logs.run_index import StreamKey
 from pistage.master.state.timestamps import FOREVER
 from pistage.value import replace
 
-#: The header with the number of lines that there are, of those streams that are asked for.
+#: The response header with the total number of lines in the requested streams.
 LINES: Final = "Pistage-Lines"
-_READ_BYTES: Final = 256 * limits.KIB  # at a time, for one reader
-_FEW_READERS: Final = 64  # up to so many, large reads are worth their memory
+_READ_BYTES: Final = 256 * limits.KIB  # per read, for one client
+_FEW_READERS: Final = 64  # up to this many clients, large reads are worth their memory
 _LINES_AT_ONCE: Final = 256
 
 
 class ReaderResources:
-    """What all readers of a master's output share: open files, the search pool, turns on the event loop, a cache."""
+    """The resources that all log readers on a master share: open files, search pool, event loop turns and event cache."""
 
     def __init__(self, directory: Path) -> None:
         self.files = OutputFiles(directory)
@@ -61,8 +61,8 @@ class ReaderResources:
 
     @contextmanager
     def reader(self, *, is_visitor: bool = False, project: str = DEFAULT_PROJECT) -> Iterator[None]:
-        """Count a reader while the block runs. PistageError `unavailable` if there are too many."""
-        most = limits.READERS_MAX // 2 if is_visitor else limits.READERS_MAX  # they must leave room for members
+        """Register a reader for the duration of the block. Raises PistageError `unavailable` if there are too many."""
+        most = limits.READERS_MAX // 2 if is_visitor else limits.READERS_MAX  # reserve capacity for members
         if self.turns.readers >= most:
             raise PistageError(
                 Code.UNAVAILABLE, f"{most} other clients are reading logs from this master", hint="try again"
@@ -76,7 +76,7 @@ class ReaderResources:
 
 
 class OutputResponse:
-    """One answer. Call `prepare` first, which may raise, then `write`."""
+    """The response to one log request. Call `prepare`, which may raise, and then `write`."""
 
     def __init__(
         self,
@@ -91,16 +91,16 @@ class OutputResponse:
         self._resources, self._files, self._search_pool = resources, resources.files, resources.searchers
         self._live, self._sender = live, sender
         self._start = OutputPosition()
-        self._to_skip = 0  # bytes or lines to skip before the first wanted one
+        self._to_skip = 0  # bytes or lines to skip before the first requested one
         self._first_line = 0
         self._left = WITHOUT_LIMIT if options.has_hits else options.limit
-        self.next_line = 0  # after all lines that were searched
-        self.total_lines = 0  # with those that have not ended; only if lines are counted
+        self.next_line = 0  # the first line that has not been searched yet
+        self.total_lines = 0  # includes unfinished lines; set only if lines are counted
         self._layout: SelectionLayout
 
     async def prepare(self) -> None:
-        """Find where to begin. PistageError if this master cannot answer."""
-        if self._options.is_simple_stream:  # fast: a thousand of them may arrive at the same time
+        """Find the start position. Raises PistageError if this master cannot serve the request."""
+        if self._options.is_simple_stream:  # fast path: a thousand such requests may arrive at once
             await self._live.readable(self._selection.run_id)
             self._start = OutputPosition(*divmod(self._options.offset, SOURCE_RECORDS_MAX), self._options.part)
             return
@@ -113,7 +113,7 @@ class OutputResponse:
             self.total_lines = await self._files.do(lambda: self._layout.lines + len(self._layout.open_lines()))
             self._sender.headers[LINES] = str(self.total_lines)
         if self._options.pattern is not None:
-            async with self._search_pool.slot():  # refuse now if there is none: later the answer has begun
+            async with self._search_pool.slot():  # if no slot is free, fail before the response starts
                 pass
 
     def _find_start(self) -> None:
@@ -122,7 +122,7 @@ class OutputResponse:
             self._start, self._first_line = layout.find_from_end(options.by, -options.offset)
             if (
                 options.by is OutputUnit.LINE and not options.has_lines
-            ):  # an unfinished line begins after the last newline
+            ):  # an unfinished line starts after the last newline
                 self._start, _ = layout.find(OutputUnit.LINE, min(self._first_line, layout.lines))
         else:
             self._start, self._to_skip = layout.find(options.by, options.offset)
@@ -133,7 +133,7 @@ class OutputResponse:
             self._start = max(self._start, layout.find_first_in_time())
 
     async def write(self) -> None:
-        """Write the whole answer to `sender`."""
+        """Write the whole response to `sender`."""
         if self._options.has_hits:
             return await self._write_hits()
         if self._options.has_lines:
@@ -154,7 +154,7 @@ class OutputResponse:
                     assert_never(self._options.form)
 
     async def _batches(self) -> AsyncGenerator[PieceBatch, None]:
-        """The pieces from the start on, in the requested order, up to the limit."""
+        """Yield batches of log chunks from the start position, in the requested order, up to the limit."""
         options, layout = self._options, self._layout
         walk = RecordWalk(
             files=self._files,
@@ -174,7 +174,7 @@ class OutputResponse:
                 yield batch
 
     def _read(self, batches: AsyncIterator[PieceBatch]) -> AsyncIterator[list[tuple[OutputPiece, bytes]]]:
-        # A piece of up to 256 KiB stays in memory while a reader is slow. Bytes and text can be split into less.
+        # A chunk of up to 256 KiB stays in memory while a client is slow. Bytes and text allow smaller chunks.
         is_divisible = not self._options.has_lines and self._options.form in {AnswerFormat.BYTES, AnswerFormat.TEXT}
         if is_divisible and self._resources.turns.readers > _FEW_READERS:
             return with_data(self._files, self._selection, split_large(batches, _READ_BYTES // 8), _READ_BYTES // 8)
@@ -192,7 +192,7 @@ class OutputResponse:
         )
         await stream.write()
 
-    # --- pieces -----------------------------------------------------------------------------------------------
+    # --- chunks -----------------------------------------------------------------------------------------------
 
     async def _write_bytes(self, batches: AsyncIterator[PieceBatch]) -> None:
         async for pieces in self._read(batches):
@@ -207,7 +207,7 @@ class OutputResponse:
                 return
 
     def _cut_to_lines(self, data: bytes) -> bytes:
-        """Cut off the lines before the first wanted one and after the last."""
+        """Remove the lines before the first requested line and after the last one."""
         start, end = 0, len(data)
         while self._to_skip and start < len(data):
             newline = data.find(b"\n", start)
@@ -233,7 +233,11 @@ class OutputResponse:
         await self._sender.add(text.rest())
 
     async def _add_in_slices(self, text_of: Callable[[bytes], str], data: bytes) -> None:
-        """A whole piece with control sequences would keep the loop for so long that a busy leader is deposed."""
+        """Convert and add a chunk in slices.
+
+        Converting a whole chunk with control sequences could block the event loop long enough for a busy leader to be
+        deposed.
+        """
         for start in range(0, len(data), SLICE_BYTES):
             if start:
                 await self._sender.flush()
@@ -280,7 +284,7 @@ class OutputResponse:
             )
 
     async def lines(self) -> AsyncGenerator[Sequence[LineSpan | OutputPiece], None]:
-        """The selected lines and gaps, in batches. Unfinished lines come last."""
+        """Yield the selected lines and gaps in batches. Unfinished lines come last."""
         options, lines, search = self._options, LineSplitter(self._start.line), None
         if options.pattern is not None:
             search = LineSearch(options.pattern, self._search_pool, self._files, self._selection, self._start)
@@ -303,7 +307,7 @@ class OutputResponse:
     async def _all_lines(
         self, batches: AsyncIterator[PieceBatch], lines: LineSplitter
     ) -> AsyncGenerator[list[LineSpan | OutputPiece], None]:
-        """All lines and gaps, without a search."""
+        """Yield all lines and gaps in batches, without filtering by a search pattern."""
         async for pieces in self._read(batches):
             for source, keys in lines.unknown_streams([item for item, _ in pieces]).items():
                 lines.set_line_starts(source, await self._line_starts(source, keys))
@@ -317,7 +321,10 @@ class OutputResponse:
         return await self._files.do(lambda: line_starts_of(directory, keys, self._start.record))
 
     async def _open_lines(self, read: LineSplitter | LineSearch) -> list[LineSpan]:
-        """The unfinished lines: of streams that were read, as they were then; of the others, as they are now."""
+        """Return the unfinished last line of each stream.
+
+        For streams that were read, this is the line as it was when read. For other streams, it is the current line.
+        """
         options, until = self._options, self._selection.query.until
         is_counted = options.limit < WITHOUT_LIMIT and not options.counts_lines
         if is_counted or (self._start == OutputPosition() and until == FOREVER):
@@ -328,17 +335,17 @@ class OutputResponse:
             (source, key): LineSpan(0, source, start.last, start.place, start.length, None, is_open=True)
             for (source, key), start in starts.items()
         }
-        if until < FOREVER:  # a line that was unfinished then may have ended since
+        if until < FOREVER:  # a line that was unfinished at that time may have ended since
             return open_lines(found, layout.lines)
         return open_lines({key: found[key] for key in found.keys() - read.streams} | read.unfinished(), read.number)
 
     def _select(self, found: Sequence[LineSpan | OutputPiece]) -> list[LineSpan | OutputPiece]:
-        """Select lines and gaps by number and time, up to the limit."""
+        """Filter lines and gaps by line number and time, up to the limit."""
         wanted: list[LineSpan | OutputPiece] = []
         times = self._selection.query
         for one in found:
             if isinstance(one, OutputPiece):
-                # A gap by retention has the time of the removal, so the time filter does not apply.
+                # A gap caused by retention has the time of the deletion, so the time filter does not apply.
                 if times.includes_time(one.record.at) or (one.missing is not None and one.missing.reason == RETENTION):
                     wanted.append(one)
             elif one.number >= self._first_line and times.includes_time(one.record.at):

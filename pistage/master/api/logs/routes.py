@@ -1,4 +1,4 @@
-"""The route that reads the output of a run."""
+"""The API route that reads or follows the logs of a run."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ _CONTENT_TYPES: Final = {
 
 
 class OutputHandlers(Mutable, kw_only=False):
-    """The handler of /api/v1/runs/{id}/logs."""
+    """The route /api/v1/runs/{id}/logs, which returns a run's logs in the requested format."""
 
     replica: Replica
     masters: Masters
     callers: Callers
     readers: ReaderResources
     output_context: OutputContext
-    #: Why answers broke off, and when (monotonic seconds): their clients ask again at once, and are told then.
+    #: The error and monotonic time of each aborted response. The client retries at once, and then receives the error.
     _unreadable: dict[tuple[str, OutputQuery], tuple[PistageError, float]] = field(default_factory=dict)
 
     @Route(
@@ -82,7 +82,7 @@ class OutputHandlers(Mutable, kw_only=False):
         if known is not None and time.monotonic() < known[1] + _ASKED_AGAIN_S:
             raise known[0]
         if not options.is_stale:
-            await self.replica.read_barrier()  # a deposed leader that does not know it yet has only a part
+            await self.replica.read_barrier()  # an unknowingly deposed leader has incomplete logs
         sender = SlicedResponse(request, _CONTENT_TYPES[options.form], self.readers.turns)
         if options.form is AnswerFormat.BYTES:
             sender.headers["Content-Disposition"] = attachment(_names_of(title, options.query))
@@ -101,7 +101,7 @@ class OutputHandlers(Mutable, kw_only=False):
         try:
             await answer.prepare()
             if options.is_followed or options.pattern is not None or request.method == "HEAD":
-                await sender.begin()  # the first bytes may take long
+                await sender.begin()  # the first bytes may take a long time
             await answer.write()
             return await sender.end()
         except PistageError as refusal:
@@ -112,7 +112,7 @@ class OutputHandlers(Mutable, kw_only=False):
                 raise error from None
             if error is not refusal:
                 self._remember((selection.run_id, options.query), error)
-            # Break the connection off, so that the client knows that there is more: this master may lead no longer.
+            # Abort the connection, so that the client knows the response is incomplete. Leadership may have been lost.
             request.protocol.force_close()
             raise ConnectionError(str(refusal)) from None
 
@@ -122,7 +122,7 @@ class OutputHandlers(Mutable, kw_only=False):
             del self._unreadable[next(iter(self._unreadable))]
 
     async def _selection(self, request: web.Request, options: OutputOptions) -> tuple[StreamSelection, str]:
-        """The selected output of the run, and what people call the run."""
+        """Return the selection of the run's log streams, and the run's display name, such as CI#12."""
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot, task=options.query.task)
             sources = await log_queries.output_sources(snapshot, run_id, options.query.task)
@@ -140,7 +140,7 @@ def _unreadable(title: str, cause: PistageError) -> PistageError:
 
 
 def _names_of(title: str, query: OutputQuery) -> Iterator[str]:
-    """What the name of a file says: of which run it is, and which part of its output."""
+    """Yield the parts of the download's file name: the run, and the selected task, attempt, step and stream."""
     yield from title.rsplit("#", 1)
     for name, value in (("", query.task), ("attempt", query.attempt), ("step", query.step)):
         yield f"{name} {value}".strip() if value else ""

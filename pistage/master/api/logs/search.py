@@ -1,4 +1,4 @@
-"""The route that searches the output of many runs, the newest first, for a limited time per answer."""
+"""The API route that searches the logs of many runs, newest first, with a time limit per response."""
 
 from __future__ import annotations
 
@@ -35,14 +35,17 @@ from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 from pistage.value import Frozen, Mutable, replace
 
-_RUNS_AT_ONCE: Final = 64  # compared with other masters at the same time
-#: How far the clocks of agents may be off: timestamps of output may be before or after those of its run.
+_RUNS_AT_ONCE: Final = 64  # runs whose logs are compared with other masters concurrently
+#: Tolerance for clock skew on agents: log timestamps may be earlier or later than the times of their run.
 _CLOCKS_MS: Final = 3_600_000
 _CURSOR = re.compile(r"([0-9a-z]{26})(?:\.(\d{1,18})(?:\.(\d{1,18}))?)?", re.ASCII)
 
 
 class _Cursor(Frozen, kw_only=False):
-    """Where to continue: at a line of a run. `sent` lines with this number were sent: parts around a gap share it."""
+    """The run and line number at which a search continues.
+
+    The parts of a line around a gap share one number, so `sent` counts how many of them were already sent.
+    """
 
     run_id: str
     line: int = 0
@@ -53,7 +56,7 @@ class _Cursor(Frozen, kw_only=False):
 
 
 class _SearchedRun(Frozen, kw_only=False):
-    """A run whose output is searched."""
+    """A run whose logs are searched."""
 
     id: str
     name: str
@@ -61,13 +64,13 @@ class _SearchedRun(Frozen, kw_only=False):
 
     @property
     def pairs(self) -> str:
-        """The JSON keys and values that each of its lines gets."""
+        """Return the JSON members that identify this run, to be inserted into each matching line."""
         named = {"run": self.id, "name": self.name, "number": self.number}
         return json.dumps(named, ensure_ascii=False)[1:-1] + ", "
 
 
 class SearchHandlers(Mutable, kw_only=False):
-    """The handler of /api/v1/logs."""
+    """The route /api/v1/logs, which searches the logs of a project's runs."""
 
     replica: Replica
     masters: Masters
@@ -108,7 +111,7 @@ class SearchHandlers(Mutable, kw_only=False):
         if not options.is_stale:
             await self.replica.read_barrier()
         with self.readers.reader(is_visitor=self.callers.is_visitor(request), project=self.callers.project_of(request)):
-            async with self.readers.searchers.slot():  # refuse now if there is none: later the answer has begun
+            async with self.readers.searchers.slot():  # if no slot is free, fail before the response starts
                 pass
             sender = SlicedResponse(request, "application/x-ndjson", self.readers.turns)
             if options.is_stale:
@@ -118,14 +121,14 @@ class SearchHandlers(Mutable, kw_only=False):
                 search = _Search(self.output_context, self.readers, sender, options)
                 await search.run(self._runs(request, options, cursor.run_id), cursor)
                 return await sender.end()
-            except PistageError as refusal:  # break the connection off, so that the client knows that there is more
+            except PistageError as refusal:  # abort, so that the client knows the response is incomplete
                 request.protocol.force_close()
                 raise ConnectionError(str(refusal)) from None
 
     async def _runs(
         self, request: web.Request, options: OutputOptions, newest: str
     ) -> AsyncGenerator[list[_SearchedRun], None]:
-        """The runs to search, from `newest` on, a page at a time."""
+        """Yield pages of runs to search, starting at the run `newest` and going back in time."""
         project, state, name = self.callers.project_of(request), request.query.get("state"), request.query.get("name")
         until = min(options.query.until, 1 << 53) + _CLOCKS_MS
         since = options.query.since - _CLOCKS_MS
@@ -149,7 +152,7 @@ class SearchHandlers(Mutable, kw_only=False):
 
 
 class _Search:
-    """A search over many runs, for one answer."""
+    """A log search across many runs, which produces one response."""
 
     def __init__(
         self, context: OutputContext, resources: ReaderResources, sender: SlicedResponse, options: OutputOptions
@@ -160,7 +163,7 @@ class _Search:
         self._deadline = time.monotonic() + limits.SEARCH_S
 
     async def run(self, pages: AsyncGenerator[list[_SearchedRun], None], cursor: _Cursor) -> None:
-        """Search the runs and write the matching lines, then where to continue."""
+        """Search the runs and write the matching lines, followed by the cursor for the next page."""
         after: _Cursor | None = None
         async with aclosing(pages):
             async for runs in pages:
@@ -177,21 +180,21 @@ class _Search:
         await self._sender.add(json.dumps(end) + "\n")
 
     def _is_done(self) -> bool:
-        # Search at least one run, or else repeated requests would never get further.
+        # Search at least one run, so that repeated requests always make progress.
         return not self._left or (self._searched_runs > 0 and time.monotonic() > self._deadline)
 
     async def _compare(self, runs: list[_SearchedRun]) -> None:
-        """Compare the runs with other masters, all at once, so that this master fetches what it lacks."""
+        """Compare the runs' logs with other masters concurrently, so that this master fetches any missing parts."""
         async with asyncio.TaskGroup() as group:
             for run in runs:
                 group.create_task(self._compare_run(run.id))
 
     async def _compare_run(self, run_id: str) -> None:
-        with contextlib.suppress(PistageError):  # reading the run raises it again
+        with contextlib.suppress(PistageError):  # reading the run raises the error again
             await self._context.replication.readable(run_id)
 
     async def _search_run(self, run: _SearchedRun, at: _Cursor) -> _Cursor | None:
-        """Write the matching lines of a run from `at` on. Returns where to continue, None at its end."""
+        """Write a run's matching lines, starting at `at`. Returns the cursor to continue from, or None at the end."""
         options = replace(self._options, offset=at.line, limit=self._left + at.sent)
         skipped = at.sent
         selection = StreamSelection(run.id, [run.id], options.query)
@@ -227,7 +230,7 @@ class _Search:
         except PistageError as refusal:
             if refusal.code is not Code.STORAGE:
                 raise
-            # Damaged output of one run must not end the search of the others.
+            # Damaged logs in one run must not abort the search of other runs.
             await self._sender.add(f'{{"kind": "refused", {run.pairs}"text": {json.dumps(str(refusal))}}}\n')
         return None
 

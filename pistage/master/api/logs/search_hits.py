@@ -1,4 +1,4 @@
-"""The answer to a search that wants to know where matches are, and how many: their line numbers, and how far it is."""
+"""Writes the response to a log search with ?hits=: the line numbers and count of matches, and the search progress."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pistage.master.api.logs.streaming import SlicedResponse
 from pistage.master.logs.reading.lines import LineSpan
 from pistage.master.logs.reading.walk import OutputPiece
 
-#: How many line numbers an answer has unless it says so; the others are only counted.
+#: The default limit on line numbers in a response. Further matches are only counted.
 LISTED_DEFAULT: Final = 100_000
 _TOLD_EACH_S: Final = 0.2
 _NUMBERS_AT_ONCE: Final = 2_000
@@ -25,9 +25,9 @@ async def write_hits(
     total: int,
     listed_max: int,
 ) -> None:
-    """Write the numbers of the `found` lines as they come, the first `listed_max` of them, and count all.
+    """Count the `found` lines, and stream the line numbers of the first `listed_max` of them.
 
-    Between them the answer says how many of the `total` lines were `searched`.
+    The response also reports progress: how many of the `total` lines have been `searched`.
     """
     count, listed, last = 0, 0, -1
     numbers: list[int] = []
@@ -41,7 +41,8 @@ async def write_hits(
 
     async for lines in found:
         for one in lines:
-            if isinstance(one, LineSpan) and one.number != last:  # what a gap broke off has the number of the next line
+            # A line cut short by a gap shares the next line's number.
+            if isinstance(one, LineSpan) and one.number != last:
                 last = one.number
                 count += 1
                 if listed < listed_max:

@@ -1,4 +1,4 @@
-"""Streamed answers with back-pressure: at most a slice is buffered for a slow reader, and a dead one is detected."""
+"""Streaming responses with back-pressure. At most one slice is buffered per client, and dead clients are detected."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from pistage.core import limits
 from pistage.master.logs.reading.fair_share import FairShare
 from pistage.master.web import http
 
-SLICE_BYTES: Final = 16 * limits.KIB  # small, since there may be thousands of answers at the same time
-_ENCODE_S: Final = 8e-9  # the time to encode one byte of JSON or text
+SLICE_BYTES: Final = 16 * limits.KIB  # small, because there may be thousands of concurrent responses
+_ENCODE_S: Final = 8e-9  # estimated time to encode one byte of JSON or text
 _EVENTS: Final = "text/event-stream"
 
 
 class SlicedResponse:
-    """A streamed answer: call `begin`, then any of the methods that write, then `end`.
+    """A streaming response that is sent in small slices. Call `begin`, then any of the write methods, then `end`.
 
-    Without `begin`, the header is sent with the first bytes: an error before those can still be answered as one.
-    With `turns`, each slice waits for its turn among all readers. Every method raises ConnectionError once the reader
-    is gone.
+    Without `begin`, the headers are sent with the first bytes, so an earlier error can still become an error response.
+    With `turns`, each slice waits for its turn among all readers. Every method raises ConnectionError once the client
+    has disconnected.
     """
 
     def __init__(self, request: web.Request, content_type: str, turns: FairShare | None = None) -> None:
@@ -40,30 +40,30 @@ class SlicedResponse:
 
     @property
     def headers(self) -> MutableMapping[str, str]:
-        """The headers of the answer, until `begin` sends them."""
+        """Return the response headers, which can be changed until `begin` sends them."""
         return self._response.headers
 
     @property
     def has_begun(self) -> bool:
-        """Whether the header is sent."""
+        """Return whether the headers have been sent."""
         return self._response.prepared
 
     async def begin(self) -> None:
-        """Send the header."""
+        """Send the response headers."""
         if self._request.transport is not None:
             _configure_socket(self._request.transport, is_one_of_many=self._is_events)
         await http.begin(self._request, self._response)
 
     async def send(self, data: bytes) -> None:
-        """Send data now, after everything that was added, and wait until the reader has room for more."""
+        """Flush the buffer, send `data`, and wait until the client can accept more."""
         await self.flush()
         if data:
             await self._write_in_turn(data)
-        del data  # free the memory: a slow reader may take long
+        del data  # free the memory while waiting for a slow client
         await self.drain()
 
     async def write(self, data: bytes) -> None:
-        """Send up to 64 KiB without waiting for the reader. Call `drain` before the next write."""
+        """Send up to 64 KiB without waiting for the client. Call `drain` before the next write."""
         if not self.has_begun:
             await self.begin()
         writer = self._request.writer
@@ -71,7 +71,7 @@ class SlicedResponse:
         await writer.write(data, drain=False)
 
     async def drain(self) -> None:
-        """Wait until the reader has room for more."""
+        """Wait until the client can accept more data."""
         if self.has_begun:
             await self._request.writer.drain()
 
@@ -85,18 +85,18 @@ class SlicedResponse:
             self._turns.done(encoding_s)
 
     async def add(self, text: str) -> None:
-        """Buffer text, and send it once there is a slice of it. `flush` sends the rest."""
+        """Buffer a string, and send the buffer once it holds a full slice. `flush` sends the rest."""
         await self.add_bytes(text.encode("utf-8", "replace"))
 
     async def add_bytes(self, data: bytes) -> None:
-        """Like `add`, for bytes."""
+        """Buffer bytes, and send the buffer once it holds a full slice."""
         self._buffer.append(data)
         self._buffer_bytes += len(data)
         if self._buffer_bytes >= SLICE_BYTES:
             await self.flush()
 
     async def flush(self) -> None:
-        """Send what is buffered."""
+        """Send the buffered data."""
         if self._buffer:
             data = b"".join(self._buffer)
             self._buffer.clear()
@@ -106,7 +106,7 @@ class SlicedResponse:
             await self.drain()
 
     async def event(self, event_id: str, kind: str, data: str) -> None:
-        """Add a server-sent event; `data` is one line."""
+        """Add a server-sent event. `data` must be a single line."""
         await self.add(f"{f'id: {event_id}{chr(10)}' if event_id else ''}event: {kind}\ndata: {data}\n\n")
 
     async def end_events(self) -> None:
@@ -114,7 +114,7 @@ class SlicedResponse:
         await self.event(str(http.LAST_EVENT), "end", "{}")
 
     async def end(self) -> web.StreamResponse:
-        """Send the rest, and end the answer."""
+        """Flush the buffer and finish the response."""
         await self.flush()
         if not self.has_begun:
             await self.begin()
@@ -122,7 +122,7 @@ class SlicedResponse:
         return self._response
 
     async def wait(self, news: asyncio.Event) -> None:
-        """Wait for news, but only until the next heartbeat is due. A stream of events sends it as a comment."""
+        """Wait for `news`, or until a heartbeat is due. An event stream sends the heartbeat as a comment."""
         await self.flush()
         try:
             async with asyncio.timeout(limits.SSE_HEARTBEAT_S):
@@ -133,7 +133,7 @@ class SlicedResponse:
 
 
 def _configure_socket(transport: asyncio.Transport, *, is_one_of_many: bool) -> None:
-    """Make the system detect a dead reader, and buffer little for a slow one."""
+    """Enable TCP keepalive to detect a dead client, and limit the buffers for a slow one."""
     transport.set_write_buffer_limits(high=SLICE_BYTES // 4 if is_one_of_many else SLICE_BYTES)
     connection = transport.get_extra_info("socket")
     if connection is None or connection.family not in {socket.AF_INET, socket.AF_INET6}:
@@ -146,5 +146,5 @@ def _configure_socket(transport: asyncio.Transport, *, is_one_of_many: bool) -> 
     ):
         connection.setsockopt(socket.IPPROTO_TCP, option, value)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    if is_one_of_many:  # else the system may buffer megabytes for each
+    if is_one_of_many:  # otherwise the kernel may buffer megabytes per client
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 * SLICE_BYTES)

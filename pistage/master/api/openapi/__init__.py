@@ -1,1 +1,5 @@
-"""The OpenAPI document at /openapi.json, made from the routes, the models of bodies and the types of answers."""
+"""Generates the OpenAPI document that is served at /openapi.json.
+
+`document` builds it from the route declarations. `schemas` converts the response types to JSON Schema, and uses
+`value_schemas` for request bodies and value classes. See docs/reference/api.md.
+"""

@@ -1,4 +1,4 @@
-"""Builds the OpenAPI 3.1 document of a master from its routes."""
+"""Builds the OpenAPI 3.1 document from the route declarations."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _PROBLEM: Final = "application/problem+json"
 
 
 def openapi(routes: Sequence[Route]) -> dict[str, Any]:
-    """The document."""
+    """Return the OpenAPI document that describes `routes`."""
     components = Components()
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
@@ -37,9 +37,9 @@ def openapi(routes: Sequence[Route]) -> dict[str, Any]:
 
 
 def _query(routes: Sequence[Route]) -> list[dict[str, Any]]:
-    """The query parameters of a path, each with the methods that use it.
+    """Return the query parameters of a path, each with the methods that use it.
 
-    They belong to the path, not to its operations: operations had none in documents of earlier releases.
+    They are declared on the path, because operations had no query parameters in the documents of earlier releases.
     """
     methods: dict[str, list[str]] = {}
     for route in routes:

@@ -1,4 +1,4 @@
-"""Turns Python types into JSON Schema. Each TypedDict and each model becomes one named component."""
+"""Converts Python types to JSON Schema. Each TypedDict and each model becomes one named OpenAPI component."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pistage.master.api.openapi.value_schemas import value_schema
 Schema = dict[str, Any]
 
 _PLACE: Final = "#/components/schemas/"
-#: Keys that hold a time, in all answers.
+#: Matches the response keys whose values are timestamps.
 _TIME: Final = re.compile(r"(?:.*_)?(?:at|since|until|nominal|seen)")
 _PLAIN: Final[dict[Any, Schema]] = {
     Any: {},
@@ -28,13 +28,13 @@ _PLAIN: Final[dict[Any, Schema]] = {
 
 
 class Components:
-    """Makes schemas, and collects those of named types in `schemas`."""
+    """Builds JSON Schemas, and collects the schemas of named types in `schemas` as OpenAPI components."""
 
     def __init__(self) -> None:
         self.schemas: dict[str, Schema] = {}
 
     def schema_of(self, kind: Any) -> Schema:
-        """The schema of a type; for a named type, a reference to it."""
+        """Return the schema of a type, or a reference to the schema if the type is named."""
         origin, arguments = get_origin(kind), get_args(kind)
         if kind in _PLAIN:
             return _PLAIN[kind]
@@ -45,7 +45,7 @@ class Components:
         if origin is dict:
             return {"type": "object", "additionalProperties": self.schema_of(arguments[1])}
         if kind.__name__ not in self.schemas:
-            self.schemas[kind.__name__] = {}  # it may contain itself
+            self.schemas[kind.__name__] = {}  # placeholder, because the type may be recursive
             self.schemas[kind.__name__] = self._named(kind)
         return {"$ref": f"{_PLACE}{kind.__name__}"}
 
@@ -75,13 +75,13 @@ class Components:
         return self._with_parts_apart(JsonDefinition.__name__, json.loads(text))
 
     def _with_parts_apart(self, name: str, made: Schema) -> Schema:
-        """The schema, with its `$defs` moved to the components under the name NAME.PART."""
+        """Move a schema's `$defs` to components named NAME.PART, and return the rest of the schema."""
         self.schemas |= {f"{name}.{part}": schema for part, schema in made.pop("$defs", {}).items()}
         return made
 
 
 def _either(schemas: list[Schema]) -> Schema:
-    """A schema for any of several; a list of types if they are nothing more than that."""
+    """Return the union of several schemas, as a plain list of types if they specify nothing but a type."""
     if all(schema.keys() == {"type"} for schema in schemas):
         return {"type": [schema["type"] for schema in schemas]}
     return {"anyOf": schemas}

@@ -1,4 +1,7 @@
-"""The JSON Schema of a value or a request body. msgspec's own would rename the parts that generated clients know."""
+"""Generates the JSON Schema of value classes and request bodies.
+
+msgspec's own generator would change component names that generated clients depend on.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ _COUNTED: Final = {"string": "Length", "array": "Items", "object": "Properties"}
 
 
 def value_schema(kind: Any, place: str) -> Schema:
-    """The schema of a class. Those of the classes in it are in `$defs`, and references to them begin with `place`."""
+    """Return the schema of a class. Nested classes are in `$defs`, and references to them have the prefix `place`."""
     maker = _Maker(place)
     return maker.of_class(kind) | {"$defs": maker.parts}
 
@@ -54,7 +57,7 @@ class _Maker:
         schema, default = self._of(hint), default_of(kind, name)
         if "$ref" not in schema.get("anyOf", [schema])[0]:
             schema["title"] = key.replace("_", " ").title()
-        # A client that sent all defaults of an inner body would reset what it meant to leave as it is.
+        # Omit the default of a nested body. A client that sent it would reset values that it meant to leave unchanged.
         return (
             schema
             if default is NODEFAULT or isinstance(default, Model)
@@ -80,14 +83,14 @@ class _Maker:
         if hint is Any or hint in _PLAIN:
             return {} if hint is Any else {"type": _PLAIN[hint]}
         if hint.__name__ not in self.parts:
-            self.parts[hint.__name__] = {}  # it may contain itself
+            self.parts[hint.__name__] = {}  # placeholder, because the type may be recursive
             self.parts[hint.__name__] = self.of_class(hint)
         return {"$ref": self._place + hint.__name__}
 
     def _of_union(self, members: tuple[Any, ...]) -> Schema:
         if not all(hasattr(one, "kind") and issubclass(one, Tagged) for one in members):
             return {"anyOf": list(map(self._of, members))}
-        # Classes that differ only in their kind are one schema, that of their base.
+        # Classes that differ only in their `kind` share the schema of their base class.
         places = {one.kind: self._of(one if one.__base__ is Tagged else one.__base__)["$ref"] for one in members}
         either = [{"$ref": place} for place in dict.fromkeys(places.values())]
         if len(either) == 1:

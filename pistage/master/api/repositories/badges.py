@@ -1,4 +1,4 @@
-"""The badge of a branch: an image of its state, which pages of a forge fetch without a login."""
+"""Status badges: SVG images of a branch's state, which pages at the Git provider can embed without a login."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _COLOURS: Final[dict[State | None, str]] = {
 }
 _OTHER_COLOUR: Final = "#5a6372"
 _HEADERS: Final = {
-    "Cache-Control": "no-cache, max-age=0",  # the image proxies of forges would keep it for hours
+    "Cache-Control": "no-cache, max-age=0",  # Git providers' image proxies would otherwise cache it for hours
     "Content-Security-Policy": "default-src 'none'; sandbox",
     "X-Content-Type-Options": "nosniff",
 }
@@ -41,7 +41,7 @@ _CHAR_PX, _MARGIN_PX = 7, 6
 
 
 class BadgeHandlers(ClientHandlers, kw_only=False):
-    """The handler of /badges."""
+    """The route under /badges, which serves a branch's status badge."""
 
     @Route(
         "GET",
@@ -82,7 +82,10 @@ class BadgeHandlers(ClientHandlers, kw_only=False):
 
 
 def badge_image(label: str, state: State | None, *, is_debugged: bool = False, text: str = "") -> str:
-    """SVG with any label at the left, and the state or its `text` at the right. A debugged success is not green."""
+    """Render an SVG badge with `label` on the left, and `text` or the state on the right.
+
+    A success that involved a debug shell is not shown in green.
+    """
     label, word = "".join(filter(str.isprintable, label))[:_LABEL_CHARS_MAX], str(text or state or "no runs")
     colour = _COLOURS.get(state, _OTHER_COLOUR)
     if is_debugged and state is State.SUCCEEDED:
@@ -101,10 +104,10 @@ def badge_image(label: str, state: State | None, *, is_debugged: bool = False, t
 
 
 def _names_of(path: str) -> tuple[str, ...]:
-    """`.pistage/ci.yaml`, `ci.yaml` and `ci`."""
+    """Return the names that select a pipeline file, such as `.pistage/ci.yaml`, `ci.yaml` and `ci`."""
     return path, PurePosixPath(path).name, PurePosixPath(path).stem
 
 
 def _no_badge() -> PistageError:
-    """The same for a wrong key as for a repository or a project that there is not."""
+    """Build the not-found error, which is the same for a wrong key as for an unknown repository or project."""
     return PistageError(Code.NOT_FOUND, "there is no such badge", hint="pistage repo show gives its address")

@@ -1,4 +1,4 @@
-"""The route by which an agent gets the address and the credentials for the checkout of an attempt."""
+"""The API route from which an agent gets the Git URL and credentials for an attempt's checkout."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from pistage.wire.stored_files import pack_fields, unpack_fields
 
 
 class CheckoutHandlers(Mutable, kw_only=False, dict=True):
-    """The handler of /agent/v1/checkouts."""
+    """The route /agent/v1/checkouts, which issues checkout credentials to agents."""
 
     replica: Replica
     remotes: Remotes
@@ -81,7 +81,7 @@ def _refuse_unless_planned(checkout: dict[str, Any] | None, asked: CheckoutReque
 
 
 async def _permitted(snapshot: Snapshot, attempt: Row, own: StoredRepository, url: str) -> StoredRepository | None:
-    """The repository at this address, if the attempt may have its credentials."""
+    """Return the repository with this URL if the attempt may use its credentials, otherwise None."""
     others = [] if attempt["is_untrusted"] else await checkout_queries.of_project(snapshot, own.project)
     same = (
         one

@@ -1,6 +1,7 @@
-"""The route that receives the deliveries of forges. Any master checks one, and tells the leader to look.
+"""The API route that receives webhook deliveries from Git providers.
 
-Only who pushed what is kept for later: a master that begins to lead looks at every repository.
+Any master verifies the signature and asks the leader to poll the repository. Only the record of who pushed which commit
+is stored. The rest can be lost safely, because a new leader polls every repository.
 """
 
 from __future__ import annotations
@@ -43,12 +44,12 @@ from pistage.value import Frozen, Mutable
 
 log = logging.getLogger(__name__)
 
-#: The name of a repository follows with its slashes as they are: some proxies refuse or decode `%2F`.
+#: The repository name follows with unescaped slashes, because some proxies reject or decode `%2F`.
 HOOK_PATH: Final = "/hooks/repositories/"
 _WAKE_PATH: Final = "/raft/v1/wake"
-_LEADER_WAIT_S: Final = 2.0  # Gitea waits five seconds for an answer
-_DUMMY_SECRET: Final = "\0" * 32  # checked for unknown repositories, so that the time tells nothing about them
-#: Of the event `pull_request`, which GitHub sends for labels and reviewers, too.
+_LEADER_WAIT_S: Final = 2.0  # Gitea waits five seconds for a response
+_DUMMY_SECRET: Final = "\0" * 32  # used for unknown repositories, so that timing does not reveal which exist
+#: The `pull_request` actions that can change a ref. GitHub also sends the event for labels and reviewers.
 _MOVING_ACTIONS: Final = frozenset({"", "opened", "reopened", "closed", "edited", "synchronize", "synchronized"})
 _WORD_CHARS_MAX: Final = 100
 
@@ -61,7 +62,7 @@ class _Wake(Frozen):
 
 
 class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
-    """Handlers of the deliveries of forges, and of other masters that have received one."""
+    """The routes that receive Git provider webhooks, either directly or forwarded by another master."""
 
     replica: Replica
     masters: Masters
@@ -107,7 +108,7 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
         return http.answer({})
 
     async def _signer(self, request: web.Request, delivery: Delivery) -> StoredRepository | None:
-        """The repository that the request names, if its secret has signed the delivery."""
+        """Return the repository in the request path if the delivery is signed with its secret, otherwise None."""
         project = request.query.get("project", DEFAULT_PROJECT)
         async with self.replica.reader.single() as snapshot:
             repository = await repository_queries.named(snapshot, project, request.match_info["name"])
@@ -121,7 +122,10 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
         return repository if secret and is_signed else None
 
     async def _fresh_signer(self, request: web.Request, delivery: Delivery) -> StoredRepository:
-        """The same, once this master has every change: a test delivery follows its repository at once."""
+        """Catch up with the leader, then verify the delivery's signature again and return its repository.
+
+        A test delivery can arrive immediately after the repository is added, before this master knows about it.
+        """
         try:
             async with asyncio.timeout(_LEADER_WAIT_S):
                 await until_fresh(self.replica)
@@ -140,7 +144,7 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
                     await post_to_leader(self.masters, url, _WAKE_PATH, codec.to_json(_Wake, wake).encode())
 
     async def _wake(self, wake: _Wake) -> None:
-        """What the delivery tells is noted first, so that the look finds it."""
+        """Record the delivery's pushes, then trigger a poll. This order ensures that the poll sees the pushes."""
         try:
             if wake.pushes and self.replica.command_version >= versions.PUSHES_SINCE:
                 await self.replica.propose(NotePushes(repository_id=wake.repository_id, pushes=wake.pushes))
@@ -150,7 +154,7 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
 
 
 def _wake_of(repository: StoredRepository, delivery: Delivery) -> _Wake | None:
-    """None for a delivery that cannot move a head. A large one is not read."""
+    """Build the poll request for a delivery, or return None if it cannot change a ref. Large payloads are not parsed."""
     payload = ForgePayload()
     if len(delivery.body) <= limits.WEBHOOK_SMALL_BYTES_MAX:
         with suppress(InvalidValueError):

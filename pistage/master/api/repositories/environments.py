@@ -1,4 +1,4 @@
-"""Routes of environments: list, show, set the rule, remove, roll back, and the commits that a deployment brings."""
+"""API routes for environments: deployment rules, history, rollbacks, and the commits that a deployment adds."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _COMMITS_S: Final = 20.0
 
 
 class EnvironmentHandlers(ClientHandlers, kw_only=False):
-    """Handlers under /api/v1/environments, and of the changes of a deployment."""
+    """The routes under /api/v1/environments, and the route that lists the commits of a deployment."""
 
     watcher: Watcher
     why_waiting: WhyWaiting
@@ -127,7 +127,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             target = await _target_of(snapshot, project, name, sent.to)
             ended = await run_queries.run_to_retry(snapshot, target["run_id"])
-        if not State(ended.state).is_terminal:  # as while it waits for the approval of another environment
+        if not State(ended.state).is_terminal:  # for example, it awaits approval for another environment
             hint = f"wait for it, or end it with pistage cancel {shlex.quote(ended.title)}; then roll back"
             raise PistageError(Code.CONFLICT, f"the rollback repeats {ended.title}, which has not ended", hint=hint)
         command = RetryRun(
@@ -181,7 +181,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
 
 
 async def _target_of(snapshot: Snapshot, project: str, name: str, run: str | None) -> Row:
-    """The deployment that a rollback repeats."""
+    """Return the deployment that a rollback should repeat. Raises PistageError if there is no eligible deployment."""
     environment = await environment_queries.named(snapshot, project, name)
     rule = codec.from_json(EnvironmentRule, environment["rule"])
     hint = "pistage environment show lists the successes; name one with --to"
@@ -200,7 +200,7 @@ async def _target_of(snapshot: Snapshot, project: str, name: str, run: str | Non
         is_allowed, allowed = rule.allows(target["repository_id"], target["ref"] or ""), rule.text
     else:
         is_allowed, allowed = target["is_protected"] or environment["home_id"] is None, "a default branch"
-    if not is_allowed:  # it would fail its commit
+    if not is_allowed:  # the rejected deployment would mark its commit as failed
         message = f"{title} may no longer deploy to {name!r}, which is for {allowed}"
         raise PistageError(Code.CONFLICT, message, hint=f"{hint}, or allow its ref with pistage environment set")
     return target

@@ -1,4 +1,7 @@
-"""Sets and removes environments, and applies the leader's verdicts: a deployment ends, waits, or takes the lock."""
+"""Stores environments, and applies the leader's deployment verdicts.
+
+A verdict makes a deployment stop, wait, or acquire its environment's lock.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ UPDATE environment SET fence = ?3, is_known = IIF(is_known, 1, 2), home_id = COA
 """
 _HAS_NO_RUN: Final = "NOT EXISTS (SELECT 1 FROM run WHERE run.id = deployment.run_id)"
 _TRIM: Final = f"DELETE FROM deployment WHERE {_HERE} AND begun = ?3 - {limits.DEPLOYMENTS_KEPT} AND {_HAS_NO_RUN}"
-# Younger ones that wait for the lock are compared when it is their turn.
+# Newer deployments that wait for the lock are compared when their turn comes.
 _COMPARE_AGAIN: Final = f"""
 UPDATE deployment SET is_stale = 1 WHERE {_HERE} AND state IN {WAITING} AND (state != 'queued' OR age < ?3)
 """
@@ -56,7 +59,7 @@ WHERE run_id = ? AND leg_of IS NULL ORDER BY position
 
 
 class _Deployment(NamedTuple):
-    """A row of `_SELECT`."""
+    """A deployment and the state of its run, as returned by the `_SELECT` query."""
 
     run_id: str
     position: int
@@ -79,7 +82,7 @@ class _Deployment(NamedTuple):
 
 
 def carry_out(tx: Transaction, command: c.EnvironmentCommand) -> dict[str, object]:
-    """Apply any of these commands."""
+    """Set or delete an environment, or apply deployment verdicts."""
     if isinstance(command, c.PutEnvironment):
         _put(tx, command)
     elif isinstance(command, c.DeleteEnvironment):
@@ -105,7 +108,7 @@ def _put(tx: Transaction, command: c.PutEnvironment) -> None:
 
 
 def _create(tx: Transaction, place: tuple[str, str]) -> str:
-    """Add an environment unless it is there; returns why that is refused, or ""."""
+    """Create an environment if it does not exist. Return the reason if that is not possible, otherwise ""."""
     if tx.db.execute(f"SELECT 1 FROM environment WHERE {_NAMED}", place).fetchone() is None:
         (count,) = tx.db.execute("SELECT COUNT(*) FROM environment WHERE project = ?", place[:1]).fetchone()
         if count >= limits.ENVIRONMENTS_MAX:
@@ -115,7 +118,11 @@ def _create(tx: Transaction, place: tuple[str, str]) -> str:
 
 
 def _delete(tx: Transaction, command: c.DeleteEnvironment) -> None:
-    """Rows of runs that are still there stay, without a place in the history: retries have their age from them."""
+    """Delete an environment and its history.
+
+    Deployment rows of existing runs are retained outside the history, because retries take their deployment order from
+    them.
+    """
     place = (command.project, command.name)
     if not tx.db.execute(f"DELETE FROM environment WHERE {_NAMED}", place).rowcount:
         raise PistageError(Code.NOT_FOUND, f"no environment {command.name!r}", hint="pistage environment ls lists them")
@@ -144,11 +151,11 @@ def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
             deployments.say(tx, own.key, verdict.problem)
     else:
         tx.db.execute(_SET, (_advance(tx, own, verdict), False, "", *own.key.id))
-    states.settle(tx, own.run_id)  # which queues the legs of a matrix
+    states.settle(tx, own.run_id)  # also queues the jobs of a matrix
 
 
 def _advance(tx: Transaction, own: _Deployment, verdict: c.DeploymentVerdict) -> DeploymentState:
-    """Take a deployment that is allowed, and not older, as far as it can go; returns its new state."""
+    """Advance a deployment that is neither rejected nor superseded as far as possible, and return its new state."""
     key, row = own.key, tx.db.execute(_LAST, own.place).fetchone()
     last = None if row is None else _Deployment(*row)
     (is_known,) = tx.db.execute(f"SELECT is_known FROM environment WHERE {_NAMED}", own.place).fetchone()
@@ -158,14 +165,15 @@ def _advance(tx: Transaction, own: _Deployment, verdict: c.DeploymentVerdict) ->
             advice = f"Approve only if nothing is deploying there, and {own.title} is not older than what is there."
             approval_requests.ask_admin(tx, key, f"{doubt} {advice}")
         return DeploymentState.CONFIRMING
-    if own.state == DeploymentState.CONFIRMING:  # another deployment has ended the doubt
+    if own.state == DeploymentState.CONFIRMING:  # another deployment has resolved the uncertain order
         tx.db.execute("DELETE FROM approval WHERE run_id = ? AND position = ?", key.id)
     is_matrix = matrix.is_matrix(tx, key)
     if approval_requests.hold_back(tx, key, matrix.next_of(tx, *key.id)[0] if is_matrix else key):
         return DeploymentState.ASKING
     if last is not None and last.state == DeploymentState.RUNNING:
         deployments.say(tx, key, _lock_text(last))
-        # A holder that has not started may wait for this very run: for its place in a concurrency group or a queue.
+        # A lock holder that has not started may be waiting for this run's slot in a concurrency group or queue.
+        # Supersede it to avoid a deadlock.
         if (last.run_state, own.run_state) == (State.QUEUED, State.RUNNING):
             _stop(tx, last.key, DeploymentState.SUPERSEDED, f"superseded in {own.environment!r} by {own.title}")
             states.settle(tx, last.run_id)
@@ -193,7 +201,10 @@ def _restore_text(own: _Deployment, last: _Deployment | None) -> str:
 
 
 def _refuse(tx: Transaction, key: TaskKey, reason: str) -> None:
-    """Fail a task, whatever its `may_fail`. It has changed nothing, so no task with `when: failure` may repair that."""
+    """Fail a task whose deployment was rejected, even if it has `may_fail`.
+
+    Dependent tasks with `when: failure` are skipped, because nothing was changed that needs repair.
+    """
     tx.db.execute("UPDATE task SET may_fail = NULL WHERE run_id = ? AND position = ?", key.id)
     _stop(tx, key, DeploymentState.REFUSED, reason)
     rows = tx.db.execute(_TASKS, (key.run_id,)).fetchall()
@@ -205,7 +216,7 @@ def _refuse(tx: Transaction, key: TaskKey, reason: str) -> None:
 
 
 def _stop(tx: Transaction, key: TaskKey, how: DeploymentState, reason: str) -> None:
-    """End a task that may not deploy. Call `settle` afterwards."""
+    """Fail or cancel a task that may not deploy. Call `settle` afterwards."""
     reason = reason[: limits.REASON_CHARS_MAX]
     deployments.note_end(tx, key, how, reason)
     cancellation.stop_legs(tx, key, reason)

@@ -1,4 +1,4 @@
-"""Keeps the schedules in a repository's files as its default branch has them, with the commit that they run."""
+"""Synchronizes a repository's schedules with the pipeline files on its default branch, and stores the commit to run."""
 
 from __future__ import annotations
 
@@ -33,7 +33,10 @@ _DELETE_COMMIT: Final = "DELETE FROM scheduled_commit WHERE repository_id = ?"
 
 
 def follow(tx: Transaction, command: c.FollowSchedules) -> dict[str, object]:
-    """Set, change and delete the schedules of a repository. What a limit refuses is noted in its history."""
+    """Create, update and delete a repository's schedules.
+
+    If a limit rejects a schedule, record that in the repository's history.
+    """
     repository = repository_with_id(tx, command.repository_id)
     wanted = {_definition_of(repository, one): one for one in command.schedules}
     if command_version(tx.db) >= versions.RESULTS_SINCE:
@@ -59,19 +62,24 @@ def follow(tx: Transaction, command: c.FollowSchedules) -> dict[str, object]:
 
 
 def delete_all(tx: Transaction, repository_id: str) -> None:
-    """Delete the schedules of a repository that is removed."""
+    """Delete the schedules of a repository that is being removed."""
     for row in tx.db.execute(_OWN, (repository_id,)).fetchall():
         schedules.drop(tx, row[1])
     tx.db.execute(_DELETE_COMMIT, (repository_id,))
 
 
 def _definition_of(repository: StoredRepository, one: c.FileSchedule) -> str:
-    """What the schedule is known by. No name begins with a blank, so nothing that people submit replaces it."""
+    """Return the `definition` key of a repository's schedule.
+
+    It starts with a space, so it cannot collide with the name of a submitted pipeline.
+    """
     return f" {codec.canonical_json([repository.id, one.file, one.key])}"
 
 
 def _follow_endings(tx: Transaction, repository: StoredRepository, wanted: dict[str, c.FileSchedule]) -> None:
-    """A schedule stays the same, with its pause and its history, if its file goes from `.yaml` to `.yml` or back."""
+    """Preserve a schedule, with its paused state and history, when its file extension changes between `.yaml` and
+    `.yml`.
+    """
     ids = {row[0]: row[1] for row in tx.db.execute(_OWN, (repository.id,)).fetchall()}
     for definition, one in wanted.items():
         for ending in ENDINGS:
@@ -90,7 +98,7 @@ def _put(
     definition = _definition_of(repository, one)
     if definition in known:
         name, spec = known[definition]
-        if codec.from_json_or_none(Schedule, spec) == one.schedule:  # one that was to run once stays paused
+        if codec.from_json_or_none(Schedule, spec) == one.schedule:  # a one-time schedule that has run stays paused
             return
     elif len(known) >= limits.REPOSITORY_SCHEDULES_MAX:
         raise PistageError(Code.CONFLICT, f"a repository has at most {limits.REPOSITORY_SCHEDULES_MAX}")
@@ -107,7 +115,10 @@ def _put(
 
 
 def _note_causes(tx: Transaction, repository: StoredRepository, commit: StoredCommit, changed: set[str]) -> None:
-    """Who pushed the commit has set up the schedules that it has `changed`, unless they were there at first."""
+    """Attribute the `changed` schedules to the accounts that pushed the commit.
+
+    Schedules that already existed when the repository was added have no attribution.
+    """
     own = push_attribution.of_commit(tx.db, repository.id, commit.git.ref, commit.git.commit, tx.at)
     for schedule_id, name, text in tx.db.execute(_CAUSES, (repository.id,)).fetchall():
         if name in changed or text is not None:
@@ -117,7 +128,7 @@ def _note_causes(tx: Transaction, repository: StoredRepository, commit: StoredCo
 
 
 def _free_name(tx: Transaction, repository: StoredRepository, name: str) -> str:
-    """The name, with a number if another schedule is called so."""
+    """Return the name, with a numeric suffix if another schedule already uses it."""
     names = (name if number == 1 else f"{name} ({number})" for number in count(1))
     return next(one for one in names if tx.db.execute(_IS_TAKEN, (repository.project, one)).fetchone() is None)
 

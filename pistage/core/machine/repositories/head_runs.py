@@ -1,4 +1,6 @@
-"""Makes the runs of a head that has moved, and ends what the move leaves behind: older runs, and caches."""
+"""Creates the runs for an updated Git ref, cancels the runs that it supersedes, and deletes the caches of a deleted
+ref.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,7 @@ from pistage.core.repositories.settings import ForkRule
 from pistage.errors import PistageError
 from pistage.value import replace
 
-# The + keeps SQLite to the few runs that have not ended, rather than all that a ref ever had.
+# The unary + makes SQLite scan the few unfinished runs instead of all runs that the ref ever had.
 _OPEN_RUNS: Final = """
 SELECT id, git_ref, git_commit, pull_request, git_file FROM run
 WHERE project = ? AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL AND +repository_id = ?
@@ -36,7 +38,7 @@ _RESTORED: Final = "it is newer than the backup that was restored, and may have 
 def make_runs_of(
     tx: Transaction, repository: StoredRepository, move: c.HeadMove, causes: Causes | None = None
 ) -> list[str]:
-    """Make the runs of a move, and return their ids. One that is refused is made as a run that has failed."""
+    """Create the runs for a ref update and return their ids. A run that is rejected is created in the failed state."""
     if move.before not in {"", move.after}:
         _cancel_older(tx, repository, move)
     if not move.after:
@@ -47,10 +49,11 @@ def make_runs_of(
 
 
 def _cancel_older(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> None:
-    """Cancel the runs of a pull request that has a newer commit, or is closed. Those of the default branch go on.
+    """Cancel the runs of a pull request that has a newer commit or was closed. Runs of the default branch continue.
 
-    A run of a push makes way only for one of its file, since the newer push may have asked for none.
-    It also outlasts the pull request, which whoever may read the repository can open and close.
+    A push run is superseded only by a run of the same pipeline file, because the newer push may not have triggered that
+    file. A push run also survives the closing of the pull request, since any user who can read the repository can open
+    and close one.
     """
     files = {run.plan.git.file for run in move.runs if run.plan.git is not None}
     about = (repository.project, repository.id, BRANCHES + repository.default_branch)
@@ -70,7 +73,7 @@ def _make(tx: Transaction, repository: StoredRepository, run: c.FileRun, causes:
     draft = owners.acting_for(tx, repository.project, repository.owner, draft_of(tx, plan), trigger)
     try:
         make_runs(tx, origin, [(run.run_id, draft)])
-    except PistageError as refusal:  # its concurrency group is full
+    except PistageError as refusal:  # the run's concurrency group is full
         draft = owners.refused(tx, draft, refusal.message)
         make_runs(tx, origin, [(run.run_id, draft)])
     initiators.note_causes(tx, run.run_id, causes)
@@ -78,7 +81,7 @@ def _make(tx: Transaction, repository: StoredRepository, run: c.FileRun, causes:
         cancellation.cancel(tx, c.CancelRun(run_id=run.run_id, owner="restore", reason=_RESTORED, is_final=True))
     elif (
         origin.needs_approval and draft.has_due_tasks
-    ):  # ask at once, so that one decision finds all runs of the commit
+    ):  # request approval immediately, so that one decision covers all runs of the commit
         first = c.Resolution(run_id=run.run_id, position=APPROVAL_POSITION)
         runtime_expressions.resolve(tx, c.ResolveTasks(resolutions=(first,)))
 
@@ -108,7 +111,10 @@ def _origin_of(repository: StoredRepository, run: c.FileRun) -> Origin:
 
 
 def awaiting_approval(plan: Plan, message: str) -> Plan:
-    """The plan with a first task that stands for the approval, and that all others need. A refused one has no tasks."""
+    """Return the plan with an added approval task that all other tasks depend on.
+
+    A rejected plan has no tasks and is returned unchanged.
+    """
     if plan.refusal:
         return plan
     taken = {task.name for task in plan.tasks}

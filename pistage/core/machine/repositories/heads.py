@@ -1,4 +1,7 @@
-"""Keeps the heads of repositories. A head moves once, in the transaction that makes its runs."""
+"""Stores the refs ("heads") of repositories: branches, tags and pull requests, each with its latest commit.
+
+Each ref update is applied exactly once, in the transaction that creates its runs.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,7 @@ _FORGET_EVENTS: Final = "DELETE FROM repository_event WHERE repository_id = ? AN
 
 
 def carry_out(tx: Transaction, command: c.HeadCommand) -> dict[str, object]:
-    """Apply any of these commands."""
+    """Apply a command that updates a repository's refs or its sync status."""
     repository = repository_with_id(tx, command.repository_id)
     match command:
         case c.MoveHeads():
@@ -121,7 +124,10 @@ def _put(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Non
 
 
 def _claim_skips(tx: Transaction, repository: StoredRepository) -> None:
-    """After a restore, post what each skipped file relies on: a lost run may have left its status pending."""
+    """Repost the commit statuses of skipped pipeline files after a restore, using the runs that they rely on.
+
+    A run lost in the restore may have left such a status pending.
+    """
     for ref, commit, pull_request, file, run_id in tx.db.execute(_RELIED_ON, (repository.id,)).fetchall():
         git = GitFacts(
             repository=repository.name,

@@ -1,4 +1,4 @@
-"""Keeps what forges say of identities: the id of a repository, who moved its refs, and which branches were deleted."""
+"""Records identity data from Git providers: a repository's id, who pushed to its refs, and which branches were deleted."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.core.repositories.ref_rules import ref_text
 from pistage.errors import Code, PistageError
 
-_CLOCKS_DIFFER_MS: Final = 10_000  # those of a forge and of the leader, at most
+_CLOCKS_DIFFER_MS: Final = 10_000  # maximum clock skew between a Git provider and the leader
 _IDENTIFY: Final = "UPDATE repository SET forge_id = ?, standing = ? WHERE id = ?"
 _ADD: Final = """
 INSERT OR IGNORE INTO push (repository_id, ref, commit_id, former_id, account, is_author, at)
@@ -43,7 +43,7 @@ ON CONFLICT (repository_id, ref, commit_id, former_id, account, is_author) DO UP
 
 
 def carry_out(tx: Transaction, command: c.IdentityCommand) -> dict[str, object]:
-    """Apply any of these commands."""
+    """Record a repository's id at its Git provider, or the pushes that the provider reported."""
     repository = repository_with_id(tx, command.repository_id)
     tx.subjects.append(Subject("repository", repository.project, repository.name))
     if isinstance(command, c.IdentifyRepository):
@@ -55,7 +55,11 @@ def carry_out(tx: Transaction, command: c.IdentityCommand) -> dict[str, object]:
 
 
 def note_deletion(tx: Transaction, repository: StoredRepository, ref: str, at: int | None = None) -> None:
-    """A ref is deleted, or was `at` a time of the forge's history. That repeats what is known, or is long past."""
+    """Record that a ref was deleted, and invalidate its secret bindings, reusable results and caches.
+
+    `at` is the deletion time if it comes from the Git provider's history. Nothing is invalidated if that deletion is
+    already known, or happened before the ref's current commit arrived.
+    """
     if at is None or tx.db.execute(_IS_NEWS, (repository.id, ref, at)).fetchone() is not None:
         suspensions.suspend(tx, repository.id, ref, f"{ref_text(ref)} was deleted or renamed")
         task_results.forget_reusable(tx, repository.id, ref)
@@ -64,7 +68,10 @@ def note_deletion(tx: Transaction, repository: StoredRepository, ref: str, at: i
 
 
 def note_default_branch(tx: Transaction, repository: StoredRepository, name: str) -> None:
-    """A default branch that nobody has seen before is the former one under another name, which is free since."""
+    """Detect a renamed default branch.
+
+    If the new default branch was never seen before, treat the old name as deleted, because it can be reused.
+    """
     former = repository.default_branch
     if former and name not in {"", former} and not tx.db.execute(_HEAD_AT, (repository.id, BRANCHES + name)).fetchone():
         note_deletion(tx, repository, BRANCHES + former)
@@ -90,7 +97,10 @@ def _identify(tx: Transaction, repository: StoredRepository, command: c.Identify
 
 
 def _note(tx: Transaction, repository: StoredRepository, push: Push) -> bool:
-    """Returns whether it tells something new about a commit. Runs that were made before get their sender."""
+    """Record a push, and return whether it adds new information about a commit.
+
+    Existing runs of the commit that lack a sender get the pusher's login.
+    """
     if not push.after:
         note_deletion(tx, repository, push.ref, push.at)
         return False

@@ -1,4 +1,4 @@
-"""A repository as the state has it, for the commands that change its heads."""
+"""Loads a repository's row from the state, for the commands that update its refs."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ COLUMNS: Final = (
 
 
 class RepositoryStanding(StrEnum):
-    """Whether the repository at the address is the one that was added."""
+    """Whether the repository at the configured URL is still the one that was originally added."""
 
     SAME = "same"
-    UNCONFIRMED = "unconfirmed"  # heads have moved while the forge did not tell
+    UNCONFIRMED = "unconfirmed"  # refs changed while the Git provider did not confirm the repository's id
     REPLACED = "replaced"
 
 
 class StoredRepository(Frozen):
-    """A row of the table `repository`."""
+    """A Git repository's settings and sync status, as stored in the `repository` table."""
 
     id: str
     project: str
@@ -46,7 +46,7 @@ class StoredRepository(Frozen):
 
     @staticmethod
     def of(row: tuple[object, ...]) -> StoredRepository:
-        """From a row of `COLUMNS`."""
+        """Create a `StoredRepository` from a row with `COLUMNS`."""
         plain = dict(zip(COLUMNS.split(", "), row, strict=True))
         settings = codec.from_json(Repository, str(plain.pop("spec")))
         stored: StoredRepository = codec.from_plain(StoredRepository, plain | {"settings": settings})
@@ -54,7 +54,7 @@ class StoredRepository(Frozen):
 
 
 def repository_with_id(tx: Transaction, repository_id: str) -> StoredRepository:
-    """PistageError `not_found` if it was removed."""
+    """Return the repository with this id. Raise PistageError `not_found` if it was removed."""
     row = tx.db.execute(f"SELECT {COLUMNS} FROM repository WHERE id = ?", (repository_id,)).fetchone()
     if row is None:
         raise PistageError(Code.NOT_FOUND, "the repository was removed")

@@ -1,4 +1,4 @@
-"""Stores forges and repositories. Their credentials are sealed like secrets."""
+"""Stores Git providers ("forges") and repositories. Their credentials are encrypted like secrets."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ _LIMIT: Final = SharedLimit(rows="repository", things="repositories", verb="repo
 
 
 def carry_out(tx: Transaction, command: c.SetupCommand) -> dict[str, object]:
-    """Apply any of these commands."""
+    """Create, update or delete a Git provider or a repository."""
     match command:
         case c.PutForge():
             return _put_forge(tx, command)
@@ -66,7 +66,7 @@ def _put_forge(tx: Transaction, command: c.PutForge) -> dict[str, object]:
     if known is not None:
         before = codec.from_json(Forge, known[0])
         if (before.kind, before.url) != (command.forge.kind, command.forge.url):
-            # Git would take the new credentials to the old address.
+            # Git would send the new credentials to the old URL.
             _refuse_with_repositories(tx, *key, "its kind and its address cannot change: ")
     (count,) = tx.db.execute("SELECT COUNT(*) FROM forge WHERE project = ?", (command.project,)).fetchone()
     if is_new and count >= limits.FORGES_MAX:
@@ -85,7 +85,7 @@ def _put_forge(tx: Transaction, command: c.PutForge) -> dict[str, object]:
 
 
 def delete_forge(tx: Transaction, command: c.DeleteForge) -> dict[str, object]:
-    """Delete a forge that has no repositories."""
+    """Delete a Git provider. Rejected while it has repositories."""
     key = (command.project, command.name)
     _refuse_with_repositories(tx, *key)
     if not tx.db.execute("DELETE FROM forge WHERE project = ? AND name = ?", key).rowcount:
@@ -124,7 +124,10 @@ def _put_repository(tx: Transaction, command: c.PutRepository) -> dict[str, obje
 
 
 def refuse_other_address(name: str, known: Repository, new: Repository) -> None:
-    """PistageError `conflict` if a name would stand for another repository: secrets and caches go by it."""
+    """Raise PistageError `conflict` if a repository name would point to a different URL.
+
+    Secrets and caches are tied to the named repository.
+    """
     if known.url != new.url:
         message = f"there is a repository {name!r} already, at another address"
         hint = "give this one another name; if it is the same repository, add --move to keep its secrets and schedules"
@@ -132,7 +135,7 @@ def refuse_other_address(name: str, known: Repository, new: Repository) -> None:
 
 
 def delete_repository(tx: Transaction, command: c.DeleteRepository) -> dict[str, object]:
-    """Delete a repository with all that belongs to it but its runs."""
+    """Delete a repository and all of its data except its runs."""
     key = (command.project, command.name)
     known = tx.db.execute("SELECT id FROM repository WHERE project = ? AND name = ?", key).fetchone()
     if known is None:

@@ -1,1 +1,8 @@
-"""Commands that make runs, and move them, their tasks and attempts from state to state."""
+"""The part of the state machine that creates runs and drives runs, tasks and attempts through their states.
+
+`submissions` and `retries` create runs. `states` performs the transitions that `dependencies` computes, and consults
+`runtime_expressions`, `matrix` and `approval_requests` before it queues a task. `assignments` gives queued tasks to
+agents, `attempts` applies the agents' reports, and `cancellation` stops work. `logs`, `artifacts_and_caches` and
+`removals` manage what runs leave behind. See docs/internals/decisions/0007-scheduling.md and
+docs/internals/decisions/0017-late-values.md.
+"""

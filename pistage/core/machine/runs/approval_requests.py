@@ -1,4 +1,4 @@
-"""Asks for the approval of a task when nothing else holds it back. The task stays pending until that is decided."""
+"""Requests approval for a task once nothing else blocks it. The task stays pending until the approval is decided."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 
-#: Whether a user is a person.
+#: Selects whether any user is a human, as opposed to a service account.
 HAS_PEOPLE: Final = f"SELECT EXISTS (SELECT 1 FROM user WHERE kind <> '{UserKind.SERVICE}')"
-#: The rows for `demands_in`, by a project and a JSON list of names.
+#: Selects the rows for `demands_in`, given a project and a JSON list of secret names.
 RULES: Final = """
 SELECT name, rule FROM secret WHERE project = ? AND name IN (SELECT value FROM json_each(?)) ORDER BY name
 """
@@ -37,7 +37,7 @@ _STATE: Final = "SELECT state FROM approval WHERE run_id = ? AND position = ?"
 _SPEC: Final = """SELECT spec FROM task WHERE run_id = ? AND position = ? AND instr(spec, '"approval":{')"""
 _MAY_FAIL: Final = "SELECT COALESCE(leg_of, position) FROM task WHERE run_id = ? AND position = ? AND may_fail"
 _RUN: Final = "SELECT project, name, number FROM run WHERE id = ?"
-#: The approvals in a state of all runs of a fork's commit, by one of these runs; write the columns before it.
+#: SQL from FROM onwards: the approvals in `:state` of all runs for the same fork commit as `:run_id`.
 OF_SAME_COMMIT: Final = f"""
 FROM run AS one JOIN run ON run.project = one.project AND run.git_commit = one.git_commit
   AND run.repository_id = one.repository_id AND run.git_ref = one.git_ref AND run.needs_approval
@@ -71,7 +71,9 @@ UPDATE approval SET state = 'withdrawn', decided_at = ? WHERE run_id = ? AND pos
 
 
 class Review(NamedTuple):
-    """Who may decide on an approval at present, and for whom its task waits, in words."""
+    """The current approval requirements of a task: who may decide, whether two approvers are needed, and the reason to
+    display.
+    """
 
     terms: ApprovalTerms
     starters: Starters
@@ -80,9 +82,9 @@ class Review(NamedTuple):
 
 
 def hold_back(tx: Transaction, key: TaskKey, first: TaskKey) -> bool:
-    """Whether a task that could be queued lacks its approval; asks for that the first time.
+    """Return whether a ready task must wait for approval. The first call requests the approval.
 
-    `first` is what would be queued first: the task itself, or a leg of it.
+    `first` is the task that would be queued first: the task itself, or one of its matrix jobs.
     """
     if (known := tx.db.execute(_STATE, key.id).fetchone()) is not None:
         return bool(known[0] != ApprovalState.APPROVED)
@@ -97,7 +99,7 @@ def hold_back(tx: Transaction, key: TaskKey, first: TaskKey) -> bool:
 
 
 def ask_again(tx: Transaction, key: TaskKey, change: str) -> None:
-    """Replace the request of a task that waits by a new one, whose message begins with what has changed."""
+    """Replace a task's pending approval request with a new one whose message starts with a description of the change."""
     [(message,)] = tx.db.execute(_FORGET, key.id).fetchall()
     task = _planned(tx.db, key.id)
     if task is None or task.approval is None:
@@ -106,13 +108,16 @@ def ask_again(tx: Transaction, key: TaskKey, change: str) -> None:
 
 
 def ask_admin(tx: Transaction, key: TaskKey, message: str) -> None:
-    """Ask, in place of the plan's approval, for one that the cluster demands of any admin. It covers no secret."""
+    """Request a confirmation from any admin, in place of the approval in the task's plan.
+
+    It grants no access to secrets.
+    """
     tx.db.execute(_FORGET, key.id).fetchall()
     _ask(tx, key, None, Approval(by=("role:admin",), allows_self=True), message)
 
 
 def may_fail_unapproved(db: sqlite3.Connection, key: TaskKey) -> bool:
-    """Whether a task or a leg has `may_fail`, and lacks an approval that it needs."""
+    """Return whether a task or matrix job has `may_fail` and lacks an approval that it needs."""
     if (row := db.execute(_MAY_FAIL, key.id).fetchone()) is None:
         return False
     asker = (key.run_id, row[0])
@@ -123,7 +128,10 @@ def may_fail_unapproved(db: sqlite3.Connection, key: TaskKey) -> bool:
 
 
 def _planned(db: sqlite3.Connection, task_id: tuple[str, int]) -> Task | None:
-    """The plan of a task if it may have an approval. A damaged one is never assigned."""
+    """Return a task's plan if it may contain an approval, otherwise None.
+
+    A corrupt plan also gives None, which is safe because such a task is never assigned.
+    """
     row = db.execute(_SPEC, task_id).fetchone()
     task: Task | None = row and codec.from_json_or_none(Task, row[0])
     return task
@@ -151,9 +159,10 @@ def _ask(tx: Transaction, key: TaskKey, task: Task | None, approval: Approval, m
 
 
 def review(tx: Transaction, key: TaskKey) -> Review:
-    """Count all who are known by now to have started the run, and say anew for whom a task waits.
+    """Recompute the run's initiators from the latest information, and update who may approve the task.
 
-    An approval that was given stays, but one by somebody who turns out to be a starter gets the task no secret.
+    An approval that was already given remains valid. But if the approver turns out to be an initiator, the approval
+    gives the task no access to secrets.
     """
     project, state, text, first = tx.db.execute(_ASKED, key.id).fetchone()
     terms: ApprovalTerms = codec.from_json(ApprovalTerms, text)
@@ -175,26 +184,30 @@ def review(tx: Transaction, key: TaskKey) -> Review:
 
 
 def review_all(tx: Transaction, project: str, repository_id: str, refs: Collection[str]) -> None:
-    """The same for the runs that have not ended, once a forge has told more about these refs."""
+    """Call `review` for the approvals of unfinished runs, after the Git provider has reported more pushes to these
+    refs.
+    """
     for run_id, position, task, causes in tx.db.execute(_IN_FORCE, (project, repository_id)).fetchall():
         if causes is None or any(span["ref"] in refs for span in json.loads(causes)["spans"]):
             review(tx, TaskKey(run_id, position, task))
 
 
 def _late_message(db: sqlite3.Connection, task: Task, first: TaskKey) -> str:
-    """The message, if it is made of outputs of other tasks; else ""."""
+    """Return the approval message if it was computed from a runtime expression, otherwise ""."""
     row = db.execute(_LATE, first.id).fetchone()
     values = zip(task.late, json.loads(row[0]) if row else (), strict=False)
     return next((value for one, value in values if one.kind is LateKind.MESSAGE), "")
 
 
 def withdraw(tx: Transaction, key: TaskKey) -> None:
-    """Stop asking for the approval of a task that ends."""
+    """Withdraw the pending approval request of a task that is finishing."""
     tx.db.execute(_WITHDRAW, (tx.at, *key.id))
 
 
 def inherit_starters(tx: Transaction, run_id: str, earlier_id: str) -> None:
-    """Count those who started a run as starters of one that retries it or comes after it, even once it is removed."""
+    """Copy a run's initiators to its retry or downstream run, so that they still count after the earlier run is
+    deleted.
+    """
     if command_version(tx.db) < versions.APPROVALS_SINCE:  # every master must store the same rows
         return
     if tx.db.execute(_RUN, (earlier_id,)).fetchone() is not None:
@@ -204,16 +217,19 @@ def inherit_starters(tx: Transaction, run_id: str, earlier_id: str) -> None:
 
 
 def has_people(db: sqlite3.Connection) -> bool:
-    """Whether the cluster has a user who is a person."""
+    """Return whether the cluster has a human user, as opposed to only service accounts."""
     return bool(db.execute(HAS_PEOPLE).fetchone()[0])
 
 
 def load_demands(db: sqlite3.Connection, project: str, terms: ApprovalTerms) -> dict[str, tuple[str, ...]]:
-    """Whose approval the secrets of a task demand now."""
+    """Return the approvers that each of a task's secrets currently requires."""
     return demands_in(db.execute(RULES, (project, json.dumps(terms.secrets))).fetchall())
 
 
 def demands_in(rows: Iterable[Iterable[str]]) -> dict[str, tuple[str, ...]]:
-    """`approved_by` of those secrets that have it, in rows of `RULES`. One whose rule is damaged is given to nobody."""
+    """Return the `approved_by` list of each secret that has one, from rows of the `RULES` query.
+
+    A secret with a corrupt rule is skipped, because no task receives it.
+    """
     rules: dict[str, SecretRule | None] = {name: codec.from_json_or_none(SecretRule, text) for name, text in rows}
     return {name: rule.approved_by for name, rule in rules.items() if rule is not None and rule.approved_by}

@@ -1,6 +1,7 @@
-"""Decides on approvals: an approved task is queued, and one that is rejected or has waited too long is cancelled.
+"""Applies approval decisions: an approved task is queued, and a rejected or timed-out task is cancelled.
 
-It is cancelled, not failed: so `may_fail` lets nothing go on, and `when: failure` repairs nothing that never ran.
+The task is cancelled instead of failed, so that `may_fail` cannot let the run continue, and `when: failure` tasks do
+not try to repair work that never ran.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from pistage.errors import Code, PistageError
 
 
 class _Asked(NamedTuple):
-    """A row of `approval`."""
+    """An approval request, as stored in the `approval` table."""
 
     position: int
     project: str
@@ -51,14 +52,17 @@ _AGAIN: Final = "once the run has ended, pistage retry asks again"
 
 
 def carry_out(tx: Transaction, command: c.ApprovalCommand) -> dict[str, object]:
-    """Apply any of these commands."""
+    """Apply an approval decision, or expire approvals that have timed out."""
     return decide(tx, command) if isinstance(command, c.DecideApproval) else expire(tx, command)
 
 
 def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
-    """Approve or reject a task; one of a fork's commit in all runs of that. The first decision counts.
+    """Approve or reject a task.
 
-    If a secret of the task has changed since it asked, it is not approved but asks again; the answer has the `change`.
+    The first decision is final, and for a fork's commit it applies to all runs of that commit.
+
+    If one of the task's secrets has changed since approval was requested, the task is not approved. Approval is
+    requested again, and the result describes the `change`.
     """
     row = tx.db.execute(_ASKED, (command.run_id, command.task)).fetchone()
     if row is None:
@@ -93,7 +97,10 @@ def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
 
 
 def _lacks_another(tx: Transaction, command: c.DecideApproval, asked: _Asked, review: approval_requests.Review) -> bool:
-    """Whether an approval is the first of two. Of two people one is not the starter, so both must agree on all."""
+    """Return whether this approval is only the first of two required ones.
+
+    With two approvers, at least one is not the unknown initiator. Both must therefore approve the same inputs.
+    """
     if tx.at < review.starters.awaited_until:
         raise PistageError(Code.CONFLICT, "the forge has not told yet who pushed", hint="try again in some seconds")
     if not review.takes_two:
@@ -123,7 +130,7 @@ def _refuse_unless_open(asked: _Asked, task: str, at: int) -> None:
 
 
 def _approver(tx: Transaction, command: c.DecideApproval, asked: _Asked) -> Approver:
-    """Who decides. PistageError `forbidden` if they may not."""
+    """Return the approver who is making the decision. Raise PistageError `forbidden` if they may not decide."""
     account = as_approver(account_of(tx.db, command.owner), is_strict=is_strict(tx.db, asked.project), at=tx.at)
     who = approver_of(command.owner, account, asked.project, command.role_max)
     terms: ApprovalTerms = codec.from_json(ApprovalTerms, asked.terms)
@@ -134,13 +141,16 @@ def _approver(tx: Transaction, command: c.DecideApproval, asked: _Asked) -> Appr
 
 
 def _stored(who: Approver) -> str:
-    """Without former names it is the JSON that masters of version 4 store."""
+    """Serialize an approver to JSON.
+
+    An empty `former_names` is omitted, to match what masters of command version 4 store.
+    """
     fields = codec.to_jsonable(Approver, who)
     return codec.canonical_json({key: value for key, value in fields.items() if value or key != "former_names"})
 
 
 def expire(tx: Transaction, command: c.ExpireApprovals) -> dict[str, object]:
-    """Cancel the tasks whose time is over. The answer says how many have `expired`."""
+    """Cancel the tasks whose approval has timed out. The result contains their count as `expired`."""
     count = 0
     for run_id, position in command.tasks:
         for (name,) in tx.db.execute(_EXPIRE, (tx.at, run_id, position)).fetchall():
@@ -153,7 +163,7 @@ def _release(tx: Transaction, key: TaskKey) -> None:
     tx.db.execute("UPDATE task SET reason = '' WHERE run_id = ? AND position = ?", key.id)
     if not deployments.note_approval(tx, key) and not matrix.is_matrix(tx, key):
         states.release_task(tx, key)
-    states.settle(tx, key.run_id)  # which queues legs
+    states.settle(tx, key.run_id)  # also queues the jobs of a matrix
 
 
 def _cancel(tx: Transaction, key: TaskKey, reason: str) -> None:

@@ -1,4 +1,4 @@
-"""Artifacts of runs and caches of pipelines: which there are. Their content is on the disks of masters."""
+"""Stores the metadata of run artifacts and pipeline caches. Their contents are in files on the masters."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SELECT size FROM artifact WHERE (run_id, position) = (SELECT run_id, position FR
 _REMOVE_ARTIFACT: Final = """
 DELETE FROM artifact WHERE run_id = ? AND position = ? AND name = ? AND (?4 = 0 OR kept_until <= ?4) RETURNING size
 """
-#: The columns of the primary key of `cache`: those of a `CacheOwner`, and two more.
+#: The primary key of `cache`: the fields of `CacheOwner`, plus `key` and `files_hash`.
 CACHE_KEY: Final = "project, pipeline, is_untrusted, stranger, action, repository_id, git_ref, key, files_hash"
 _PUT_CACHE: Final = f"""
 INSERT INTO cache ({CACHE_KEY}, run_id, bundle, files, size, at, used_at)
@@ -43,7 +43,7 @@ _HAS_HEAD: Final = "SELECT 1 FROM head WHERE repository_id = ? AND ref = ?"
 
 
 def store_artifact(tx: Transaction, event: c.ArtifactStored, *, run_id: str, task: str) -> None:
-    """Record an artifact of a running attempt; it replaces that of an earlier one."""
+    """Record an artifact of a running attempt, replacing the same artifact of an earlier attempt."""
     kept_until = None if event.keep_ms is None else min(tx.at + event.keep_ms, INSTANT_MAX)
     about = (event.name, event.bundle, event.files, event.size, tx.at, kept_until, event.keep_ms, event.attempt_id)
     replaced = _size_in(tx.db.execute(_REPLACED_ARTIFACT, (event.attempt_id, event.name)))
@@ -61,7 +61,7 @@ def store_artifact(tx: Transaction, event: c.ArtifactStored, *, run_id: str, tas
 
 
 def store_cache(tx: Transaction, event: c.CacheStored, *, run_id: str) -> None:
-    """Record a cache, for later runs. None is kept of a debugged or manual run, or a ref that is gone."""
+    """Record a cache for later runs. Caches of debugged runs, manual runs and deleted refs are ignored."""
     if load_mark(tx.db, run_id) is not None or tx.db.execute(_IS_MANUAL, (run_id,)).fetchone():
         return
     owner = cache_owner(tx.db.execute(OWNER_OF_ATTEMPT, (event.attempt_id,)).fetchone())
@@ -82,14 +82,14 @@ def remove_caches_of(tx: Transaction, project: str, repository_id: str, ref: str
 
 
 def drop_with_output(tx: Transaction, run_id: str) -> None:
-    """Remove the artifacts of a run that loses its output, except those with a time of their own."""
+    """Delete the artifacts of a run whose logs are being deleted, except those with their own `keep` period."""
     gone = tx.db.execute("DELETE FROM artifact WHERE run_id = ? AND kept_until IS NULL RETURNING size", (run_id,))
     stored_bytes.count_for_run(tx, run_id, -_size_in(gone))
     task_results.forget_incomplete(tx, run_id)
 
 
 def carry_out(tx: Transaction, command: c.FileCommand) -> dict[str, object]:
-    """Apply any of these commands."""
+    """Delete artifacts or caches, or record that caches were used."""
     match command:
         case c.RemoveArtifacts():
             return _remove_artifacts(tx, command)

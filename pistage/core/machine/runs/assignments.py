@@ -1,4 +1,4 @@
-"""Assigns queued tasks to agents, after checking again everything that the scheduler relied on."""
+"""Assigns queued tasks to agents, after rechecking every condition that the scheduler relied on."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ _IN_GROUP = "SELECT COUNT(*) FROM run WHERE concurrency = ? AND state = 'running
 _IN_QUEUE = f"""
 SELECT COUNT(*) FROM run WHERE queue = ? AND state = 'running' AND COALESCE(project = ?, 1) AND (? OR NOT {IS_APART})
 """
-# The networks and volumes of a gang are on the agent of its latest attempt, as long as that agent is up.
+# The networks and volumes of co-located tasks are on the agent of their latest attempt, as long as that agent is up.
 _GANG_AGENT = f"""
 SELECT id, state FROM agent WHERE id = (SELECT {GANG_AGENT} FROM (SELECT ? AS run_id, ? AS gang) AS task)
 """
 
 
 def assign(tx: Transaction, command: c.AssignTasks) -> dict[str, object]:
-    """Assign each task that still can be. The answer has the reason for every attempt that is `refused`."""
+    """Apply each assignment that is still valid. The result maps each rejected attempt to its reason under `refused`."""
     rooms: dict[str, _Room] = {}
     gangs: dict[tuple[str, str], str | None] = {}
     projects: dict[str, ProjectRoom] = {}
@@ -71,9 +71,10 @@ class _Room:
         self.given_to: list[str] | None = None if projects is None else json.loads(projects)
 
     def refuse_unless_free(self, epoch: int, wanted: tuple[int, int, int]) -> None:
-        """PistageError `conflict` unless the agent is up in this epoch, not draining, and has these resources free.
+        """Raise PistageError `conflict` unless the agent is up in this epoch, is not draining, and has the resources
+        free.
 
-        `wanted` has thousandths of a core, bytes of memory, and GPUs.
+        `wanted` holds millicores, bytes of memory, and GPUs.
         """
         agent = self._agent
         if agent is None or agent[0] != epoch or agent[1] != "up" or agent[2]:

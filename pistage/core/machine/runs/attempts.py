@@ -1,4 +1,4 @@
-"""Applies reports of agents about attempts, and ends or retries their tasks."""
+"""Applies the attempt events that agents report, and finishes or retries the attempts' tasks."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ from pistage.value import replace
 
 
 def record(tx: Transaction, command: c.RecordEvents) -> dict[str, object]:
-    """Apply each event whose attempt and fence are current. Repeated events change nothing.
+    """Apply each event whose attempt and fencing token are current. Repeated events have no effect.
 
-    The answer lists attempts as `refused` that no longer belong to the agent: it must stop and remove them.
-    `digests` has the attempt, name and digest of each shared image.
+    In the result, `refused` lists the attempts that the agent has lost, which it must stop and remove. `digests` lists
+    the attempt, name and digest of each shared image.
     """
     refused: dict[str, None] = {}
     digests: list[tuple[str, str, str]] = []
@@ -93,7 +93,7 @@ def _accept(tx: Transaction, event: c.Accepted, run_id: str, task: str) -> None:
 
 
 def _wait(tx: Transaction, event: c.AttemptWaits, run_id: str, task: str) -> None:
-    """A running task has a reason only while its attempt waits."""
+    """Record why an attempt is waiting on its agent. A running task has a `reason` only during such a wait."""
     reason = event.reason[: limits.REASON_CHARS_MAX]
     if tx.db.execute(_WAIT, {"reason": reason, "attempt": event.attempt_id, "is_pull": event.is_pull}).rowcount:
         timings.note_wait(tx, event)
@@ -105,7 +105,7 @@ def _wait(tx: Transaction, event: c.AttemptWaits, run_id: str, task: str) -> Non
             tx.effects.append(SeekPlace())
 
 
-# An agent that was restarted repeats its events: only pulls count once a step has begun.
+# A restarted agent repeats its events, so once a step has started, only image pulls count as waits.
 _WAIT = """
 UPDATE task SET reason = :reason
 WHERE (run_id, position) = (SELECT run_id, position FROM attempt WHERE id = :attempt) AND reason != :reason
@@ -118,7 +118,7 @@ WHERE (run_id, position) = (SELECT run_id, position FROM attempt WHERE id = ?3) 
 
 
 def add_notes(tx: Transaction, run_id: str, notes: tuple[str, ...]) -> None:
-    """Add notes for people to a run, each once."""
+    """Add user-visible notes to a run, skipping those that it already has."""
     if notes:
         (text,) = tx.db.execute("SELECT notes FROM run WHERE id = ?", (run_id,)).fetchone()
         known = json.loads(text)
@@ -156,7 +156,8 @@ def _finish_step(tx: Transaction, event: c.StepFinished, run_id: str, task: str)
         " WHERE step.state = 'running'",
         (event.attempt_id, event.step, *ended, *streams),
     )
-    if changed.rowcount and (used := event.usage) is not None and command_version(tx.db) >= 4:  # others would lack it
+    # Older masters do not store usage.
+    if changed.rowcount and (used := event.usage) is not None and command_version(tx.db) >= 4:
         tx.db.execute(_KEEP_USAGE, (used.cpu_ms, used.memory_bytes, event.attempt_id, event.step))
     if changed.rowcount and not is_service_step(event.step):
         tx.record(
@@ -173,7 +174,7 @@ def _finish_step(tx: Transaction, event: c.StepFinished, run_id: str, task: str)
 
 def _finish(tx: Transaction, event: c.Finished, run_id: str, task: str) -> None:
     add_notes(tx, run_id, event.notes)
-    if event.notes and command_version(tx.db) >= 4:  # older masters would number later events otherwise
+    if event.notes and command_version(tx.db) >= 4:  # older masters would assign different ids to later events
         tx.record(run_id, "attempt_noted", task=task, attempt=event.attempt_id, notes=list(event.notes))
     if event.reports:
         tx.db.execute(_KEEP_REPORT, (event.reports, event.attempt_id))
@@ -198,7 +199,7 @@ def end(
     observed: ObservedInputs | None = None,
     is_returned: bool = False,
 ) -> None:
-    """End a running attempt, and with it its task, unless the task is retried."""
+    """Finish a running attempt, and either retry or finish its task."""
     row = tx.db.execute(_ENDING, (attempt_id,)).fetchone()
     *key, state, failures, reuse_state, cancel_reason, unplaced_at, git_event = row[:9]
     timings.note_end(tx, row[9:], at or tx.at)
@@ -234,7 +235,11 @@ def end(
 
 
 def _is_one_of_many(tx: Transaction, key: TaskKey, result: Result) -> bool:
-    """Whether it was a leg, and others go on: then the next one begins, and nothing else has changed."""
+    """Return True if the finished task is a matrix job and the rest of its matrix continues.
+
+    In that case the next jobs are queued, and the run needs no other update. With `fail_fast`, a failed job cancels the
+    other jobs instead.
+    """
     found = legs.matrix_of(tx, key)
     if found is None or not found[-1]:
         return False
@@ -259,7 +264,7 @@ ON CONFLICT (run_id, position) DO UPDATE SET outputs = excluded.outputs
 
 def _task_to_retry(db: sqlite3.Connection, key: TaskKey) -> Task | None:
     (spec,) = db.execute(f"SELECT {legs.SPEC} FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
-    task: Task | None = codec.from_json_or_none(Task, spec)  # a damaged one is not retried
+    task: Task | None = codec.from_json_or_none(Task, spec)  # a task with a corrupt plan is not retried
     return task
 
 
@@ -329,7 +334,7 @@ def _grow(tx: Transaction, key: TaskKey, task: Task) -> None:
 
 
 def _seek_room_for_gang(tx: Transaction, key: TaskKey, gang: str, memory_bytes: int) -> None:
-    """Make the rest of the gang require an agent on which the task with more memory fits, too."""
+    """Make a task's co-located tasks require an agent that also has enough memory for the enlarged task."""
     others = tx.db.execute(
         "SELECT position, state, demand FROM task WHERE run_id = ? AND gang = ? AND position <> ? ORDER BY position",
         (key.run_id, gang, key.position),
@@ -337,7 +342,7 @@ def _seek_room_for_gang(tx: Transaction, key: TaskKey, gang: str, memory_bytes: 
     for position, state, text in others:
         try:
             demand = demands.from_json(text)
-        except PistageError:  # a damaged row is never placed, and must not affect others
+        except PistageError:  # a corrupt row is never scheduled, and must not affect other tasks
             continue
         if memory_bytes > (demand.whole.memory_bytes or 0):
             wider = demands.to_json(replace(demand, whole=replace(demand.whole, memory_bytes=memory_bytes)))
@@ -377,15 +382,15 @@ def _close(tx: Transaction, attempt_id: str, result: Result, at: int) -> None:
 
 def _delay_ms(backoff: Backoff, number: int, attempt_id: str) -> int:
     delay_s = min(backoff.initial_s, backoff.max_s)
-    for _ in range(min(number, 64)):  # not a power, whose last bit differs between platforms
+    for _ in range(min(number, 64)):  # avoids pow(), whose last bit differs between platforms
         delay_s = min(delay_s * backoff.factor, backoff.max_s)
-    # A random number that is the same on every master: the attempt's id has 80 random bits from its proposer.
+    # The jitter must be the same on every master, so derive it from the attempt id, which has 80 random bits.
     share = int.from_bytes(hashlib.sha256(attempt_id.encode()).digest()[:4], "big") / 2**32
     return round(1000 * delay_s * (1 + backoff.jitter * (2 * share - 1)))
 
 
 def live_attempts_of(db: sqlite3.Connection, agent_id: str) -> list[str]:
-    """Ids of the agent's attempts that have not ended, oldest first."""
+    """Return the ids of an agent's unfinished attempts, oldest first."""
     rows = db.execute(
         "SELECT id FROM attempt WHERE agent_id = ? AND state IN ('queued', 'running') ORDER BY id", (agent_id,)
     )

@@ -1,8 +1,10 @@
-"""Whose caches an attempt uses: those of its pipeline, apart for each stranger, registered action and ref.
+"""Determines the scope of an attempt's caches, to prevent cache poisoning.
 
-Anybody can give a definition the name of an action, so the name alone must not lead to files that run with its secrets.
-Nor do the caches of code that no admin has accepted, or that nobody has approved, reach code that has more rights.
-A run shares none if it has become or ceased to be an action, or was made while its repository was in doubt.
+Caches belong to a pipeline, and are separate for each external contributor, registered action and ref. Any user can
+name a pipeline after an action, so the name alone must not give access to files that are used with the action's
+secrets. Likewise, caches written by unaccepted actions or unapproved code never reach more privileged code. A run
+shares no caches if it has become or ceased to be an action since it was created, or if its repository's identity was
+unconfirmed at that time.
 """
 
 from __future__ import annotations
@@ -18,17 +20,17 @@ from pistage.core.machine.unaccepted_actions import UNACCEPTED, reaching
 from pistage.core.plans.secrets import secret_uses_of
 from pistage.value import Frozen
 
-#: How the `action` of an owner begins that is a digest.
+#: The prefix of a `CacheOwner.action` that is a digest of further isolation criteria.
 APART: Final = "apart:"
 _ACTION: Final = """
 (SELECT sha256 FROM action WHERE action.project = run.project AND action.name = run.name AND text = run.source)
 """
-#: The `identity` of a new `run`: the action that it is, if any.
+#: SQL expression for the `identity` of a new `run`: the SHA-256 of the registered action that it runs, if any.
 IDENTITY_OF_ACTION: Final = f"""
 IIF((SELECT CAST(value AS INTEGER) FROM meta WHERE key = 'command_version') >= {versions.GUARDED_CODE_SINCE},
     {_ACTION}, NULL)
 """
-#: What takes its place if the run's repository (?1) is in doubt.
+#: SQL expression that replaces a run's `identity` if the identity of its repository (?1) is in doubt.
 IDENTITY_IN_DOUBT: Final = "(SELECT standing FROM repository WHERE id = ?1 AND standing != 'same')"
 _OWNER: Final = f"""
 SELECT run.project, run.name, run.is_untrusted, COALESCE(run.stranger, 'run ' || run.id), run.plan, {SPEC}, {_ACTION},
@@ -40,18 +42,19 @@ SELECT run.project, run.name, run.is_untrusted, COALESCE(run.stranger, 'run ' ||
   IIF(run.identity IS {_ACTION}, NULL, run.id)
 FROM task JOIN run ON run.id = task.run_id
 """
-#: Selects the row for `cache_owner` by the id of an attempt.
+#: Selects the row for `cache_owner`, given an attempt id.
 OWNER_OF_ATTEMPT: Final = (
     f"{_OWNER} WHERE (task.run_id, task.position) = (SELECT run_id, position FROM attempt WHERE id = ?)"
 )
-#: The same by the id of a run and the position of a task.
+#: Selects the row for `cache_owner`, given a run id and a task position.
 OWNER_OF_TASK: Final = f"{_OWNER} WHERE task.run_id = ? AND task.position = ?"
 
 
 class CacheOwner(Frozen):
-    """Who stores a cache. `action` is the SHA-256 of the action that the run is, or of those that ask for secrets.
+    """The scope of a cache. Only tasks with equal owners share caches.
 
-    Where an approval or an action that is not accepted sets the task apart, it is a digest of that, too.
+    `action` is the SHA-256 of the registered action that the run executes, or those of the actions that request
+    secrets. If an approval or an unaccepted action isolates the task, `action` is a digest that also covers those.
     """
 
     project: str
@@ -64,7 +67,7 @@ class CacheOwner(Frozen):
 
 
 def cache_owner(row: Sequence[Any]) -> CacheOwner:
-    """The owner in a row of `OWNER_OF_ATTEMPT`."""
+    """Return the cache scope for a row of `OWNER_OF_ATTEMPT` or `OWNER_OF_TASK`."""
     project, pipeline, is_untrusted, stranger, plan, spec, whole, version, repository_id, git_ref, *guards = row
     if int(version or versions.FIRST) < versions.STRANGERS_SINCE:  # every master must store the same rows
         return CacheOwner(project=project, pipeline=pipeline, is_untrusted=bool(is_untrusted))
@@ -92,10 +95,11 @@ def _apart_by(
     gated_source: str | None = None,
     doubted_run: str | None = None,
 ) -> dict[str, object]:
-    """What another task must have in common with this one to share its caches.
+    """Return the additional properties that another task must match to share this task's caches.
 
-    An editor can approve a task of their own, so the approver counts, and the secrets that the approval was for. The
-    other tasks of a submitted run with an approval hand their files on to it, so they share only with the same text.
+    An editor can approve their own task, so the approver and the approved secrets are included. In a submitted run with
+    an approval, the other tasks pass files to the approved task, so they share caches only with runs of an identical
+    pipeline file.
     """
     secrets = sorted({use.name for use in secret_uses_of(task, None) if ":" not in use.name})
     parts = {

@@ -1,8 +1,8 @@
-"""Cancels runs and single tasks. Cleanup work gets additional time.
+"""Cancels runs and individual tasks, with a grace period for cleanup work.
 
-In a task, cleanup work is its steps with `when: always`, which the agent still runs. In a run it is the tasks with
-`when: always` that need, directly or indirectly, a task that had started. They run as if nothing had happened, until
-the leader finds that their time is over.
+A task's cleanup work is its steps with `when: always`, which the agent still runs. A run's cleanup work is its tasks
+with `when: always` that depend, directly or indirectly, on a task that had started. These run normally until the leader
+finds that their grace period has expired.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from pistage.core.plans.dependents import dependents_of
 from pistage.core.plans.plan import When
 from pistage.errors import Code, PistageError
 
-#: Why a task was cancelled, or NULL. Tasks that a cancelled run spares for cleanup have a `cleanup_until` and no
-#: reason. With command version 1, no task has a `cleanup_until`.
+#: SQL expression: the reason why a task was cancelled, or NULL. The cleanup tasks of a cancelled run have a
+#: `cleanup_until` and no reason. With command version 1, no task has a `cleanup_until`.
 CANCEL_REASON: Final = """
 COALESCE(task.cancel_reason, CASE WHEN task.cleanup_until IS NULL THEN run.cancel_reason END)
 """
@@ -33,13 +33,13 @@ SELECT task.position, task.name, task.state, attempt.id, attempt.agent_id, task.
 LEFT JOIN attempt ON attempt.id = task.attempt_id AND task.state = 'running'
 WHERE task.run_id = ? AND task.finished_at IS NULL ORDER BY task.position
 """
-# A repeated request never extends the time.
+# A repeated request never extends the grace period.
 _CANCEL_TASK = """
 UPDATE task SET cancel_reason = COALESCE(cancel_reason, :reason),
   cleanup_until = COALESCE(MIN(cleanup_until, :until), :until)
 WHERE run_id = :run_id AND position = :position
 """
-# NULL for tasks that were planned before they had a time of their own, and for damaged ones.
+# NULL for corrupt plans, and for tasks that were planned before `cleanup_s` existed.
 _CLEANUP_S = f"""
 SELECT MAX(CASE WHEN json_valid({SPEC}) THEN json_extract({SPEC}, '$.cleanup_s') END) FROM task
 WHERE run_id = :run_id AND finished_at IS NULL AND (name = :task OR :task IS NULL)
@@ -48,9 +48,10 @@ _SPARE_TASK = "UPDATE task SET cleanup_until = :until WHERE run_id = :run_id AND
 
 
 def cancel(tx: Transaction, command: c.CancelRun) -> dict[str, object]:
-    """Cancel a run: end waiting tasks, and ask agents to stop running ones. Repeated or late requests change nothing.
+    """Cancel a run: cancel its waiting tasks, and ask agents to stop the running ones.
 
-    Cleanup work goes on, unless the command is final. A final command also applies to a run that is being cancelled.
+    Repeating the request, or cancelling a finished run, has no effect. Cleanup work continues unless `is_final` is set.
+    `is_final` also takes effect on a run that is already being cancelled.
     """
     row = tx.db.execute("SELECT state, cancel_reason FROM run WHERE id = ?", (command.run_id,)).fetchone()
     if row is None:
@@ -62,7 +63,7 @@ def cancel(tx: Transaction, command: c.CancelRun) -> dict[str, object]:
 
 
 def cancel_now(tx: Transaction, run_id: str, reason: str, *, owner: str | None = None, is_final: bool = False) -> None:
-    """Cancel a run that is known not to have ended. `owner` is None if the cluster itself does it."""
+    """Cancel a run that the caller knows to be unfinished. `owner` is None if the cluster itself cancels it."""
     until = _cleanup_until(tx, run_id, is_final=is_final)
     cleaning = frozenset() if until is None or is_final else _cleanup_tasks(tx, run_id)
     tx.db.execute("UPDATE run SET cancel_reason = COALESCE(cancel_reason, ?) WHERE id = ?", (reason, run_id))
@@ -73,7 +74,7 @@ def cancel_now(tx: Transaction, run_id: str, reason: str, *, owner: str | None =
         if name in cleaning:
             tx.db.execute(_SPARE_TASK, about)
         elif is_split:
-            pass  # it ends with its legs
+            pass  # a matrix finishes when its jobs do
         elif state != State.RUNNING:
             end_task(tx, TaskKey(run_id, position, name), State(state), State.CANCELLED, reason)
         else:
@@ -86,9 +87,10 @@ def cancel_now(tx: Transaction, run_id: str, reason: str, *, owner: str | None =
 
 
 def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
-    """Cancel one task: end it if it waits, else ask its agent to stop it. Repeated or late requests change nothing.
+    """Cancel one task: immediately if it is waiting, otherwise by asking its agent to stop it.
 
-    Its cleanup steps still run, unless the command is final.
+    Repeating the request, or cancelling a finished task, has no effect. The task's cleanup steps still run unless
+    `is_final` is set.
     """
     row = tx.db.execute(
         "SELECT position, state, cancel_reason, attempt_id, legs_max IS NOT NULL AND late_state IS 'known' FROM task"
@@ -122,7 +124,7 @@ def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
 
 
 def stop_legs(tx: Transaction, matrix: TaskKey, reason: str, *, is_final: bool = False) -> None:
-    """Cancel the legs of a matrix that have not ended. The caller must call `settle` afterwards."""
+    """Cancel the unfinished jobs of a matrix. The caller must call `settle` afterwards."""
     until = _cleanup_until(tx, matrix.run_id, matrix.name, is_final=is_final)
     for position, name, state, attempt_id, agent_id, leg_of, _ in tx.db.execute(
         _OPEN_TASKS, (matrix.run_id,)
@@ -139,9 +141,9 @@ def stop_legs(tx: Transaction, matrix: TaskKey, reason: str, *, is_final: bool =
 
 
 def _cleanup_until(tx: Transaction, run_id: str, task: str | None = None, *, is_final: bool) -> int | None:
-    """The deadline for cleanup work; None with command version 1, whose masters do not know that column.
+    """Return the deadline for cleanup work, or None with command version 1, whose masters lack that column.
 
-    The tasks of a run clean up together, so the longest time of any counts.
+    The tasks of a run clean up together, so the longest grace period among them applies.
     """
     if command_version(tx.db) == versions.FIRST:
         return None
@@ -152,7 +154,7 @@ def _cleanup_until(tx: Transaction, run_id: str, task: str | None = None, *, is_
 
 
 def _cleanup_tasks(tx: Transaction, run_id: str) -> frozenset[str]:
-    """The tasks with `when: always` that need, directly or indirectly, a task that had started."""
+    """Return the tasks with `when: always` that depend, directly or indirectly, on a task that has started."""
     rows = tx.db.execute(
         "SELECT name, needs, run_when, attempts FROM task WHERE run_id = ? ORDER BY position", (run_id,)
     ).fetchall()

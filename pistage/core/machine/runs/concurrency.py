@@ -10,27 +10,31 @@ from pistage.core.machine.runs import cancellation
 from pistage.core.plans.plan import Concurrency, Overflow
 from pistage.errors import Code, PistageError
 
-# The runs that count for `overflow`.
+# SQL condition for the runs that count towards a group's `overflow` policy.
 _COUNTS = "concurrency = ?1 AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL AND NOT is_backfill"
 _ACTIVE = f"SELECT id, name, number, git_ref FROM run WHERE {_COUNTS} ORDER BY created_at, rowid"
 _OLD_DAY = "SELECT 1 FROM run WHERE concurrency = ? AND state = 'running' AND is_backfill"
-# The delayed runs, and how many of them came after the start of a run that is still going.
+# Counts the runs delayed by a backfill, and how many of them were created after a still active run had started.
 _DELAYED = f"""
 SELECT COUNT(*), TOTAL(created_at > (SELECT MIN(started_at) FROM run WHERE {_COUNTS}))
 FROM run WHERE {_COUNTS} AND is_delayed AND idle_since IS NULL
 """
 _MARK = f"UPDATE run SET is_delayed = ?2 WHERE {_COUNTS} AND is_delayed != ?2"
-#: Each cancel may skip thousands of tasks while all masters wait. The next submission cancels the rest.
+#: Limits the cancellations per command, since each may skip thousands of tasks while all masters wait. The next
+#: submission cancels the rest.
 _CANCELS_MAX = 100
 
 
 def stored_group(project: str, concurrency: Concurrency | None) -> str | None:
-    """The name of a group in the state. Here and below `project` is a `group_space`: those share no groups."""
+    """Return the stored name of a concurrency group.
+
+    Throughout this module, `project` is a namespace from `group_space`. Different namespaces share no groups.
+    """
     return None if concurrency is None else f"{project}/{concurrency.group}"
 
 
 def refuse_if_full(tx: Transaction, project: str, asked: Sequence[Concurrency | None]) -> None:
-    """PistageError `conflict` if not all new runs fit into groups with `overflow: refuse`."""
+    """Raise PistageError `conflict` if the new runs would exceed the limit of a group with `overflow: refuse`."""
     counts = Counter(one.group for one in asked if one is not None)
     for concurrency in dict.fromkeys(one for one in asked if one is not None and one.overflow is Overflow.REFUSE):
         active = tx.db.execute(_ACTIVE, (stored_group(project, concurrency),)).fetchall()
@@ -48,10 +52,11 @@ def refuse_if_full(tx: Transaction, project: str, asked: Sequence[Concurrency | 
 def cancel_excess(
     tx: Transaction, project: str, made: Iterable[Concurrency | None], newest: str, ref: str | None = None
 ) -> None:
-    """Cancel the oldest runs above the limit of groups with `overflow: cancel-old`. `newest` is for the reason.
+    """Cancel the oldest runs that exceed the limit of groups with `overflow: cancel-old`.
 
-    For a run of a repository only runs of its `ref` count; it waits for those of others. Call this for all new
-    runs, since it also marks those that a backfill delays.
+    `newest` names the new run in the cancellation reason. For a repository's run, only runs of the same `ref` are
+    counted; it waits for the runs of other refs. Call this for all new runs, because it also marks the runs that a
+    backfill delays.
     """
     asking = [one for one in made if one is not None and one.overflow is not Overflow.QUEUE]
     for concurrency in dict.fromkeys(asking):
@@ -65,10 +70,10 @@ def cancel_excess(
 
 
 def _queue_behind_backfill(tx: Transaction, project: str, concurrency: Concurrency) -> bool:
-    """Whether `overflow` is suspended: while an old day runs, and until the group has made up for the delay.
+    """Return whether a group's `overflow` policy is suspended because of a backfill, and mark its runs accordingly.
 
-    The runs of the group are marked with the answer. A run that would fill the group even without the delay ends the
-    suspension, so `cancel-old` still stops one that hangs.
+    The policy is suspended while a backfill run is running, and until the group has caught up with the delay. A run
+    that would fill the group even without the delay ends the suspension, so `cancel-old` still stops a run that hangs.
     """
     group = stored_group(project, concurrency)
     delayed, overlapping = tx.db.execute(_DELAYED, (group,)).fetchone()

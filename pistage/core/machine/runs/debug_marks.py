@@ -1,4 +1,7 @@
-"""Marks a run before somebody gets a shell in it, and the runs that are made from it. No command removes a mark."""
+"""Marks a run as debugged before a user gets a debug shell in it.
+
+Retries and downstream runs inherit the mark, and no command removes it.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ _WAITING: Final = "SELECT position, terms FROM approval WHERE run_id = ? AND sta
 
 
 def mark(tx: Transaction, command: c.MarkDebugged) -> dict[str, object]:
-    """Mark the run of an attempt that runs."""
+    """Mark the run of a running attempt as debugged."""
     if tx.db.execute(_LIVE, (command.attempt_id, command.run_id)).fetchone() is None:
         raise PistageError(Code.CONFLICT, f"the task {command.task!r} has just ended", hint="see pistage why")
     if not add_person(tx, command.owner, run_id=command.run_id, task=command.task, step=command.step):
@@ -29,7 +32,7 @@ def mark(tx: Transaction, command: c.MarkDebugged) -> dict[str, object]:
 
 
 def add_person(tx: Transaction, person: str, *, run_id: str, task: str, step: str) -> bool:
-    """Name somebody in the mark of a run, unless it does so already. False if it has no room for another name."""
+    """Add a user to a run's debug mark, unless they are already listed. Return False if the list is full."""
     (title,) = tx.db.execute(_TITLE, (run_id,)).fetchone()
     known = load_mark(tx.db, run_id) or DebugMark(by=(), at=tx.at, run=title, task=task)
     if person not in known.by:
@@ -42,20 +45,20 @@ def add_person(tx: Transaction, person: str, *, run_id: str, task: str, step: st
 
 
 def load_mark(db: sqlite3.Connection, run_id: str) -> DebugMark | None:
-    """The mark of a run, if it has one."""
+    """Return the run's debug mark, or None if the run was not debugged."""
     row = db.execute("SELECT debugged FROM run WHERE id = ?", (run_id,)).fetchone()
     return None if row is None else mark_in(row[0])
 
 
 def hand_to_retry(tx: Transaction, command: c.RetryRun) -> None:
-    """A retry has the mark unless it begins with nothing of the earlier run: no task, and no checkpoint."""
+    """Copy a run's debug mark to its retry, unless the retry inherits nothing: no task results and no checkpoints."""
     known = load_mark(tx.db, command.retry_of)
     if known is not None and (known.is_of_cause or command.kept or _has_checkpoints(tx.db, command.retry_of)):
         _write(tx, command.run_id, known)
 
 
 def hand_to_later(tx: Transaction, run_id: str, earlier_id: str) -> None:
-    """A run that comes after another has its mark: a shell may have decided how that one ended."""
+    """Copy a run's debug mark to a downstream run, because the debug shell may have changed the upstream run's result."""
     if (known := load_mark(tx.db, earlier_id)) is not None:
         _write(tx, run_id, replace(known, is_of_cause=True))
 
@@ -71,7 +74,10 @@ def _write(tx: Transaction, run_id: str, known: DebugMark) -> None:
 
 
 def _count_as_starter(tx: Transaction, run_id: str, owner: str) -> None:
-    """In the approvals that wait already: whoever may have changed a run is no second person for it."""
+    """Add a user to the initiators of a run's pending approvals.
+
+    A user who may have modified a run cannot be its independent approver.
+    """
     for position, text in tx.db.execute(_WAITING, (run_id,)).fetchall():
         terms: ApprovalTerms = codec.from_json(ApprovalTerms, text)
         changed = codec.to_json(ApprovalTerms, replace(terms, starters=tuple(sorted({*terms.starters, owner}))))

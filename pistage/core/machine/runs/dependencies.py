@@ -1,6 +1,6 @@
-"""Decides which pending tasks are queued or skipped, and the state of their run, from the states of all tasks.
+"""Resolves task dependencies: decides which pending tasks to queue or skip, and derives the run's state.
 
-These are pure functions; `runs` and `submissions` write the results.
+These are pure functions; `states` and `submissions` store the results.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pistage.value import Frozen
 
 
 class PendingTask(Frozen, kw_only=False):
-    """A pending task, and the tasks that it waits for."""
+    """A pending task and the tasks that it depends on."""
 
     position: int
     name: str
@@ -23,7 +23,7 @@ class PendingTask(Frozen, kw_only=False):
 
 
 class Transition(Frozen, kw_only=False):
-    """The transition of a pending task to `to`, with a reason if it is skipped."""
+    """A pending task's change to the state `to`, with a reason if the task is skipped."""
 
     position: int
     name: str
@@ -37,15 +37,16 @@ def transitions_of(
     excused: Collection[str],
     needs: Mapping[str, Sequence[str]] | None,
 ) -> Iterator[Transition]:
-    """The transitions of pending tasks, in order. `states` has all tasks by name, and is updated with each transition.
+    """Yield the state transitions of pending tasks, in order.
 
-    `excused` are tasks that the plan itself skips: no task waits for them. `needs` has what each task needs. None gives
-    the behaviour of command version 1: there a task that was cancelled before its start no longer makes others wait for
-    what it needed, and every end but success is a failure.
+    `states` maps every task's name to its state, and is updated with each transition. `excused` holds the tasks that
+    the plan itself skips, which do not block their dependents. `needs` maps each task to its dependencies. If `needs`
+    is None, the rules of command version 1 apply: a task cancelled before it started does not make its dependents wait
+    for its own dependencies, and every result except success is a failure.
     """
     failed = None if needs is None else _failed(states, needs)
     has_changed = True
-    while has_changed:  # a skipped task may decide others; this ends, since no task returns to an earlier state
+    while has_changed:  # skipping a task may unblock others; terminates because states only move forward
         has_changed = False
         held = frozenset() if needs is None else _held(states, needs)
         for task in waiting:
@@ -76,13 +77,13 @@ def _verdict(
 
 
 def _failed(states: Mapping[str, State], needs: Mapping[str, Sequence[str]]) -> set[str]:
-    """The tasks that failed, and those skipped because of them."""
+    """Return the tasks that failed, and the tasks that were skipped because of them."""
     failed = [name for name, state in states.items() if state in {State.FAILED, State.LOST}]
     return {*failed, *dependents_of(failed, needs, lambda name: states[name] is State.SKIPPED)}
 
 
 def _held(states: Mapping[str, State], needs: Mapping[str, Sequence[str]]) -> Set[str]:
-    """Tasks that were cancelled while a task that they need, directly or indirectly, had not ended."""
+    """Return the cancelled tasks that still have an unfinished direct or indirect dependency."""
     if State.CANCELLED not in states.values():
         return frozenset()
     unended = [name for name, state in states.items() if not state.is_terminal]
@@ -90,7 +91,7 @@ def _held(states: Mapping[str, State], needs: Mapping[str, Sequence[str]]) -> Se
 
 
 def run_state(old: State, states: Collection[State]) -> State:
-    """The state of a run in `old` whose tasks are in `states`."""
+    """Return a run's new state, given its `old` state and the `states` of its tasks."""
     if all(state.is_terminal for state in states):
         worst_first = (State.FAILED, State.LOST, State.CANCELLED)
         return next((worst for worst in worst_first if worst in states), State.SUCCEEDED)

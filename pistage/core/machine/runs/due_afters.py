@@ -1,4 +1,4 @@
-"""Records, when a run ends, which definitions must run after it."""
+"""Records which `after` triggers become due when a run finishes."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ JOIN after_pipeline ON after_pipeline.project = run.project AND after_pipeline.p
 JOIN after_rule ON after_rule.id = after_pipeline.after_id
 WHERE run.id = ? AND NOT {IS_PARTIAL} ORDER BY after_rule.id, after_pipeline.pipeline
 """
-#: The reason for a rule or run that is damaged in the state.
+#: The reason that is recorded if a trigger's or run's stored data is corrupt.
 UNREADABLE: Final = "what the state says of it cannot be read"
 _NOTE = "INSERT INTO after_due (after_id, run_id, at, depth, outcome, made_run_id, reason) VALUES (?, ?, ?, ?, ?, ?, ?)"
 
 
 def mark_due_afters(tx: Transaction, run_id: str) -> list[tuple[str, bool]]:
-    """Mark the definitions that run after this run as due. Call this once, when the run ends.
+    """Mark the `after` triggers that match a finished run as due. Call this once, when the run finishes.
 
-    Chains of such runs have a maximum length. A definition that would exceed it is recorded as skipped. One that cannot
-    be read is recorded as failed, and does not keep the run from ending. Returns the id of each rule, and whether
+    A trigger that would exceed the maximum length of a chain of runs is recorded as skipped. A trigger that cannot be
+    read is recorded as failed, and does not prevent the run from finishing. Return the id of each trigger and whether
     it is due.
     """
-    noted: dict[str, bool] = {}  # a rule may have both names of the run
+    noted: dict[str, bool] = {}  # a rule may list both the full and the short name of the run
     for after_id, spec, name, state, started_by in tx.db.execute(_FOLLOWING, (run_id,)).fetchall():
         rule: AfterRule | None = codec.from_json_or_none(AfterRule, spec)
         trigger: Trigger | None = codec.from_json_or_none(Trigger, started_by)

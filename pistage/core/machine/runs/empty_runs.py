@@ -8,7 +8,7 @@ from typing import Final
 
 from pistage.core import limits
 
-#: Whether a row of `run` is a local run, as an SQL expression.
+#: SQL expression: whether `run` is a local run.
 MUST_RUN_STEPS: Final = "IIF(json_valid(plan), json_extract(plan, '$.must_run_steps'), NULL)"
 # The ids of services are above those of all steps.
 _HAS_WORK: Final = f"""

@@ -1,7 +1,8 @@
-"""Records the holds of attempts, and decides them for people and for drains.
+"""Tracks steps that are paused for debugging after a failure ("holds"), and resumes or fails them.
 
-A hold is a fact of an attempt that stays `running`. Its step is held while it has no `outcome`. One that has an outcome
-and no `ended_at` is an order that the agent has yet to confirm: it is sent again in each of the agent's sessions.
+The attempt stays `running` during a hold. The step is paused while the hold has no `outcome`, which a user or an agent
+drain sets. A hold with an outcome but no `ended_at` is a decision that the agent has not yet confirmed; it is resent in
+each of the agent's sessions.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ _IS_REPEAT: Final = "SELECT 1 FROM hold WHERE run_id = ? AND request_key = ?"
 
 
 class _Hold(NamedTuple):
-    """A hold that its agent has not ended."""
+    """A paused step that its agent has not yet reported as resumed or failed."""
 
     run_id: str
     attempt_id: str
@@ -60,7 +61,7 @@ class _Hold(NamedTuple):
 
 
 def begin(tx: Transaction, event: c.StepHeld, *, run_id: str, task: str) -> None:
-    """Record that a step is held. On an agent that is drained it is let go at once."""
+    """Record that a step is paused for debugging. If the agent is draining, the step is failed immediately."""
     result, name = event.result, event.step_name[: limits.NAME_CHARS_MAX]
     reason = result.reason[: limits.REASON_CHARS_MAX]
     key = (run_id, event.attempt_id, event.number)
@@ -74,26 +75,29 @@ def begin(tx: Transaction, event: c.StepHeld, *, run_id: str, task: str) -> None
 
 
 def end(tx: Transaction, event: c.HoldEnded) -> None:
-    """Record how a hold has ended. The agent's word counts: an order may have come after the time was over."""
+    """Record how a paused step ended.
+
+    The agent's report takes precedence, because a decision may have arrived after the pause timed out.
+    """
     for hold in _holds(tx, _OF_ATTEMPT, event.attempt_id):
         if hold.number == event.number:
             _end(tx, hold, event.outcome, event.at)
 
 
 def end_with_attempt(tx: Transaction, attempt_id: str) -> None:
-    """End the holds that an attempt still has when it ends, as one that is lost does."""
+    """End the remaining holds of an attempt that has finished, for example because it was lost."""
     for hold in _holds(tx, _OF_ATTEMPT, attempt_id):
         _end(tx, hold, HoldOutcome.STOPPED, tx.at)
 
 
 def drain(tx: Transaction, agent_id: str) -> None:
-    """Let the steps fail that are held on an agent, which is to become empty."""
+    """Fail all paused steps on an agent that is being drained."""
     for hold in _holds(tx, _OF_AGENT, agent_id):
         _order(tx, hold, HoldOutcome.DRAINED)
 
 
 def resume(tx: Transaction, command: c.ResumeTask) -> dict[str, object]:
-    """Order that the held steps of a task run again, or fail. A repeated request changes nothing."""
+    """Instruct the agent to rerun or fail a task's paused steps. A repeated request has no effect."""
     row = tx.db.execute(_TASK, (command.run_id, command.task)).fetchone()
     if row is None:
         raise PistageError(Code.NOT_FOUND, f"run {command.run_id} has no task {command.task!r}", hint="see pistage ps")
@@ -118,7 +122,7 @@ def resume(tx: Transaction, command: c.ResumeTask) -> dict[str, object]:
 
 
 def _hint(tx: Transaction, run_id: str, title: str, state: str) -> str:
-    """What to do about a task that is not held. It may be a matrix, whose legs are."""
+    """Return the hint for a task that is not paused. It may be a matrix whose jobs are paused."""
     if (other := tx.db.execute(_FIRST_HELD, (run_id,)).fetchone()) is not None:
         return f"name one that is: pistage resume {shlex.quote(f'{title}/{other[0]}')}"
     return hint_without_hold(title, state)

@@ -1,4 +1,7 @@
-"""Who started a run: all who caused it in any way. None of them is the second person of its approvals."""
+"""Determines a run's initiators ("starters"): everyone who caused it in any way.
+
+An initiator does not count as the independent second person for the run's approvals.
+"""
 
 from __future__ import annotations
 
@@ -32,17 +35,21 @@ _ADD_MAKER: Final = "UPDATE run SET earlier_owners = ? WHERE id = ? AND owner !=
 
 
 class Starters(Frozen, kw_only=False):
-    """The `names` of users and logins, and why there may be others that are `unknown`; "" if there are none."""
+    """The initiators of a run.
+
+    `names` holds user names and Git provider logins. `unknown` explains why there may be others, or is "" if the list
+    is complete.
+    """
 
     names: frozenset[str]
     unknown: str = ""
-    awaited_until: int = 0  # the forge may still tell of them before this time
+    awaited_until: int = 0  # until this time, the Git provider may still report more initiators
 
 
 def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: bool = False) -> Starters:
-    """Who started a run. For the approval of a fork's commit only the author of its pull request counts.
+    """Return the initiators of a run. For the approval of a fork's commit, only the pull request's author counts.
 
-    Who added a repository owns its runs, but starts none.
+    The user who added a repository owns its runs, but is not their initiator.
     """
     owner, earlier_owners, kind, facts = db.execute(_STARTED, (run_id,)).fetchone()
     names, logins = {owner, *json.loads(earlier_owners or "[]")}, set()
@@ -56,12 +63,14 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: boo
     known = {one.id or one for one in accounts if _is_known(db, causes, one)}
     strangers = sorted({one.login or "(deleted)" for one in accounts if (one.id or one) not in known})
     unknown = "" if is_of_fork else _unknown_text(causes, strangers)
-    # Whoever merges another's pull request has caused the run. Behind a bot, that may have been its author.
-    # A starter stays one, so authors are not added while approvals still wait for the forge.
+    # Merging another user's pull request makes the merging user an initiator. If a bot merged it, the author may have
+    # triggered the bot. Initiators are never removed, so authors are not added while approvals still wait for the
+    # provider.
     is_of_bot = any(_is_service(db, user) for one in accounts for user in _users_of(db, causes, one))
     if is_of_bot or (unknown and at >= causes.awaited_until):
         accounts += causes.authors
-    # People choose their addresses, so these only keep more users out: an account that has no other match is unknown.
+    # Users choose their own email addresses, so a match by email only excludes more approvers. An account with no other
+    # match is still unknown.
     aliases = {*logins, *(text for one in accounts for text in (one.email, one.email.partition("@")[0]))} - {""}
     guessed = (users_of(db, forge_url=causes.forge_url, account_id=None, login=one) for one in aliases)
     found = frozenset(names - {""}).union(*(_users_of(db, causes, one) for one in accounts), *guessed)
@@ -69,25 +78,28 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: boo
 
 
 def causes_of(db: sqlite3.Connection, run_id: str) -> Causes | None:
-    """What has caused a run beside users, as far as that is known by now; None if nothing has."""
+    """Return the pushes or webhook that caused a run, as far as currently known, or None if only users caused it."""
     if command_version(db) < versions.PUSHES_SINCE:
         return None
     text, kind, repository_id, ref, commit, at = db.execute(_CAUSES, (run_id,)).fetchone()
     if text is not None:
         return pushes.traced(db, codec.from_json(Causes, text))
-    if repository_id is not None:  # it is from before the upgrade
+    if repository_id is not None:  # the run was created before the upgrade
         return pushes.of_last_push(db, repository_id, ref, commit, at)
     return Causes(has_gap=True) if kind == Starter.WEBHOOK else None
 
 
 def note_causes(tx: Transaction, run_id: str, causes: Causes | None) -> None:
-    """Keep them with the run, which may outlast the pushes."""
+    """Store a run's causes with the run, which may outlive the push records."""
     if causes is not None:
         tx.db.execute("UPDATE run SET causes = ? WHERE id = ?", (codec.to_json(Causes, causes), run_id))
 
 
 def note_schedule(tx: Transaction, run_id: str, name: str) -> None:
-    """A run of a schedule, also one by hand, is caused by who set that up; for one in a file, by who pushed it."""
+    """Record a schedule's creator as an initiator of its run, even if the run was started manually.
+
+    For a schedule in a repository, record the accounts that pushed it.
+    """
     row = tx.db.execute(_SCHEDULE, (run_id, name)).fetchone()
     if row is None or command_version(tx.db) < versions.PUSHES_SINCE:
         return
@@ -101,7 +113,7 @@ def note_schedule(tx: Transaction, run_id: str, name: str) -> None:
 
 
 def note_manual_start(tx: Transaction, run_id: str) -> None:
-    """Beside its starter, a manual run is caused by who pushed its commit."""
+    """Record the accounts that pushed a manual run's commit as initiators, in addition to the user who started the run."""
     _, _, repository_id, ref, commit, _ = tx.db.execute(_CAUSES, (run_id,)).fetchone()
     note_causes(tx, run_id, pushes.of_past_commit(tx.db, repository_id, ref, commit))
 

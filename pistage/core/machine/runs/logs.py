@@ -1,4 +1,7 @@
-"""The state of runs' output: its size, retention, pins, drops and archives. The output itself is not in the state."""
+"""Stores the metadata of run logs: size, retention policies, pins, deletion and archiving.
+
+The logs themselves are in files.
+"""
 
 from __future__ import annotations
 
@@ -12,20 +15,20 @@ from pistage.core.machine.runs import artifacts_and_caches, stored_bytes
 from pistage.core.model import COUNT_MAX
 from pistage.errors import Code, PistageError
 
-#: Whether another run that is pinned or has not ended shows output of `run`, since it kept tasks of it; or a
-#: rollback may need it.
+#: SQL expression: whether the logs of `run` are still needed, because a pinned or unfinished run carried over its
+#: tasks, or because a rollback may need it.
 IS_READ: Final = f"""
 (EXISTS (SELECT 1 FROM task JOIN run AS reader ON reader.id = task.run_id
          WHERE task.kept_from = run.id AND (reader.finished_at IS NULL OR reader.is_pinned = 1)) OR {IS_RELEASE})
 """
-#: Whether a run that has its output shows output of `run`, since it reused a task of it.
+#: SQL expression: whether a run that still has its logs reused a task of `run`, and so shows that task's logs.
 IS_REUSED: Final = """
 EXISTS (SELECT 1 FROM task JOIN run AS reader ON reader.id = task.run_id
         WHERE task.kept_from = run.id AND task.kept_position IS NOT NULL AND reader.output_dropped_at IS NULL)
 """
-#: Runs to which retention applies; there is an index for this condition.
+#: SQL condition for the runs that retention applies to. A partial index has the same condition.
 IS_BOUND: Final = "run.finished_at IS NOT NULL AND run.output_dropped_at IS NULL AND run.is_pinned = 0"
-# TOTAL, not SUM: reported sizes could exceed an integer, and an error here would stop every master.
+# TOTAL instead of SUM: reported sizes could overflow an integer, and an error here would crash every master.
 _TOTAL = """
 SELECT TOTAL(MAX(0, COALESCE(step.stdout_bytes, 0) - COALESCE(step.stdout_missing, 0))
            + MAX(0, COALESCE(step.stderr_bytes, 0) - COALESCE(step.stderr_missing, 0)))
@@ -47,13 +50,13 @@ RETURNING output_bytes
 
 
 def kept_bytes(db: sqlite3.Connection, run_id: str) -> int:
-    """The size of a run's output, as reported for its finished steps."""
+    """Return the size of a run's logs in bytes, as reported for its finished steps."""
     (total,) = db.execute(_TOTAL, (run_id,)).fetchone()
     return min(int(total), COUNT_MAX)
 
 
 def pin(tx: Transaction, command: c.PinRun) -> dict[str, object]:
-    """Pin or unpin the output of a run. Dropped output cannot be pinned."""
+    """Pin or unpin a run's logs. Logs that were already deleted cannot be pinned."""
     row = tx.db.execute(
         "SELECT is_pinned, output_dropped_at, output_dropped_reason FROM run WHERE id = ?", (command.run_id,)
     ).fetchone()
@@ -69,7 +72,7 @@ def pin(tx: Transaction, command: c.PinRun) -> dict[str, object]:
 
 
 def put_retention(tx: Transaction, command: c.PutRetention) -> dict[str, object]:
-    """Set the retention of a pipeline."""
+    """Set a pipeline's retention policy."""
     bounds = command.retention
     of_output = (bounds.age_ms, bounds.bytes_max, bounds.runs_max)
     of_runs = (bounds.history_age_ms, bounds.history_runs_max)
@@ -78,7 +81,7 @@ def put_retention(tx: Transaction, command: c.PutRetention) -> dict[str, object]
 
 
 def delete_retention(tx: Transaction, command: c.DeleteRetention) -> dict[str, object]:
-    """Reset a pipeline to the retention of all pipelines, or that one to the defaults."""
+    """Reset a pipeline to the retention policy for all pipelines, or reset that policy to the built-in defaults."""
     gone = tx.db.execute("DELETE FROM retention WHERE project = ? AND name = ?", (command.project, command.name))
     if gone.rowcount == 0:
         raise PistageError(
@@ -88,7 +91,10 @@ def delete_retention(tx: Transaction, command: c.DeleteRetention) -> dict[str, o
 
 
 def drop(tx: Transaction, command: c.DropOutput) -> dict[str, object]:
-    """Drop the output of runs. The answer lists those `dropped`; the others have changed since the decision."""
+    """Mark the logs of runs as deleted.
+
+    The result lists these runs as `dropped`; the others are skipped because they changed after the leader chose them.
+    """
     for one in command.drops:
         for (output_bytes,) in tx.db.execute(_DROP, (tx.at, one.reason, one.run_id)).fetchall():
             stored_bytes.count_for_run(tx, one.run_id, -(output_bytes or 0))
@@ -99,7 +105,10 @@ def drop(tx: Transaction, command: c.DropOutput) -> dict[str, object]:
 
 
 def archive(tx: Transaction, command: c.ArchiveOutput) -> dict[str, object]:
-    """Record that output of ended runs is in the archive. If it was dropped meanwhile, it is deleted there later."""
+    """Record that the logs of finished runs are in the archive.
+
+    Logs that were deleted in the meantime are removed from the archive later.
+    """
     for run_id in command.run_ids:
         place = (run_id, command.url, command.place, tx.at)
         removed = tx.db.execute("SELECT 1 FROM removed_run WHERE id = ?", (run_id,)).fetchone()
@@ -112,6 +121,6 @@ def archive(tx: Transaction, command: c.ArchiveOutput) -> dict[str, object]:
 
 
 def forget_archive(tx: Transaction, command: c.ForgetArchive) -> dict[str, object]:
-    """Record that the runs are in no archive."""
+    """Delete the archive records of these runs."""
     tx.db.executemany("DELETE FROM archived WHERE run_id = ?", [(run_id,) for run_id in command.run_ids])
     return {}

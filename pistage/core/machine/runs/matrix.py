@@ -1,6 +1,6 @@
-"""The legs of matrices: tasks that are made while their run goes on, and whose ends together are that of their matrix.
+"""Expands a matrix into matrix jobs ("legs" in identifiers) during a run, and derives its result from theirs.
 
-A matrix stays pending while its legs run, so what needs it waits. The end of a leg matters to its matrix alone.
+The matrix task stays pending while its jobs run, so its dependents wait. A job's result affects only its matrix.
 """
 
 from __future__ import annotations
@@ -16,16 +16,17 @@ from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.model import State
 from pistage.core.plans.plan import Constraint, Task
 
-#: The plan of a task, which a leg has from its matrix; for queries of `task`.
+#: SQL expression for queries on `task`: the task's plan. A matrix job uses the plan of its matrix.
 SPEC: Final = """
 COALESCE(NULLIF(task.spec, ''),
   (SELECT matrix.spec FROM task AS matrix WHERE matrix.run_id = task.run_id AND matrix.position = task.leg_of))
 """
-#: The name of a leg's matrix, NULL for other tasks; for queries of `task`.
+#: SQL expression for queries on `task`: the name of a job's matrix, or NULL for other tasks.
 MATRIX_NAME: Final = """
 (SELECT matrix.name FROM task AS matrix WHERE matrix.run_id = task.run_id AND matrix.position = task.leg_of)
 """
-#: The run and the position at which a task has its attempts and artifacts, if it is kept or reused; for the same.
+#: SQL expression for queries on `task`: the run and position that hold the task's attempts and artifacts. For a task
+#: that was carried over or reused, these are the original task's.
 HOME: Final = "(COALESCE(task.kept_from, task.run_id), COALESCE(task.kept_position, task.position))"
 _MAKE: Final = """
 INSERT INTO task (run_id, position, name, state, reason, needs, run_when, is_skip_planned, gang, has_volumes, demand,
@@ -43,7 +44,7 @@ SELECT git_commit, git_event,
   EXISTS (SELECT 1 FROM json_each(IIF(json_valid(demand), demand, '{}'), '$.features') WHERE value = 'dates')
 FROM task JOIN run ON run.id = run_id WHERE run_id = ? AND position = ?
 """
-# The task itself, and the others of its gang.
+# Selects the task itself and its co-located tasks.
 _SPECS_OF_GANG: Final = """
 SELECT other.position, other.spec FROM task JOIN task AS other
 ON other.run_id = task.run_id AND (other.position = task.position OR other.gang = task.gang AND other.leg_of IS NULL)
@@ -71,7 +72,10 @@ _NAMED_MAX: Final = 5
 
 
 def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
-    """Make the legs of a matrix, all of them pending; or return why the run cannot have them."""
+    """Create the jobs of a matrix as pending tasks.
+
+    Return the reason if that would exceed the run's task limit, otherwise None.
+    """
     taken = dict(tx.db.execute(_TAKEN, (key.run_id,)).fetchall())
     if len(taken) + len(legs) > limits.RUN_TASKS_MAX:
         return f"with {len(legs)} legs the run would have more than {limits.RUN_TASKS_MAX} tasks"
@@ -111,7 +115,7 @@ def _free_name(name: str, taken: dict[str, int]) -> str:
 
 
 class _Demands:
-    """What the legs ask of agents: the same as their matrix, and constraints of their own."""
+    """Computes and caches the agent requirements of matrix jobs: those of the matrix, plus each job's own constraints."""
 
     def __init__(self, db: sqlite3.Connection, key: TaskKey) -> None:
         row = db.execute("SELECT demand, may_fail FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
@@ -126,7 +130,10 @@ class _Demands:
 
 
 def demand_with(db: sqlite3.Connection, key: TaskKey, constraints: tuple[Constraint, ...]) -> str | None:
-    """What a task asks of agents with these constraints beside those of its plan; None if that cannot be read."""
+    """Return a task's agent requirements as JSON, with `constraints` added to those of its plan.
+
+    Return None if the plan is corrupt.
+    """
     rows = db.execute(_SPECS_OF_GANG, (key.run_id, key.position)).fetchall()
     tasks: dict[int, Task | None] = {position: codec.from_json_or_none(Task, spec) for position, spec in rows}
     task = tasks.pop(key.position)
@@ -139,23 +146,24 @@ def demand_with(db: sqlite3.Connection, key: TaskKey, constraints: tuple[Constra
 
 
 def is_matrix(tx: Transaction, key: TaskKey) -> bool:
-    """Whether a task is a matrix."""
+    """Return whether a task is a matrix."""
     return (
         tx.db.execute("SELECT legs_max FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()[0] is not None
     )
 
 
 def next_of(tx: Transaction, run_id: str, matrix: int) -> list[TaskKey]:
-    """The pending legs that have to run, and for which there is room beside those that run."""
+    """Return the pending jobs of a matrix that can be queued without exceeding its `max_parallel` limit."""
     (room,) = tx.db.execute(_ROOM, (run_id, matrix)).fetchone()
     rows = tx.db.execute(_NEXT, (run_id, matrix, room)).fetchall() if room > 0 else []
     return [TaskKey(run_id, position, name) for position, name in rows]
 
 
 def matrix_of(tx: Transaction, leg: TaskKey) -> tuple[TaskKey, bool, bool] | None:
-    """The matrix of a leg that has ended, whether its failure ends the others, and whether others are open.
+    """Return a finished job's matrix, whether the job's failure cancels the other jobs, and whether any job is
+    unfinished.
 
-    None for any other task.
+    Return None if the task is not a matrix job.
     """
     row = tx.db.execute(_MATRIX_OF, leg.id).fetchone()
     if row is None:
@@ -165,7 +173,7 @@ def matrix_of(tx: Transaction, leg: TaskKey) -> tuple[TaskKey, bool, bool] | Non
 
 
 def end_of(tx: Transaction, matrix: TaskKey) -> tuple[State, str] | None:
-    """How a matrix ends, and the reason; None while a leg is open."""
+    """Return the final state of a matrix and its reason, or None while any job is unfinished."""
     rows = [(name, State(state), *more) for name, state, *more in tx.db.execute(_ENDS, matrix.id).fetchall()]
     if any(not state.is_terminal for _, state, *_ in rows):
         return None

@@ -1,4 +1,4 @@
-"""Reads the quotas of projects from the state, and checks assignments against them."""
+"""Reads project quotas from the state, and checks task assignments against them."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from pistage.core.machine.runs.untrusted import IS_APART
 from pistage.core.quotas import Quota, takes_tasks_of
 from pistage.errors import Code, PistageError
 
-#: Projects as the scheduler knows them.
+#: Selects the project data that the scheduler needs.
 PROJECTS: Final = "SELECT name, uses_shared_agents, runs, cpus_milli, memory_bytes, gpus, stored_bytes FROM project"
-#: The tasks that hold resources. CROSS JOIN keeps this order of the tables: only running runs are read.
+#: SQL join of the tasks that hold resources. CROSS JOIN fixes the join order, so that only running runs are read.
 RESERVING: Final = """
 run CROSS JOIN task ON run.state = 'running' AND task.state = 'running' AND task.run_id = run.id
 CROSS JOIN attempt ON attempt.id = task.attempt_id AND attempt.state IN ('queued', 'running')
@@ -25,14 +25,14 @@ _RUNNING: Final = f"SELECT COUNT(*) FROM run WHERE project = ? AND state = 'runn
 
 
 def project_in(row: Sequence[Any]) -> ProjectChanged:
-    """The project in a row of `PROJECTS`."""
+    """Convert a row of the `PROJECTS` query to a `ProjectChanged`."""
     name, uses_shared_agents, runs, cpus_milli, memory_bytes, gpus, stored_bytes = row
     quota = Quota(runs=runs, cpus_milli=cpus_milli, memory_bytes=memory_bytes, gpus=gpus, stored_bytes=stored_bytes)
     return ProjectChanged(name=name, quota=quota, uses_shared_agents=bool(uses_shared_agents))
 
 
 class ProjectRoom:
-    """What a project's quota has left, read once for all assignments of a command."""
+    """A project's remaining quota, read once for all assignments of a command."""
 
     def __init__(self, db: sqlite3.Connection, name: str) -> None:
         self._db = db
@@ -44,9 +44,9 @@ class ProjectRoom:
     def refuse_unless_free(
         self, given_to: Collection[str] | None, wanted: Sequence[int], *, is_first: bool, is_untrusted: bool = False
     ) -> None:
-        """PistageError `conflict` unless a task may go to an agent with these projects, and the quota has room for it.
+        """Raise PistageError `conflict` unless the agent accepts this project's tasks and the task is within the quota.
 
-        `is_first` if the task would begin its run.
+        `given_to` holds the agent's projects. `is_first` is true if the task would start its run.
         """
         name, quota = self._project.name, self._project.quota
         if not takes_tasks_of(given_to, name, uses_shared_agents=self._project.uses_shared_agents):

@@ -11,7 +11,7 @@ from pistage.core.changes import TaskQueued, WaitingTask
 from pistage.core.machine.outcome import Transaction
 from pistage.value import replace
 
-#: Selects queued tasks for `waiting_task`; append a WHERE.
+#: Selects tasks for `waiting_task`. Append a WHERE clause.
 WAITING = """
 SELECT task.run_id, task.position, task.name, run.queue, run.owner, run.priority, run.created_at, task.ready_at,
   task.demand, task.queue_timeout_ms, task.gang, run.concurrency, run.concurrency_limit, run.is_untrusted,
@@ -22,12 +22,12 @@ SELECT task.run_id, task.position, task.name, run.queue, run.owner, run.priority
   task.attempts
 FROM task JOIN run ON run.id = task.run_id
 """
-#: The agents that a task has been tried on.
+#: Selects the agents on which a task has had attempts.
 TRIED_ON = "SELECT DISTINCT agent_id FROM attempt WHERE run_id = ? AND position = ? ORDER BY agent_id"
 
 
 def waiting_task(row: Sequence[Any], tried_on: Iterable[str] = ()) -> WaitingTask:
-    """The task in a row of `WAITING`. Pass `tried_on` if the task has had attempts."""
+    """Convert a row of the `WAITING` query to a `WaitingTask`. Pass `tried_on` if the task has had attempts."""
     run_id, position, name, queue, owner, priority, created_at, ready_at, demand, timeout_ms, gang, *more = row
     group, group_limit, is_untrusted, is_backfill, project, refused_by, returned_by, _ = more
     return WaitingTask(
@@ -54,7 +54,7 @@ def waiting_task(row: Sequence[Any], tried_on: Iterable[str] = ()) -> WaitingTas
 
 
 def expiry(ready_at: int, timeout_ms: int | None) -> int | None:
-    """When a task with this queue timeout expires; None without a timeout."""
+    """Return the time at which a task's queue timeout expires, or None if it has no timeout."""
     return None if timeout_ms is None else ready_at + timeout_ms
 
 

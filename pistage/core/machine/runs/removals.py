@@ -1,4 +1,4 @@
-"""Removes ended runs from the state. Their numbers are not used again."""
+"""Deletes finished runs from the state. Run numbers are not reused."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from pistage.core.machine.runs import stored_bytes
 from pistage.core.model import State
 from pistage.core.retention import REMOVALS_KNOWN_MS
 
-#: Whether a later run shows tasks that it kept of this one; that run must be removed first.
+#: SQL expression: whether a later run carried over or reused tasks of `run`. The later run must be deleted first.
 IS_SHOWN: Final = "EXISTS (SELECT 1 FROM task WHERE task.kept_from = run.id)"
-#: Whether a definition is still due after the end of this run.
+#: SQL expression: whether an `after` trigger for `run` is still due.
 IS_FOLLOWED: Final = "EXISTS (SELECT 1 FROM after_due WHERE after_due.run_id = run.id AND after_due.outcome = '')"
-#: Whether the forge has yet to be told of its end; the status of its commit would stay pending.
+#: SQL expression: whether the final commit status of `run` is not yet posted. Deleting the run would leave it pending.
 IS_UNPOSTED: Final = "EXISTS (SELECT 1 FROM commit_status WHERE commit_status.run_id = run.id AND NOT is_final)"
-#: Until when an artifact of it is kept, whatever becomes of the run; NULL if none is.
+#: SQL expression: the latest expiry time of the artifacts of `run` that have a `keep` period, or NULL if none do.
 KEPT_UNTIL: Final = "(SELECT MAX(kept_until) FROM artifact WHERE artifact.run_id = run.id)"
 _RUN = f"SELECT state, is_pinned, {IS_SHOWN}, {IS_FOLLOWED}, {IS_UNPOSTED}, {KEPT_UNTIL} > ? FROM run WHERE id = ?"
 _REUSED_BY = """
@@ -46,7 +46,7 @@ _ROWS = (
 
 
 def remove(tx: Transaction, command: c.RemoveRuns) -> dict[str, object]:
-    """Remove runs. The answer has, for each id that is `refused`, the reason and what to do."""
+    """Delete runs. Under `refused`, the result has a reason and a hint for each run that was not deleted."""
     tx.db.execute("DELETE FROM removed_run WHERE at < ?", (tx.at - REMOVALS_KNOWN_MS,))
     refused: dict[str, tuple[str, str]] = {}
     for one in command.removals:
@@ -78,8 +78,8 @@ def _reason_to_keep(tx: Transaction, run_id: str) -> tuple[str, str] | None:  # 
 
 
 def remove_run(tx: Transaction, run_id: str, reason: str) -> None:
-    """Remove a run that has ended, whatever would keep it."""
-    # The notifier must learn that these notices no longer wait.
+    """Delete a finished run unconditionally, even if it is pinned or still referenced."""
+    # The notifier must be informed that these notifications are not pending any more.
     tx.deliveries.extend((run_id, position) for (position,) in tx.db.execute(_WAITING, (run_id,)).fetchall())
     (project,) = tx.db.execute("SELECT project FROM run WHERE id = ?", (run_id,)).fetchone()
     stored_bytes.count_for_run(tx, run_id, -stored_bytes.of_run(tx.db, run_id))

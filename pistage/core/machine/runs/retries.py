@@ -1,4 +1,4 @@
-"""Retries ended runs: makes a new run with the same plan, which may keep tasks that succeeded."""
+"""Retries a finished run by creating a new run with the same plan, optionally carrying over tasks that succeeded."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ SELECT position, needs FROM task AS matrix WHERE run_id = ? AND legs_max IS NOT 
   SELECT 1 FROM task WHERE run_id = matrix.run_id AND leg_of = matrix.position)
 ORDER BY position
 """
-# Legs have no plan of their own, but they have the demand of their matrix.
+# Matrix jobs have no plan of their own, but they do have the agent requirements of their matrix.
 _HELD_OR_ALL = """
 SELECT position, spec, demand FROM task WHERE run_id = :run_id AND (:hold_s OR EXISTS (
   SELECT 1 FROM json_each(IIF(json_valid(demand), demand, '{}'), '$.features') WHERE value = 'hold'))
@@ -84,7 +84,7 @@ ON CONFLICT (run_id, position) DO UPDATE SET outputs = excluded.outputs
 
 
 def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
-    """Make the new run. A repeated request gets the same answer and makes no other."""
+    """Create the retry of a run. A repeated request returns the original result and creates no second run."""
     known = earlier_answer(tx, command)
     if known is not None:
         return {"run_id": known[0][0], "number": known[0][1], "is_new": False}
@@ -111,7 +111,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     schedule_results.refuse_if_running(tx, plan.scheduled)
     concurrency.refuse_if_full(tx, space, [plan.concurrency])
     number = take_numbers(tx, project, name, 1)
-    depth = codec.from_json(Trigger, started_by).depth  # a retry must not reset the length of a chain of runs
+    depth = codec.from_json(Trigger, started_by).depth  # a retry must not reset the length of an `after` chain
     trigger = codec.to_json(Trigger, Trigger(kind=Starter.RETRY, run_id=command.retry_of, depth=depth))
     about = {"run_id": command.run_id, "at": tx.at, "source": command.retry_of}
     apart = {"stranger": stranger, "group": concurrency.stored_group(space, plan.concurrency)}
@@ -136,7 +136,10 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
 
 
 def _skip_beside_rollback(tx: Transaction, rollback: TaskKey | None, others: list[TaskKey]) -> None:
-    """A rollback changes no other environment. Only the deployments that it needs count as done."""
+    """Skip the deployments to other environments in a rollback run.
+
+    Only those that the rollback task depends on count as satisfied dependencies.
+    """
     if rollback is None:
         return
     commit_statuses.note_rollback(tx, rollback.run_id)
@@ -151,7 +154,9 @@ def _skip_beside_rollback(tx: Transaction, rollback: TaskKey | None, others: lis
 
 
 def _confine(tx: Transaction, project: str, run_id: str, head: Plan) -> None:
-    """Take from the retry of a stranger's file what has been closed since its first run."""
+    """Reapply the restrictions for untrusted runs to a retry's plan, because the project may have tightened them since
+    the original run.
+    """
     head, notes = untrusted.confined(tx.db, project, head)
     if notes:
         confined = (codec.to_json(Plan, head), head.queue, codec.canonical_json(notes), run_id)
@@ -159,7 +164,10 @@ def _confine(tx: Transaction, project: str, run_id: str, head: Plan) -> None:
 
 
 def _set_hold(tx: Transaction, command: c.RetryRun) -> None:
-    """Give the new tasks the hold of the command. None is inherited: a runner may retry what an editor had held."""
+    """Apply the command's pause-on-failure timeout (`hold_s`) to the retry's tasks.
+
+    It is never inherited, because a user with the runner role may retry a run for which an editor enabled it.
+    """
     asked = {"run_id": command.run_id, "hold_s": command.hold_s}
     for position, spec, demand in tx.db.execute(_HELD_OR_ALL, asked).fetchall():
         task: Task | None = codec.from_json(Task, spec) if spec else None
@@ -169,7 +177,9 @@ def _set_hold(tx: Transaction, command: c.RetryRun) -> None:
 
 
 def _split_again(tx: Transaction, command: c.RetryRun) -> list[int]:
-    """The matrices that have the same legs again, because all that they need is kept."""
+    """Return the positions of the matrices that retain their jobs in a retry, because all their dependencies are
+    carried over.
+    """
     settled = {*command.kept, *(name for (name,) in tx.db.execute(_PLANNED_SKIPS, (command.retry_of,)).fetchall())}
     rows = tx.db.execute(_MATRICES, (command.retry_of,)).fetchall()
     return [position for position, needs in rows if settled.issuperset(json.loads(needs))]
@@ -180,7 +190,7 @@ def _keep(tx: Transaction, command: c.RetryRun, reason: str) -> None:
         "SELECT name, position, legs_max FROM task WHERE run_id = ? AND state = 'succeeded'", (command.retry_of,)
     ).fetchall()
     succeeded = {name: position for name, position, _ in rows}
-    matrices = {name for name, _, legs_max in rows if legs_max is not None}  # these end with their legs
+    matrices = {name for name, _, legs_max in rows if legs_max is not None}  # a matrix finishes when its jobs do
     for task in command.kept:
         if task not in succeeded:
             raise PistageError(Code.CONFLICT, f"task {task!r} did not succeed there, so it cannot be kept")

@@ -1,7 +1,7 @@
-"""Late tasks: parts of them are known only when all that they need has ended. The leader evaluates those then.
+"""Applies the values of runtime expressions, which the leader evaluates once a task's dependencies have finished.
 
-A late task stays pending until it is resolved, and is queued then, or waits for its approval. Its values are kept
-beside it, never in its plan.
+A task with runtime expressions ("late" in identifiers) stays pending until they are resolved. It is then queued, or
+waits for approval. The values are stored separately, and never change the task's plan.
 """
 
 from __future__ import annotations
@@ -26,7 +26,10 @@ ON CONFLICT (run_id, position) DO UPDATE SET late = excluded.late
 
 
 def resolve(tx: Transaction, command: c.ResolveTasks) -> dict[str, object]:
-    """Queue, skip or fail each task as its resolution says. The answer has the positions that were `refused`."""
+    """Queue, skip or fail each task according to its resolution.
+
+    The result lists tasks that were not awaiting one under `refused`.
+    """
     refused = []
     for one in command.resolutions:
         row = tx.db.execute(_TASK, (one.run_id, one.position)).fetchone()
@@ -39,10 +42,10 @@ def resolve(tx: Transaction, command: c.ResolveTasks) -> dict[str, object]:
         if failure is not None:
             states.end_task(tx, key, State.PENDING, State.FAILED, failure)
         elif one.skip_reason is not None:
-            # 2, not 1: it holds nobody up, and is decided anew when the run is tried again.
+            # Unlike 1, the value 2 means that a retry evaluates the skip again. Neither blocks dependent tasks.
             tx.db.execute("UPDATE task SET is_skip_planned = 2 WHERE run_id = ? AND position = ?", key.id)
             states.end_task(tx, key, State.PENDING, State.SKIPPED, one.skip_reason)
-        elif not one.legs:  # those that may run are queued when the run is settled
+        elif not one.legs:  # matrix jobs are queued later, by `settle`
             tx.db.execute(_KEEP_VALUES, (*key.id, json.dumps(one.values, ensure_ascii=False)))
             _constrain(tx, key, row[3], one.constraints)
             if row[4] is not None:
@@ -55,7 +58,7 @@ def resolve(tx: Transaction, command: c.ResolveTasks) -> dict[str, object]:
 
 
 def _constrain(tx: Transaction, key: TaskKey, spec: str, constraints: tuple[Constraint, ...]) -> None:
-    """Make the task ask for an agent that meets its late constraints, too."""
+    """Add the agent constraints that came from runtime expressions to a task's requirements."""
     task: Task | None = codec.from_json_or_none(Task, spec)
     if task is None or all(one.kind is not LateKind.AGENT for one in task.late):
         return

@@ -1,4 +1,4 @@
-"""The versions of secrets that an approval is for: those that they had when it was asked."""
+"""Ties an approval to the values that its task's secrets had when the approval was requested."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pistage.core.commands import versions
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey
 
-# Not `version`: that also counts changes of the rule, and begins again after a removal.
+# Do not use `version`: it also counts changes to the rule, and restarts after the secret is deleted.
 _MARK: Final = "secret.name || ' ' || secret.value_index"
 _OF_TASK: Final = """
 secret.project = approval.project AND secret.name IN (SELECT value FROM json_each(approval.terms, '$.secrets'))
@@ -21,7 +21,8 @@ UPDATE approval SET secret_versions = (
     SELECT {_MARK} AS mark FROM secret WHERE {_OF_TASK} ORDER BY secret.name))
 WHERE run_id = ? AND position = ?
 """
-#: Name and setter of the secrets that have changed since a task's approval was asked, by run id and task name.
+#: Selects the secrets that changed after a task's approval was requested, and who set them, given a run id and task
+#: name.
 CHANGED: Final = f"""
 SELECT secret.name, secret.owner FROM task
 JOIN approval ON approval.run_id = task.run_id AND approval.position = COALESCE(task.leg_of, task.position)
@@ -33,17 +34,17 @@ ORDER BY secret.name
 
 
 def fix(db: sqlite3.Connection, key: TaskKey) -> None:
-    """Note the versions for an approval that was just asked."""
+    """Record the current versions of a task's secrets, for an approval that was just requested."""
     if command_version(db) >= versions.GUARDED_CODE_SINCE:  # every master must store the same rows
         db.execute(_FIX, key.id)
 
 
 def change_of(db: sqlite3.Connection, key: TaskKey) -> str:
-    """What has changed since the approval was asked, in words; "" if nothing."""
+    """Describe the secrets that have changed since a task's approval was requested, or return "" if none have."""
     return change_in(db.execute(CHANGED, (key.run_id, key.name)).fetchall())
 
 
 def change_in(rows: Iterable[Iterable[str]]) -> str:
-    """The rows of `CHANGED` in words; "" if there are none."""
+    """Format the rows of the `CHANGED` query as a message, or return "" if there are none."""
     changes = ", ".join(f"{setter} set the secret {secret!r}" for secret, setter in rows)
     return changes and f"{changes} after the approval was asked"

@@ -1,4 +1,4 @@
-"""Changes the states of runs and their tasks, and updates a run whenever one of its tasks has changed."""
+"""Performs the state transitions of runs and tasks, and updates a run whenever one of its tasks changes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from pistage.errors import Code, PistageError
 
 
 def expire(tx: Transaction, command: c.ExpireTask) -> dict[str, object]:
-    """Fail a task whose queue timeout is over. Refused if it does not wait, or has time left."""
+    """Fail a task whose queue timeout has expired. Rejected if the task is not queued or still has time left."""
     row = tx.db.execute(
         "SELECT name, state, ready_at, queue_timeout_ms FROM task WHERE run_id = ? AND position = ?",
         (command.run_id, command.position),
@@ -40,7 +40,7 @@ def expire(tx: Transaction, command: c.ExpireTask) -> dict[str, object]:
 
 
 def set_priority(tx: Transaction, command: c.SetRunPriority) -> dict[str, object]:
-    """Change the priority of a run, which matters for its waiting tasks."""
+    """Change the priority of a run. This affects its waiting tasks."""
     row = tx.db.execute("SELECT state, priority FROM run WHERE id = ?", (command.run_id,)).fetchone()
     if row is None:
         raise PistageError(Code.NOT_FOUND, f"no run {command.run_id}", hint="see pistage ps")
@@ -54,8 +54,8 @@ def set_priority(tx: Transaction, command: c.SetRunPriority) -> dict[str, object
 
 
 def settle(tx: Transaction, run_id: str) -> None:
-    """Update pending tasks and the run itself after a change of its tasks."""
-    # All tasks are read only if one is pending: the end of one of 2,000 independent tasks must not cost 2,000 rows.
+    """Update a run's pending tasks and its own state after some of its tasks have changed."""
+    # Read all tasks only if one is pending, so that finishing one of 2,000 independent tasks does not read 2,000 rows.
     if State.PENDING in (states := _states_in(tx, run_id)):
         _settle_tasks(tx, run_id)
         states = _states_in(tx, run_id)
@@ -66,7 +66,7 @@ def _states_in(tx: Transaction, run_id: str) -> set[State]:
     return {State(state) for (state,) in tx.db.execute(_STATES_IN, {"run_id": run_id}).fetchall()}
 
 
-# Failures that are allowed count as successes, of which a run needs none.
+# Tasks that failed with `may_fail` are left out: they count as successes, which do not change the run's state.
 _STATES_IN = " UNION ALL ".join(
     f"SELECT '{state}' WHERE EXISTS (SELECT 1 FROM task WHERE state = '{state}' AND run_id = :run_id"
     f"{' AND may_fail IS NULL' if state in {State.FAILED, State.LOST} else ''})"
@@ -75,7 +75,7 @@ _STATES_IN = " UNION ALL ".join(
 
 
 class _TaskRow(NamedTuple):
-    """What decides whether a task may begin."""
+    """The columns of a task that determine whether it can start."""
 
     position: int
     name: str
@@ -91,7 +91,7 @@ class _TaskRow(NamedTuple):
 
     @property
     def is_split(self) -> bool:
-        """Whether it is a matrix whose legs are made: it waits for them."""
+        """Return whether this is a matrix that has been expanded and is waiting for its jobs."""
         return self.legs_max is not None and self.late_state == "known" and self.state == State.PENDING
 
 
@@ -103,7 +103,7 @@ def _settle_tasks(tx: Transaction, run_id: str) -> None:
     rows = [_TaskRow(*row) for row in tx.db.execute(_TASKS, (run_id,)).fetchall()]
     first = State(rows[APPROVAL_POSITION].state)
     if first.is_terminal and first is not State.SUCCEEDED and _needs_approval(tx, run_id):
-        for row in (row for row in rows if row.state == State.PENDING):  # also those with `when: always`
+        for row in (row for row in rows if row.state == State.PENDING):  # including tasks with `when: always`
             end_task(tx, TaskKey(run_id, row.position, row.name), State.PENDING, State.CANCELLED, _UNAPPROVED)
         return
     states = {row.name: _state_for_others(State(row.state), row.may_fail) for row in rows}
@@ -113,7 +113,8 @@ def _settle_tasks(tx: Transaction, run_id: str) -> None:
                 ask_for_keys(tx, run_id, row.position)
             states[row.name] = _settle_matrix(tx, TaskKey(run_id, row.position, row.name), row.may_fail)
     excused = {row.name for row in rows if row.is_skip_planned}
-    late = {row.position for row in rows if row.late_state is not None}  # a known one waits for its approval
+    # If already resolved, such a task waits for approval.
+    late = {row.position for row in rows if row.late_state is not None}
     unkeyed = {row.position for row in rows if row.reuse_state is not None}
     pending = [
         PendingTask(row.position, row.name, json.loads(row.needs), When(row.run_when))
@@ -143,7 +144,10 @@ def _state_for_others(state: State, may_fail: int | None) -> State:
 
 
 def _settle_matrix(tx: Transaction, key: TaskKey, may_fail: int | None) -> State:
-    """End a matrix whose legs have all ended, or queue those for which there is room; its state for others."""
+    """Finish a matrix if all its jobs have finished, or else queue as many jobs as allowed.
+
+    Return its state as seen by dependent tasks.
+    """
     ended = matrix.end_of(tx, key)
     if ended is None:
         due = matrix.next_of(tx, key.run_id, key.position)
@@ -156,7 +160,7 @@ def _settle_matrix(tx: Transaction, key: TaskKey, may_fail: int | None) -> State
 
 
 def _needs_in(rows: Sequence[_TaskRow]) -> dict[str, list[str]]:
-    """What each task needs. A matrix also needs its legs."""
+    """Return the dependencies of each task. A matrix also depends on its jobs."""
     needs: dict[str, list[str]] = {row.name: json.loads(row.needs) for row in rows}
     name_of = {row.position: row.name for row in rows}
     for row in rows:
@@ -173,7 +177,7 @@ def start(tx: Transaction, run_id: str) -> None:
 
 
 def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None:
-    has_ended = all(one.is_terminal for one in states)  # only then is the plan parsed
+    has_ended = all(one.is_terminal for one in states)  # the plan is parsed only in this case
     sql = f"SELECT state, cancel_reason, idle_since, IIF(?, {empty_runs.MUST_RUN_STEPS}, NULL) FROM run WHERE id = ?"
     state, cancel_reason, idle_since, must_run_steps = tx.db.execute(sql, (has_ended, run_id)).fetchone()
     is_idle = idle_time.is_idle(tx.db, run_id, states) and command_version(tx.db) >= versions.IDLE_TIME_SINCE
@@ -218,7 +222,10 @@ SELECT name FROM task WHERE run_id = ? AND state IN ('failed', 'lost') AND may_f
 
 
 def move_run(tx: Transaction, run_id: str, old: State, new: State, reason: str = "") -> None:
-    """Change the state of a run. At its end, also release its agents, due definitions and notices."""
+    """Change a run's state.
+
+    If the run finishes, also release its agent resources, activate `after` triggers and create notifications.
+    """
     check_transition(f"run {run_id}", old, new)
     output_bytes = logs.kept_bytes(tx.db, run_id) if new.is_terminal else None
     has_time = tx.db.execute(
@@ -254,7 +261,7 @@ def _ask_for_values(tx: Transaction, key: TaskKey) -> None:
 
 
 def ask_for_keys(tx: Transaction, run_id: str, position: int) -> None:
-    """Make the leader look for an earlier result of a task with `reuse`, or of each job of such a matrix."""
+    """Ask the leader to search for a reusable result for a task with `reuse`, or for each job if it is a matrix."""
     tx.has_due_tasks |= tx.db.execute(_ASK_FOR_KEYS, (run_id, position)).rowcount > 0
 
 
@@ -265,7 +272,9 @@ AND state = 'pending' AND reuse_state = 'waiting' AND legs_max IS NULL
 
 
 def release_task(tx: Transaction, key: TaskKey) -> None:
-    """Queue a late task that nothing holds back. That of a fork's approval has no steps, and succeeds at once.
+    """Queue a resolved task that nothing blocks any more.
+
+    A fork's approval task has no steps, so it succeeds immediately.
 
     The caller must call `settle` afterwards.
     """
@@ -276,7 +285,7 @@ def release_task(tx: Transaction, key: TaskKey) -> None:
 
 
 def queue_task(tx: Transaction, key: TaskKey) -> None:
-    """Queue a pending task: it waits for an agent from now on."""
+    """Move a pending task to the queue, where it waits for an agent."""
     tx.db.execute(
         "UPDATE task SET state = 'queued', ready_at = ? WHERE run_id = ? AND position = ? AND state = 'pending'",
         (tx.at, key.run_id, key.position),
@@ -286,9 +295,10 @@ def queue_task(tx: Transaction, key: TaskKey) -> None:
 
 
 def end_task(tx: Transaction, key: TaskKey, old: State, new: State, reason: str) -> None:
-    """End a task in the state `new`. The caller must call `settle` afterwards.
+    """Finish a task in the state `new`. The caller must call `settle` afterwards.
 
-    A failure before an approval is a cancel if `may_fail` would excuse it: nothing may go on as if somebody had agreed.
+    A task with `may_fail` that fails before its approval is cancelled instead, so that its dependents cannot run as if
+    it had been approved.
     """
     if (old, new) == (State.PENDING, State.FAILED) and approval_requests.may_fail_unapproved(tx.db, key):
         new = State.CANCELLED

@@ -1,6 +1,7 @@
-"""Keeps the sum of what each project stores: the output of its ended runs, its artifacts and its caches.
+"""Tracks each project's storage usage: the logs of its finished runs, its artifacts and its caches.
 
-Only the scheduler reads the sum. No command depends on it, since masters count it anew at different places of the log.
+Only the scheduler reads these totals. No command may depend on them, because masters recompute them at different Raft
+log positions.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ WHERE is_untrusted OR ? GROUP BY project HAVING TOTAL(size) > 0
 
 
 def count(tx: Transaction, project: str, added_bytes: int, *, is_untrusted: bool = False) -> None:
-    """Add to what a project stores; a negative number takes away."""
+    """Add `added_bytes`, which may be negative, to a project's storage usage."""
     if added_bytes:
         total = _add(tx.db, "project_stored", project, added_bytes)
         of_untrusted = _add(tx.db, "untrusted_stored", project, added_bytes if is_untrusted else 0)
@@ -34,7 +35,7 @@ def count(tx: Transaction, project: str, added_bytes: int, *, is_untrusted: bool
 
 
 def count_for_run(tx: Transaction, run_id: str, added_bytes: int) -> None:
-    """The same for the project of a run."""
+    """Add `added_bytes`, which may be negative, to the storage usage of a run's project."""
     if added_bytes:
         project, is_untrusted = tx.db.execute(
             "SELECT project, is_untrusted FROM run WHERE id = ?", (run_id,)
@@ -43,17 +44,20 @@ def count_for_run(tx: Transaction, run_id: str, added_bytes: int) -> None:
 
 
 def forget(tx: Transaction, project: str) -> None:
-    """A project stores nothing any more."""
+    """Reset a project's storage usage to zero."""
     count(tx, project, -COUNT_MAX, is_untrusted=True)
 
 
 def of_run(db: sqlite3.Connection, run_id: str) -> int:
-    """How much is counted for a run: its output and its artifacts."""
+    """Return the number of bytes that a run's logs and artifacts add to its project's storage usage."""
     return sum(size for (size,) in db.execute(_OF_RUN, (run_id,)))
 
 
 def count_again(db: sqlite3.Connection) -> None:
-    """Make the sums from all runs, artifacts and caches; for a state that no master has open."""
+    """Recompute the storage usage of all projects from their runs, artifacts and caches.
+
+    No master may have the state open.
+    """
     for table, is_of_all in (("project_stored", True), ("untrusted_stored", False)):
         db.execute(f"DELETE FROM {table}")
         db.execute(f"INSERT INTO {table} (project, stored_bytes) {_SUMS}", (is_of_all,))

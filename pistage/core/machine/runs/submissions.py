@@ -1,6 +1,6 @@
-"""Creates runs, one or many in one command, with their tasks in their initial states.
+"""Creates runs, singly or in batches, with their tasks in their initial states.
 
-Runs that share a plan also share its prepared rows, so each further run costs only the inserts.
+Runs with the same plan share its prepared rows (a `Draft`), so each additional run costs only its inserts.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, field, replace
 
-_FORGOTTEN_AT_ONCE = 16  # old requests deleted with each new one
+_FORGOTTEN_AT_ONCE = 16  # expired idempotency keys to delete with each new request
 
 _RUN_COLUMNS = """
 id project name number owner started_by schedule_id nominal state reason priority queue concurrency concurrency_limit
@@ -73,36 +73,39 @@ ON CONFLICT (key) DO UPDATE SET sha256 = excluded.sha256, at = excluded.at, runs
 
 
 class Origin(Frozen):
-    """The owner, document and trigger of new runs."""
+    """Where new runs come from: their project, owner, pipeline file and trigger."""
 
     project: str
     owner: str
     source: str
     trigger: Trigger = field(default_factory=Trigger)
     schedule_id: str | None = None
-    timezone: str | None = None  # of the schedule, if the trigger has a time
+    timezone: str | None = None  # the schedule's time zone, if the trigger has a scheduled time
     is_untrusted: bool = False
-    stranger: str | None = None  # of an untrusted run, if it is known
-    needs_approval: bool = False  # of a fork: the first task of its plan stands for that
-    repository_id: str | None = None  # unless it is given, `make_runs` finds it by the facts
+    stranger: str | None = None  # the external contributor behind an untrusted run, if known
+    needs_approval: bool = False  # the run is from a fork, and the first task of its plan represents the approval
+    repository_id: str | None = None  # if None, `make_runs` derives it from the Git context
 
     @property
     def group_space(self) -> str:
-        """Among which runs the name of a concurrency group counts."""
+        """Return the namespace for the concurrency groups of these runs."""
         return untrusted.group_space(self.project, self.stranger, self.repository_id)
 
     @property
     def has_text_of_stranger(self) -> bool:
-        """Whether a stranger may have written the definition. That of a webhook or of `after` is the project's own."""
+        """Return whether an external contributor may have written the pipeline file.
+
+        The file of a webhook or `after` trigger always comes from the project itself.
+        """
         return self.is_untrusted and self.trigger.kind not in {Starter.WEBHOOK, Starter.RUN}
 
     def priority_of(self, plan: Plan) -> int:
-        """The priority that a run begins with: a stranger cannot ask for one."""
+        """Return a new run's priority. The priority in an external contributor's plan is ignored."""
         return plan.priority if self.stranger is None else 0
 
 
 def submit(tx: Transaction, command: c.SubmitRun) -> dict[str, object]:
-    """Make a run. A repeated request gets the same answer and makes no other."""
+    """Create a run. A repeated request returns the original result and creates no second run."""
     made, is_new = _make_once(tx, command, (command.plan,), (c.NewRun(run_id=command.run_id, plan=0),))
     run_id, number = made[0]
     if command.schedule and is_new:
@@ -113,7 +116,7 @@ def submit(tx: Transaction, command: c.SubmitRun) -> dict[str, object]:
 
 
 def submit_many(tx: Transaction, command: c.SubmitRuns) -> dict[str, object]:
-    """Make all runs of a batch. A repeated request gets the same answer and makes no others."""
+    """Create all runs of a batch. A repeated request returns the original result and creates no further runs."""
     made, is_new = _make_once(tx, command, command.plans, command.runs)
     return {"items": [{"id": run_id, "number": number} for run_id, number in made], "is_new": is_new}
 
@@ -139,10 +142,13 @@ def _make_once(
 
 
 def earlier_answer(tx: Transaction, command: c.SubmitRun | c.SubmitRuns | c.RetryRun) -> list[tuple[str, int]] | None:
-    """Id and number of each run that the same request made before; None if there was none, or it has no key."""
+    """Return the id and number of each run that an earlier request with the same idempotency key created.
+
+    Return None if there was no such request, or the command has no key.
+    """
     if command.request_key is None:
         return None
-    # Requests expire by the time of the log, never by a local clock (Raft dissertation, §6.3).
+    # Keys expire according to the Raft log's clock, never a local clock (Raft dissertation, §6.3).
     kept_since = command.at - limits.IDEMPOTENCY_KEPT_MS
     tx.db.execute(_FORGET_REQUESTS, (kept_since, _FORGOTTEN_AT_ONCE))
     row = tx.db.execute(
@@ -160,11 +166,12 @@ def earlier_answer(tx: Transaction, command: c.SubmitRun | c.SubmitRuns | c.Retr
 
 
 def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]) -> list[tuple[str, int]]:
-    """Make runs with these ids; returns ids and numbers. PistageError `conflict` if a group is full.
+    """Create runs with the given ids, and return their ids and numbers.
 
-    Drafts must come from `draft_of` in the same transaction.
+    The drafts must come from `draft_of` in the same transaction. Raise PistageError `conflict` if a concurrency group
+    is full.
     """
-    if runs:  # untrusted ones are made one by one, and so are those of commits
+    if runs:  # untrusted runs and runs of commits are never batched, so the first run is representative
         stranger = untrusted.stranger_of(tx, is_untrusted=origin.is_untrusted, known=origin.stranger, run_id=runs[0][0])
         repository_id = origin.repository_id or repository_id_of(tx.db, origin.project, runs[0][1].plan.git)
         if (stranger, repository_id) != (origin.stranger, origin.repository_id):
@@ -207,16 +214,17 @@ def _confined(tx: Transaction, project: str, draft: Draft) -> Draft:
 def remember_answer(
     tx: Transaction, command: c.SubmitRun | c.SubmitRuns | c.RetryRun, answer: Sequence[tuple[str, int]]
 ) -> None:
-    """Store the answer for repeated requests; does nothing for a request without a key."""
+    """Store a request's result under its idempotency key. Does nothing if the request has no key."""
     if command.request_key is not None:
         row = (command.request_key, command.request_sha256, command.at, codec.canonical_json(answer))
         tx.db.execute(_REMEMBER_REQUEST, row)
 
 
 def take_numbers(tx: Transaction, project: str, name: str, count: int, *, tree: str = "") -> int:
-    """Reserve `count` consecutive numbers for runs of a pipeline, and return the last one.
+    """Reserve `count` consecutive run numbers for a pipeline, and return the last one.
 
-    Those of a working `tree` count together with all of the same short name, so that `CI#3` means one run.
+    Runs of a working `tree` share a counter with all pipelines of the same short name, so that `CI#3` identifies
+    exactly one run.
     """
     asked = {"project": project, "name": name, "count": count, "counted_from": meta.counted_from(tx.db)}
     last, short_name = tx.db.execute(_TAKE_NUMBERS, asked).fetchone()
@@ -227,7 +235,7 @@ def take_numbers(tx: Transaction, project: str, name: str, count: int, *, tree: 
 
 
 def _numbered(tx: Transaction, project: str, runs: Sequence[tuple[str, Draft]]) -> list[tuple[str, int, Draft]]:
-    """Each run with its number within its pipeline."""
+    """Assign each run the next number of its pipeline, and return the runs with their numbers."""
     next_of: dict[str, int] = {}
     trees = {draft.name: draft.plan.git.tree for _, draft in runs if draft.plan.git is not None}
     for name, count in Counter(draft.name for _, draft in runs).items():
@@ -240,7 +248,7 @@ def _numbered(tx: Transaction, project: str, runs: Sequence[tuple[str, Draft]]) 
 
 
 class _Queued(Frozen, kw_only=False):
-    """A task that is queued from the start."""
+    """A task that is queued as soon as its run is created."""
 
     position: int
     name: str
@@ -250,17 +258,17 @@ class _Queued(Frozen, kw_only=False):
 
 
 class Draft(Frozen, kw_only=False):
-    """The common part of all runs that are made of one plan."""
+    """The precomputed rows and events that all runs created from one plan have in common."""
 
     plan: Plan
-    concurrency: Concurrency | None  # that of the plan, or one that replaces it
+    concurrency: Concurrency | None  # the plan's concurrency group, or an override
     head: str  # JSON of the plan without its tasks
     state: State
-    tasks: tuple[tuple[State, tuple[object, ...]], ...]  # states, and rows without the id of the run and the times
+    tasks: tuple[tuple[State, tuple[object, ...]], ...]  # each task's state and row, without run id and times
     events: tuple[tuple[str, str], ...]  # kinds and fields of the events after run_submitted
     queued: tuple[_Queued, ...]
     has_due_tasks: bool
-    notes: tuple[str, ...] = ()  # for people
+    notes: tuple[str, ...] = ()  # shown to users
     reason: str = ""  # why the run fails as soon as it is created
 
     @property
@@ -268,7 +276,7 @@ class Draft(Frozen, kw_only=False):
         return self.plan.name
 
     def for_time(self, time: ScheduledTime | None) -> Draft:
-        """The draft with a logical date on which its tasks do not depend."""
+        """Return a copy of the draft with a logical date. The tasks must not depend on that date."""
         if time is None:
             return self
         plan = replace(self.plan, scheduled=time)
@@ -328,7 +336,7 @@ def _limit_of(concurrency: Concurrency | None) -> int:
 
 
 def draft_of(tx: Transaction, plan: Plan) -> Draft:
-    """Prepare a plan for runs that are made in this transaction."""
+    """Prepare a plan for creating runs in this transaction."""
     is_plain = all(task.when is not When.FAILURE for task in plan.tasks) or command_version(tx.db) == versions.FIRST
     states = {task.name: State.PENDING for task in plan.tasks}
     needs = None if is_plain else {task.name: task.needs for task in plan.tasks}
@@ -371,7 +379,7 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
 
 
 def _is_late(task: Task) -> bool:
-    """Whether the leader must make something of it known before it can be queued, or its approval be asked for."""
+    """Return whether the leader must resolve a task before it can be queued or its approval can be requested."""
     return (
         bool(task.late or task.refusal)
         or task.matrix is not None
@@ -383,7 +391,7 @@ def _is_late(task: Task) -> bool:
 def _first_moves(
     plan: Plan, states: dict[str, State], needs: Mapping[str, Sequence[str]] | None
 ) -> Iterator[Transition]:
-    """The first transitions of a run's tasks: those skipped by the plan, then others. Updates `states`."""
+    """Yield the initial transitions of a run's tasks, starting with those that the plan skips. Updates `states`."""
     excused = set()
     for position, task in enumerate(plan.tasks):
         if task.skip_reason is not None:

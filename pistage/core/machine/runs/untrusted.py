@@ -1,4 +1,8 @@
-"""Untrusted runs: each is of a stranger, who names only what is open, and shares no group or cache with others."""
+"""Restricts and isolates untrusted runs.
+
+Each untrusted run belongs to an external contributor ("stranger" in identifiers). It can use only the queues and
+notification channels that allow untrusted runs, and shares no concurrency groups or caches with other contributors.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from pistage.core.machine.outcome import Transaction
 from pistage.core.plans import untrusted
 from pistage.core.plans.plan import Plan
 
-#: Whether a run is counted apart, being untrusted or of a backfill, as an expression of SQL.
+#: SQL expression: whether `run` is counted separately for run limits, because it is untrusted or part of a backfill.
 IS_APART: Final = f"""(run.is_backfill OR run.is_untrusted IS NOT NULL AND EXISTS (
   SELECT 1 FROM meta WHERE key = 'command_version' AND CAST(value AS INTEGER) >= {versions.ALLOW_LISTS_SINCE}))"""
 #: Selects the fields of `RunBegun`.
@@ -23,18 +27,22 @@ _CLOSED_QUEUE: Final = "SELECT 1 FROM queue WHERE name = ? AND NOT allows_untrus
 
 
 def confined(db: sqlite3.Connection, project: str, plan: Plan) -> tuple[Plan, tuple[str, ...]]:
-    """A stranger's plan with no more than the project has opened, and notes on what was left out."""
+    """Restrict an untrusted plan to the queues and channels that allow it.
+
+    Return the plan and notes on what was removed.
+    """
     if not has_allow_list(db):
         return plan, ()
     receivers = {name for (name,) in db.execute(_OPEN_RECEIVERS, (project,))}
-    is_queue_open = db.execute(_CLOSED_QUEUE, (plan.queue,)).fetchone() is None  # without settings it is only a name
+    # A queue without settings is only a name, so it is always allowed.
+    is_queue_open = db.execute(_CLOSED_QUEUE, (plan.queue,)).fetchone() is None
     return untrusted.confined(plan, receivers=receivers, is_queue_open=is_queue_open)
 
 
 def stranger_of(tx: Transaction, *, is_untrusted: bool, known: str | None, run_id: str) -> str | None:
-    """The stranger of an untrusted run: the `known` one, else the run alone.
+    """Return the external contributor key that isolates an untrusted run: `known`, or else a key unique to the run.
 
-    None for a trusted run, and while a master is too old to keep strangers apart.
+    Return None for a trusted run, and while any master is too old to isolate contributors.
     """
     if not is_untrusted or command_version(tx.db) < versions.STRANGERS_SINCE:
         return None
@@ -42,12 +50,15 @@ def stranger_of(tx: Transaction, *, is_untrusted: bool, known: str | None, run_i
 
 
 def of_pull_request(webhook: str, pull_request: int | None) -> str | None:
-    """The stranger of the runs that a webhook makes for a pull request."""
+    """Return the external contributor key for the runs that a webhook creates for a pull request."""
     return None if pull_request is None else f"pull request {pull_request} of {webhook}"
 
 
 def group_space(project: str, stranger: str | None, repository_id: str | None = None) -> str:
-    """Among which runs the name of a concurrency group counts. It has no slash: the group follows after one."""
+    """Return the namespace for a run's concurrency groups.
+
+    It contains no slash, because a slash separates it from the group name.
+    """
     if stranger is not None:
         return f"{project}:{stranger.replace('/', '%2F')}"
     return project if repository_id is None else f"{project}:repository {repository_id}"

@@ -1,1 +1,6 @@
-"""The history of schedules: results, backfills and removed schedules. Both `runs` and `triggers` write it."""
+"""The history of schedules, written by both the `runs` and the `triggers` package.
+
+`schedule_results` stores the result of each occurrence, including the downstream runs that `schedule_followers` tracks.
+`backfill_rows` stores backfills, and `removed_schedules` preserves history across a rename or removal. See
+docs/internals/decisions/0010-schedules.md.
+"""

@@ -17,24 +17,27 @@ _PUT: Final = "INSERT OR REPLACE INTO backfill (schedule_id, owner, has_room, sp
 
 
 def has_intervals(db: sqlite3.Connection) -> bool:
-    """Check whether all masters store intervals, track followers and keep the history of removed schedules."""
+    """Check whether all masters store intervals, track downstream runs and retain the history of removed schedules."""
     return int(meta.get(db, "command_version") or 1) >= versions.INTERVALS_SINCE
 
 
 def backfill_in(spec: str, owner: str) -> Backfill | None:
-    """The record in a row of `BACKFILL`, None if it is damaged. Only the column follows the rename of its owner."""
+    """Convert a row of the `BACKFILL` query to a `Backfill`, or return None if it is corrupt.
+
+    The owner comes from its own column, because renaming a user does not update the JSON.
+    """
     stored: Backfill | None = codec.from_json_or_none(Backfill, spec)
     return stored and replace(stored, owner=owner)
 
 
 def load(db: sqlite3.Connection, schedule_id: str) -> Backfill | None:
-    """The latest backfill of a schedule, if it has had one."""
+    """Return a schedule's latest backfill, or None if it has had none."""
     row = db.execute(BACKFILL, (schedule_id,)).fetchone()
     return None if row is None else backfill_in(*row)
 
 
 def save(tx: Transaction, record: Backfill) -> None:
-    """Store the record. It has finished once no time is left and its last run has ended."""
+    """Store a backfill, marking it as finished if it has no occurrences left and its last run has finished."""
     if record.state is BackfillState.RUNNING and record.cursor >= record.until and not record.running:
         record = replace(record, state=BackfillState.FINISHED, total=record.started)
     tx.db.execute(_PUT, (record.schedule_id, record.owner, record.has_room, codec.to_json(Backfill, record)))
@@ -42,6 +45,6 @@ def save(tx: Transaction, record: Backfill) -> None:
 
 
 def stop(tx: Transaction, schedule_id: str, reason: str) -> None:
-    """Let a running backfill start no further run. Those that it has started go on."""
+    """Stop a running backfill from starting more runs. Runs that it has already started continue."""
     if (record := load(tx.db, schedule_id)) is not None and record.state is BackfillState.RUNNING:
         save(tx, replace(record, state=BackfillState.STOPPED, reason=reason))

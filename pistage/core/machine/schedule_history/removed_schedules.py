@@ -1,6 +1,6 @@
-"""Keeps the history of removed schedules, and gives it to the schedule that continues one under any name.
+"""Retains the history of removed schedules, and hands it to a new schedule that continues one, even under another name.
 
-History is stored by schedule id, so the new schedule simply takes the id of the removed one.
+History is stored by schedule id, so the new schedule takes over the id of the removed one.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ class ScheduleIdentity(Frozen):
 
     name: str
     key: str
-    parameters: str  # a digest of its `with`: equal parameters make a pipeline do the same work
+    parameters: str  # digest of the schedule's `with`; equal parameters mean the same work
     pipeline: str
     repository_id: str = ""
-    content: str = ""  # a digest of a repository's file without its `name`
-    lines: tuple[int, ...] = ()  # the lowest checksums of the lines of that file, without comments and times
+    content: str = ""  # digest of the repository's pipeline file, without its `name` line
+    lines: tuple[int, ...] = ()  # the lowest checksums of that file's lines, ignoring comments and schedule times
 
     def likeness(self, former: ScheduleIdentity, *, is_same_push: bool = False) -> tuple[float, ...] | None:
-        """Rank how well this schedule continues a removed one; None if it is unrelated."""
+        """Return a sort key for how closely this schedule matches a removed one, or None if they are unrelated."""
         has_content = self.content != "" and self.content == former.content
         has_pipeline = self.pipeline != "" and self.pipeline == former.pipeline
         has_name, has_key = self.name == former.name, self.key == former.key
@@ -88,7 +88,7 @@ def identity_of(name: str, definition: str, spec: str, repository_id: str | None
 
 
 def keep(tx: Transaction, schedule_id: str) -> None:
-    """Keep the history of a schedule whose row is about to be deleted."""
+    """Preserve the history of a schedule whose row is about to be deleted."""
     sql = "SELECT name, definition, spec, repository_id, source FROM schedule WHERE id = ?"
     identity = codec.to_json(ScheduleIdentity, identity_of(*tx.db.execute(sql, (schedule_id,)).fetchone()))
     ((project,),) = tx.db.execute(_KEEP, (tx.at, identity, schedule_id)).fetchall()
@@ -96,7 +96,10 @@ def keep(tx: Transaction, schedule_id: str) -> None:
 
 
 def find(tx: Transaction, project: str, identity: ScheduleIdentity) -> str | None:
-    """Return the id of the removed schedule that a new one continues. Among equals, the latest wins."""
+    """Return the id of the removed schedule that a new schedule continues, or None.
+
+    On a tie, the most recently removed one wins.
+    """
     related = [
         (likeness, schedule_id)
         for schedule_id, text, at in tx.db.execute(_OF_PROJECT, (project,)).fetchall()
@@ -107,7 +110,10 @@ def find(tx: Transaction, project: str, identity: ScheduleIdentity) -> str | Non
 
 
 def revive(tx: Transaction, schedule_id: str) -> str:
-    """Give a new row the counters of the removed schedule with its id. Returns why a renamed one was paused."""
+    """Copy a removed schedule's counters to the new schedule that took its id.
+
+    Return its pause reason if this is a rename, otherwise "".
+    """
     tx.db.execute(_REVIVE, (schedule_id, tx.at))
     ((removed_at, paused_reason),) = tx.db.execute(_DELETE, (schedule_id,)).fetchall()
     return str(paused_reason) if removed_at == tx.at else ""
@@ -121,7 +127,7 @@ def prune(tx: Transaction, project: str, count: int) -> None:
 
 
 def delete_history(tx: Transaction, schedule_id: str) -> None:
-    """Delete the fires, results and backfill of a schedule."""
+    """Delete a schedule's occurrences, results and backfill."""
     for table in _PARTS:
         tx.db.execute(f"DELETE FROM {table} WHERE schedule_id = ?", (schedule_id,))
 

@@ -1,7 +1,8 @@
-"""Tracks the runs that follow a scheduled run by `after`, since the result of its time includes theirs.
+"""Tracks the downstream runs ("followers") that `after` triggers start for a scheduled run.
 
-A row's `path` lists the rules that lead to it; the scheduled run itself has the empty path. Until a follower has a run,
-`run_id` holds the placeholder of `due_key`. `first_run_id` is the follower before any retry.
+The result of a schedule occurrence includes their results. A row's `path` lists the triggers that led to it; the
+scheduled run itself has the empty path. Until a follower's run exists, `run_id` holds a placeholder from `due_key`.
+`first_run_id` is the follower's original run, before any retry.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import Final
 from pistage.core.cron.backfills import TimeState
 from pistage.core.machine.outcome import Transaction
 
-#: A schedule's id and one of its times.
+#: Identifies a schedule occurrence by the schedule's id and the scheduled time.
 TimeKey = tuple[str, int]
 
 _PUT: Final = """
@@ -35,17 +36,20 @@ _REOPEN: Final = f"UPDATE time_result SET state = '{TimeState.RUNNING}' WHERE sc
 
 
 def due_key(after_id: str, run_id: str) -> str:
-    """Return the placeholder for the run that a rule owes after another run."""
+    """Return the placeholder id for a downstream run that an `after` trigger has yet to create."""
     return f"{after_id}/{run_id}"
 
 
 def is_due_key(run_id: str) -> bool:
-    """Check whether this is a placeholder instead of the id of a run."""
+    """Check whether a run id is a placeholder from `due_key`."""
     return "/" in run_id
 
 
 def hand_over(tx: Transaction, former: str, run_id: str) -> None:
-    """Let a new run replace a placeholder, or the latest try of the follower that it retries, with its followers."""
+    """Record a new run in place of its placeholder, or of the downstream run that it retries.
+
+    The records of runs further downstream are deleted.
+    """
     for schedule_id, nominal, path in tx.db.execute(_HAND_OVER, (run_id, former, is_due_key(former))).fetchall():
         tx.db.execute(_DELETE_BELOW, (schedule_id, nominal, f"{path}/"))
         tx.db.execute(_REOPEN, (schedule_id, nominal))
@@ -54,9 +58,9 @@ def hand_over(tx: Transaction, former: str, run_id: str) -> None:
 def note_end(
     tx: Transaction, run_id: str, state: str, afters: Sequence[tuple[str, bool]]
 ) -> tuple[TimeKey, str] | None:
-    """Record the end of a run, and the rules that follow it, each with whether it is due or has failed.
+    """Record a finished run and the `after` triggers that it activated, each flagged as due (True) or failed.
 
-    Returns the run's scheduled time and the result of that time so far; None if the run belongs to none.
+    Return the run's schedule occurrence and that occurrence's result so far, or None if the run belongs to none.
     """
     if (place := tx.db.execute(_PLACE, (run_id,)).fetchone()) is None:
         return None
@@ -74,12 +78,12 @@ def note_end(
 
 
 def unfinished_after(tx: Transaction, run_id: str) -> list[str]:
-    """Return the ids or placeholders of the unfinished followers of a scheduled run."""
+    """Return the ids or placeholders of a scheduled run's unfinished downstream runs."""
     place = tx.db.execute(_PLACE, (run_id,)).fetchone()
     rows = tx.db.execute(_OF_TIME, place[:2]).fetchall() if place else ()
     return [follower for _, follower, state in rows if state == TimeState.RUNNING]
 
 
 def clear(tx: Transaction, key: TimeKey) -> None:
-    """Delete the followers of a time that runs again, or whose result is deleted."""
+    """Delete the downstream run records of an occurrence that is being rerun, or whose result is being deleted."""
     tx.db.execute("DELETE FROM time_follower WHERE schedule_id = ? AND nominal = ?", key)

@@ -1,6 +1,6 @@
-"""Keeps the interval and result of each scheduled time, also after its runs are removed.
+"""Stores the data interval and result of each schedule occurrence, even after its runs are deleted.
 
-The result is that of the newest run for the time, together with the runs that follow it.
+The result combines the latest run for the occurrence with its downstream runs.
 """
 
 from __future__ import annotations
@@ -72,13 +72,17 @@ _ADOPT: Final = (
 
 
 def refuse_if_running(tx: Transaction, time: ScheduledTime | None) -> None:
-    """PistageError `conflict` if a run for a past time would write the same data as another one at the same moment."""
+    """Raise PistageError `conflict` if a run for a past occurrence would write the same data concurrently with another
+    run.
+    """
     if reason := reason_to_wait(tx, time):
         raise PistageError(Code.CONFLICT, reason, hint="wait for it, or cancel it")
 
 
 def reason_to_wait(tx: Transaction, time: ScheduledTime | None) -> str:
-    """Name the unfinished run or stored interval that a new run for this time would overlap; "" if none."""
+    """Return a message naming the unfinished run or stored interval that a new run for this occurrence would overlap,
+    or "".
+    """
     if time is None:
         return ""
     key = (time.schedule_id, time.nominal)
@@ -93,7 +97,10 @@ def reason_to_wait(tx: Transaction, time: ScheduledTime | None) -> str:
 
 
 def reason_to_replan(tx: Transaction, time: ScheduledTime | None) -> str:
-    """Check the interval of a new run against the history, which may have grown since the leader read it."""
+    """Return a message if a new run's interval overlaps the history, otherwise "".
+
+    The history may have grown since the leader read it.
+    """
     if time is None or not time.cron or time.nominal is None:
         return ""
     if row := tx.db.execute(_OF_TIME, (time.schedule_id, time.nominal)).fetchone():
@@ -105,11 +112,11 @@ def reason_to_replan(tx: Transaction, time: ScheduledTime | None) -> str:
 
 
 def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None = None) -> None:
-    """Let a new run decide the result of its scheduled time, if it has one and the schedule still exists."""
+    """Make a new run determine the result of its schedule occurrence, if it has one and the schedule still exists."""
     if retry_of is not None:
         schedule_followers.hand_over(tx, retry_of, run_id)
     if (time := plan.scheduled) is None:
-        if retry_of is not None:  # of a run from before the upgrade
+        if retry_of is not None:  # the original run was created before the upgrade
             sql = "UPDATE time_result SET run_id = ?, state = ? WHERE run_id = ? RETURNING schedule_id, nominal"
             for key in tx.db.execute(sql, (run_id, TimeState.RUNNING, retry_of)).fetchall():
                 schedule_followers.clear(tx, key)
@@ -134,7 +141,10 @@ def _insert(tx: Transaction, run_id: str, key: schedule_followers.TimeKey) -> No
 
 
 def _delete_oldest(tx: Transaction, schedule_id: str) -> None:
-    """Delete the oldest result, but no unfinished one, since a backfill tracks its followers by it."""
+    """Delete a schedule's oldest result.
+
+    Unfinished results are skipped, because a backfill uses them to track downstream runs.
+    """
     spared = TimeState.RUNNING if backfill_rows.has_intervals(tx.db) else ""
     for (oldest,) in tx.db.execute(_OLDEST, (schedule_id, spared)).fetchall():
         tx.db.execute("DELETE FROM time_result WHERE schedule_id = ? AND nominal = ?", (schedule_id, oldest))
@@ -147,14 +157,14 @@ def _set_interval(tx: Transaction, key: schedule_followers.TimeKey, time: Schedu
 
 
 def run_ended(tx: Transaction, run_id: str, state: State, afters: Sequence[tuple[str, bool]] = ()) -> None:
-    """Record the end of a run, or of the placeholder of a follower. `afters` is as for `followers.note_end`.
+    """Record that a run or a placeholder has finished. `afters` is as for `schedule_followers.note_end`.
 
-    Once a scheduled run and all its followers have ended, its backfill counts it and has room for the next.
+    Once a scheduled run and all its downstream runs have finished, its backfill counts it and can start the next run.
     """
     found = schedule_followers.note_end(
         tx, run_id, state, afters if afters and backfill_rows.has_intervals(tx.db) else ()
     )
-    if found is None:  # its result may have been deleted
+    if found is None:  # the occurrence's result may have been deleted
         for (schedule_id,) in tx.db.execute(_OF_BACKFILL, (run_id,)).fetchall():
             if schedule_id:
                 _count_in_backfill(tx, schedule_id, run_id, state)
@@ -167,7 +177,7 @@ def run_ended(tx: Transaction, run_id: str, state: State, afters: Sequence[tuple
 def _count_in_backfill(tx: Transaction, schedule_id: str, run_id: str, result: str) -> None:
     if (record := backfill_rows.load(tx.db, schedule_id)) is None:
         return
-    tx.schedules += [schedule_id] if record.has_room else []  # it may wait for this time
+    tx.schedules += [schedule_id] if record.has_room else []  # the backfill may be waiting for this occurrence
     if run_id in record.running:
         has_failed = result != TimeState.SUCCEEDED
         if has_failed and record.stops_on_failure and record.state is BackfillState.RUNNING:
@@ -177,9 +187,9 @@ def _count_in_backfill(tx: Transaction, schedule_id: str, run_id: str, result: s
 
 
 def adopt_intervals(tx: Transaction) -> None:
-    """Give earlier results the intervals in the plans of their runs, when the cluster starts to store intervals.
+    """Fill in the intervals of existing results from their runs' plans, when the cluster starts to store intervals.
 
-    A result whose run is gone gets only the present expression, from which readers infer its interval.
+    If the run was deleted, the result gets only the current cron expression, from which readers infer the interval.
     """
     tx.db.execute(_PIN_EXPRESSION)
     for schedule_id, nominal, text in tx.db.execute(_PLANNED).fetchall():
@@ -188,6 +198,6 @@ def adopt_intervals(tx: Transaction) -> None:
 
 
 def adopt_earlier(tx: Transaction) -> None:
-    """Take the results of earlier times from the runs and the history, when the cluster begins to keep them."""
+    """Create results for past occurrences from existing runs and history, when the cluster starts to store results."""
     for statement in _ADOPT:
         tx.db.execute(statement)

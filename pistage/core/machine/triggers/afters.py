@@ -1,4 +1,4 @@
-"""Stores which definitions run after which pipelines, and makes their runs when they are due, each once."""
+"""Stores `after` triggers, which run a pipeline after other pipelines, and creates each downstream run exactly once."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ _LIMIT = SharedLimit(rows="after_rule", things="definitions that come after othe
 
 
 def carry_out(tx: Transaction, command: c.AfterCommand) -> dict[str, object]:
-    """Apply any of these commands."""
+    """Set or delete an `after` trigger, or create its due runs."""
     match command:
         case c.PutAfter():
             return put(tx, command)
@@ -61,7 +61,7 @@ def carry_out(tx: Transaction, command: c.AfterCommand) -> dict[str, object]:
 
 
 def put(tx: Transaction, command: c.PutAfter) -> dict[str, object]:
-    """Create or change a rule. Runs that are due stay due, with the new definition."""
+    """Create or update an `after` trigger. Runs that are already due will use the new pipeline file."""
     _refuse_circles(tx, command)
     known = _id_of(tx, command.project, command.definition)
     _refuse_too_many(tx, command, known)
@@ -83,7 +83,7 @@ def put(tx: Transaction, command: c.PutAfter) -> dict[str, object]:
 
 
 def delete(tx: Transaction, command: c.DeleteAfter) -> dict[str, object]:
-    """Delete a rule with its due runs and its history."""
+    """Delete an `after` trigger with its due runs and its history."""
     known = _id_of(tx, command.project, command.definition)
     if known is None:
         raise PistageError(Code.NOT_FOUND, f"{command.definition!r} comes after nothing", hint="see pistage after ls")
@@ -100,7 +100,10 @@ def delete(tx: Transaction, command: c.DeleteAfter) -> dict[str, object]:
 
 
 def fire(tx: Transaction, command: c.FireAfters) -> dict[str, object]:
-    """Make due runs. The answer has a verdict for each: "" if it was decided now, else why not."""
+    """Create the due runs of an `after` trigger.
+
+    The result has a verdict for each: "" if it was processed, or else the reason why not.
+    """
     draft = None if command.plan is None else draft_of(tx, command.plan)
     verdicts = []
     for one in command.fires:
@@ -113,7 +116,7 @@ def fire(tx: Transaction, command: c.FireAfters) -> dict[str, object]:
             verdicts.append("")
             _decide(tx, command, one, draft, row)
     tx.db.execute(_FORGET, {"id": command.after_id, "kept": limits.FIRES_KEPT})
-    tx.has_due_afters = True  # the leader checks again for what is left
+    tx.has_due_afters = True  # make the leader check for remaining due runs
     return {"verdicts": verdicts}
 
 
@@ -148,13 +151,16 @@ def _decide(
 
 
 def cancel_due(tx: Transaction, placeholder: str, reason: str) -> None:
-    """Skip the due run with this placeholder of `followers.due_key`."""
+    """Skip the due run identified by a placeholder from `schedule_followers.due_key`."""
     tx.db.execute(_DECIDE, (_SKIPPED, None, tx.at, reason, *placeholder.split("/")))
     schedule_results.run_ended(tx, placeholder, State.CANCELLED)
 
 
 def _refuse_circles(tx: Transaction, command: c.PutAfter) -> None:
-    """Refuse cycles: a definition that runs after itself, directly or indirectly, would run for ever."""
+    """Reject a trigger that would form a cycle.
+
+    A pipeline that runs after itself, directly or indirectly, would run forever.
+    """
     came_from: dict[str, str] = {command.definition: ""}
     waiting = [command.definition]
     first = {after.pipeline for after in command.rule.afters}

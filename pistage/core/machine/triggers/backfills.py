@@ -1,4 +1,4 @@
-"""Starts and cancels backfills, and moves the cursor of one in the transaction that makes its next run."""
+"""Starts and cancels backfills, and advances a backfill's cursor in the transaction that creates its next run."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ _SCHEDULE: Final = "SELECT project, name, fence FROM schedule WHERE id = ?"
 
 
 def start(tx: Transaction, command: c.StartBackfill) -> dict[str, object]:
-    """Replace the record of the schedule's last backfill, unless that goes on. A repeated request changes nothing."""
+    """Start a backfill, replacing the record of the schedule's previous one.
+
+    Rejected while the previous backfill is active. A repeated request has no effect.
+    """
     new, last = command.backfill, backfill_rows.load(tx.db, command.backfill.schedule_id)
     if last is not None and last.id == new.id:
         return {"is_new": False}
@@ -38,7 +41,7 @@ def start(tx: Transaction, command: c.StartBackfill) -> dict[str, object]:
 
 
 def cancel(tx: Transaction, command: c.CancelBackfill) -> dict[str, object]:
-    """Cancel a backfill with its unfinished runs. One that is over stays as it is."""
+    """Cancel a backfill and its unfinished runs. A finished backfill is left unchanged."""
     record = backfill_rows.load(tx.db, command.schedule_id)
     if record is None:
         raise PistageError(Code.NOT_FOUND, "the schedule has had no backfill", hint="see pistage schedule show")
@@ -55,7 +58,7 @@ def cancel(tx: Transaction, command: c.CancelBackfill) -> dict[str, object]:
 
 
 def fire(tx: Transaction, one: c.Fire, draft: Draft | None, source: str) -> str:
-    """Decide the next time of a backfill. Returns "" if it was decided now, else why not."""
+    """Process the next occurrence of a backfill. Return "" if it was processed, or else the reason why not."""
     record = backfill_rows.load(tx.db, one.schedule_id)
     if record is None or not record.has_room or (record.id, record.cursor) != (one.backfill, one.after):
         return "another leader decided meanwhile"
@@ -75,7 +78,7 @@ def fire(tx: Transaction, one: c.Fire, draft: Draft | None, source: str) -> str:
 
 
 def _run(tx: Transaction, record: Backfill, one: c.Fire, draft: Draft, origin: Origin) -> None:
-    """The record comes first, since a run without work ends at once."""
+    """Create a backfill's next run. The backfill is saved first, because a run without work finishes immediately."""
     time = draft.plan.scheduled or ScheduledTime(at="")
     moved = replace(record, cursor=one.nominal, last_at=time.at, running=(*record.running, one.run_id))
     backfill_rows.save(tx, replace(moved, started=record.started + 1, total=max(record.total, record.started + 1)))

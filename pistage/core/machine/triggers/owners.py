@@ -1,4 +1,7 @@
-"""A trigger acts for who set it up. Once that user is no editor of its project, it runs nothing any more."""
+"""Checks that a trigger may still act on behalf of its creator.
+
+A trigger stops running pipelines once its creator is not an editor of the project.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +15,15 @@ from pistage.core.machine.runs.submissions import Draft, draft_of
 
 
 def is_takeover(tx: Transaction, maker: str, setter: str) -> bool:
-    """Whether a trigger that is set up again acts for somebody else then. Owners that are no users are all alike."""
+    """Return whether setting up an existing trigger again changes its owner.
+
+    All owners that are not user accounts count as the same owner.
+    """
     return maker != setter and any(rows.is_name_of_user(tx.db, name) for name in (maker, setter))
 
 
 def refusal_of(tx: Transaction, project: str, maker: str, trigger: tuple[DependentKind, str] | None = None) -> str:
-    """Why a trigger, of this kind and name, may not act for its maker; "" if it may."""
+    """Return the reason why a trigger, given by kind and name, may not act on its creator's behalf, or "" if it may."""
     if owners.has_role(tx, maker, project, Role.EDITOR):
         return ""
     is_removed = rows.account_of(tx.db, maker) is None
@@ -28,13 +34,15 @@ def refusal_of(tx: Transaction, project: str, maker: str, trigger: tuple[Depende
 
 
 def refused(tx: Transaction, draft: Draft, refusal: str) -> Draft:
-    """In place of a run, one that has failed: people find it among the runs, and receivers get a notice."""
+    """Return a draft for a run that fails immediately with `refusal`, so that users see the failure in the run list and
+    notifications are sent.
+    """
     return draft_of(tx, draft.plan.refused(refusal))
 
 
 def acting_for(
     tx: Transaction, project: str, maker: str, draft: Draft, trigger: tuple[DependentKind, str] | None = None
 ) -> Draft:
-    """The draft itself if its trigger may act for `maker`, else a run that has failed."""
+    """Return the draft unchanged if its trigger may act on behalf of `maker`, or else a draft for a failed run."""
     refusal = refusal_of(tx, project, maker, trigger)
     return refused(tx, draft, refusal) if refusal else draft

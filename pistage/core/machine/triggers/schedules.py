@@ -1,4 +1,4 @@
-"""Stores schedules, and decides each of their times once: it makes a run, or records why there is none."""
+"""Stores cron schedules, and processes each occurrence ("fire") exactly once by creating a run or recording why not."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ _LIMIT: Final = SharedLimit(rows="schedule", things="schedules", verb="cron")
 
 
 def carry_out(tx: Transaction, command: c.ScheduleCommand) -> dict[str, object]:
-    """Apply any of these commands."""
+    """Apply a command for schedules or backfills."""
     match command:
         case c.PutSchedules():
             return put(tx, command)
@@ -100,10 +100,10 @@ def carry_out(tx: Transaction, command: c.ScheduleCommand) -> dict[str, object]:
 def put(
     tx: Transaction, command: c.PutSchedules, identity: removed_schedules.ScheduleIdentity | None = None
 ) -> dict[str, object]:
-    """Set the schedules of a definition, and delete its other ones.
+    """Replace all schedules of a pipeline.
 
-    Unchanged schedules continue as they are, and a schedule that a user paused stays paused. `identity` is that of
-    the only schedule of a definition in a repository.
+    Unchanged schedules continue as they are, and a schedule that a user paused stays paused. `identity` is passed for a
+    repository's schedule, which is always the only one under its `definition`.
     """
     known = {row[0]: row[1:] for row in tx.db.execute(_OF_DEFINITION, (command.project, command.definition))}
     _refuse_too_many(tx, command, known.keys())
@@ -134,7 +134,7 @@ def put(
             if backfill_rows.has_intervals(tx.db):
                 tx.db.execute("UPDATE schedule SET retimed_at = ? WHERE id = ?", (command.since, schedule_id))
         if not is_same or is_taken_over or was_enabled != is_enabled:
-            # Times that are already due still count, unless the schedule was paused or its times have changed.
+            # Occurrences that are already due still run, unless the schedule was paused or its times have changed.
             goes_on = was_enabled and _times_of(said) == _times_of(spec)
             since = 0 if goes_on else command.since
             state = (tx.index, is_enabled, reason if reason == PAUSED_BY_HAND else "", since, tx.at)
@@ -144,7 +144,7 @@ def put(
 
 
 def _times_of(spec: str) -> tuple[str, str] | None:
-    schedule: Schedule | None = codec.from_json_or_none(Schedule, spec)  # a damaged one is replaced
+    schedule: Schedule | None = codec.from_json_or_none(Schedule, spec)  # a corrupt schedule is replaced
     return None if schedule is None else (schedule.cron, schedule.timezone)
 
 
@@ -165,7 +165,7 @@ def _refuse_too_many(tx: Transaction, command: c.PutSchedules, known: Collection
 
 
 def delete(tx: Transaction, command: c.DeleteSchedule) -> dict[str, object]:
-    """Delete a schedule."""
+    """Delete a schedule, unless it is declared in a repository's pipeline file."""
     hint = "take it out of that file on the default branch, or use pistage cron pause"
     _refuse_if_of_repository(tx, command.project, command.name, hint)
     drop(tx, _required(tx, command.project, command.name))
@@ -173,7 +173,7 @@ def delete(tx: Transaction, command: c.DeleteSchedule) -> dict[str, object]:
 
 
 def drop(tx: Transaction, schedule_id: str) -> None:
-    """The same for any schedule, also for that of a repository."""
+    """Delete a schedule by id, even if it is declared in a repository's pipeline file."""
     notices.forget_schedule(tx, schedule_id)
     if backfill_rows.has_intervals(tx.db):
         backfill_rows.stop(tx, schedule_id, "its schedule was renamed or removed")
@@ -185,13 +185,15 @@ def drop(tx: Transaction, schedule_id: str) -> None:
 
 
 def hand_over(tx: Transaction, repository_id: str, owner: str) -> None:
-    """Let the schedules of a repository act for who has set it up again. Those that stopped for want of one go on."""
+    """Transfer a repository's schedules to a new owner, and resume those that stopped because their owner lost the
+    required role.
+    """
     for (schedule_id,) in tx.db.execute(_OF_REPOSITORY, (repository_id,)).fetchall():
         hand_over_one(tx, schedule_id, owner)
 
 
 def hand_over_one(tx: Transaction, schedule_id: str, owner: str) -> None:
-    """The same for one schedule."""
+    """Transfer a schedule to a new owner, and resume it if it stopped because its owner lost the required role."""
     sql = "UPDATE schedule SET owner = ? WHERE id = ? RETURNING paused_reason"
     ((reason,),) = tx.db.execute(sql, (owner, schedule_id)).fetchall()
     if reason not in {"", PAUSED_BY_HAND, _ONCE}:
@@ -205,7 +207,7 @@ def enable(tx: Transaction, command: c.EnableSchedule) -> dict[str, object]:
     was = tx.db.execute("SELECT is_enabled, paused_reason FROM schedule WHERE id = ?", (schedule_id,)).fetchone()
     reason = "" if command.is_enabled else PAUSED_BY_HAND
     if was != (int(command.is_enabled), reason):
-        # Times during the pause are skipped, and decided times stay decided.
+        # Occurrences during the pause are skipped, and processed occurrences are never reopened.
         until = command.since if command.is_enabled else 0
         tx.db.execute(_ENABLE, (tx.index, int(command.is_enabled), reason, until, tx.at, schedule_id))
         tx.schedules.append(schedule_id)
@@ -213,7 +215,10 @@ def enable(tx: Transaction, command: c.EnableSchedule) -> dict[str, object]:
 
 
 def fire(tx: Transaction, command: c.FireSchedules) -> dict[str, object]:
-    """Decide the next times of schedules. The answer has a verdict for each: "" if it was decided now, else why not."""
+    """Process the next occurrences of schedules.
+
+    The result has a verdict for each: "" if it was processed, or else the reason why not.
+    """
     drafts = [draft_of(tx, one.plan) for one in command.plans]
     sources = [one.source for one in command.plans]
     verdicts = []
@@ -236,7 +241,7 @@ def fire(tx: Transaction, command: c.FireSchedules) -> dict[str, object]:
 
 
 def own_group(name: str, overlap: Overlap) -> Concurrency:
-    """The concurrency group of the schedule of this name, if its definition has none."""
+    """Return the concurrency group that a schedule's runs use if the pipeline file defines none."""
     return Concurrency(group=f"schedule {name}", limit=1, overflow=_OVERFLOW[overlap])
 
 
@@ -268,7 +273,7 @@ def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft]
         outcome, run_id, reason = _RAN, made_before[0], "it ran before its time, when a clock was ahead"
     elif one.plan is not None:
         draft = owners.refused(tx, drafts[one.plan], stopped) if stopped else drafts[one.plan]
-        is_refused = bool(draft.plan.refusal)  # such a run ends at once, and overlaps with none
+        is_refused = bool(draft.plan.refusal)  # a rejected run finishes immediately, so it cannot overlap
         draft = draft if is_refused else _in_own_group(draft, known, schedule)
         trigger = Trigger(kind=Starter.SCHEDULE, name=known.name, nominal=one.nominal)
         origin = Origin(
@@ -290,7 +295,7 @@ def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft]
     tx.db.execute(_DECIDE, (until, known.id))
     tx.db.execute(_NOTE, (known.id, one.nominal, until, one.count, outcome, run_id, tx.at, reason))
     tx.db.execute(_FORGET, {"id": known.id, "kept": limits.FIRES_KEPT - 1})
-    is_loss = one.pipeline and outcome == _FAILED  # a failed run stands for lost times
+    is_loss = one.pipeline and outcome == _FAILED  # this failed run represents missed occurrences
     if (run_id is None and not one.is_covered) or is_loss:
         plan = None if one.plan is None else drafts[one.plan].plan
         notices.times_missed(tx, known.id, _missed_times(known.name, schedule, one, plan, reason))
@@ -312,7 +317,7 @@ def _missed_times(name: str, schedule: Schedule, one: c.Fire, plan: Plan | None,
 
 
 def _in_own_group(draft: Draft, known: _Known, schedule: Schedule) -> Draft:
-    """Put runs of a schedule into a concurrency group of one, unless their definition has a group."""
+    """Put a schedule's run into a concurrency group with a limit of one, unless its pipeline file defines a group."""
     if draft.concurrency is not None:
         return draft
     return replace(draft, concurrency=own_group(known.name, schedule.overlap))

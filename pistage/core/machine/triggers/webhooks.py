@@ -1,4 +1,4 @@
-"""Stores webhooks, makes runs of their deliveries, and recognises repeated deliveries."""
+"""Stores webhooks, creates runs for their deliveries, and detects repeated deliveries."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from pistage.core.plans.secrets import SECRET_OF_WEBHOOK, SecretRule
 from pistage.core.trigger_settings import Webhook
 from pistage.errors import Code, PistageError
 
-_FORGOTTEN_AT_ONCE = 16  # old deliveries deleted with each new one, which adds fewer
-#: Deliveries are remembered for twice the tolerance of their timestamps, plus this for the time of a proposal.
+_FORGOTTEN_AT_ONCE = 16  # expired delivery keys to delete per delivery; more than a delivery adds
+#: Deliveries are remembered for twice the timestamp tolerance, plus this margin for the time that a proposal takes.
 _SLACK_MS: Final = 60_000
 
 _INSERT = """
@@ -52,7 +52,7 @@ _LIMIT: Final = SharedLimit(rows="webhook", things="webhooks", verb="webhook")
 
 
 def carry_out(tx: Transaction, command: c.WebhookCommand) -> dict[str, object]:
-    """Apply any of these commands."""
+    """Create, update or delete a webhook, or process a delivery."""
     match command:
         case c.PutWebhook():
             return put(tx, command)
@@ -65,7 +65,7 @@ def carry_out(tx: Transaction, command: c.WebhookCommand) -> dict[str, object]:
 
 
 def put(tx: Transaction, command: c.PutWebhook) -> dict[str, object]:
-    """Create or change a webhook. Its remembered deliveries stay."""
+    """Create or update a webhook. Its record of past deliveries is retained."""
     spec = codec.to_json(Webhook, command.webhook)
     known = _id_of(tx, command.project, command.name)
     secret = _put_secret(tx, command, is_new=known is None)
@@ -82,7 +82,10 @@ def put(tx: Transaction, command: c.PutWebhook) -> dict[str, object]:
 
 
 def _note_who_knows(tx: Transaction, command: c.PutWebhook, webhook_id: str, *, is_renewed: bool) -> None:
-    """A webhook that keeps its secret goes on depending on its earlier owners."""
+    """Record who knows a webhook's secret.
+
+    Until the secret is replaced, the webhook also depends on the roles of its earlier owners.
+    """
     if command_version(tx.db) < versions.DEPARTURES_SINCE:
         return
     owner, known_by = tx.db.execute("SELECT owner, known_by FROM webhook WHERE id = ?", (webhook_id,)).fetchone()
@@ -94,12 +97,14 @@ def _note_who_knows(tx: Transaction, command: c.PutWebhook, webhook_id: str, *, 
 
 
 def _put_secret(tx: Transaction, command: c.PutWebhook, *, is_new: bool) -> str | None:
-    """What stands in the webhook itself: "" if its secret is sealed, None for what is there already."""
+    """Store a webhook's secret, and return the value for its `secret` column: "" if the secret is encrypted, or None to
+    leave the column unchanged.
+    """
     if command.sealed is not None:
         secrets.put(tx, command.sealed, SecretRule(), command.owner, command.new_key)
         return ""
     secret = command.secret_if_new if is_new and command.secret is None else command.secret
-    if secret == "":  # anybody could sign with it
+    if secret == "":  # anyone could sign deliveries with an empty secret
         raise PistageError(Code.CONFLICT, "the webhook was removed just now", hint="try again")
     if secret is not None:
         secrets.delete(tx, command.project, SECRET_OF_WEBHOOK + command.name)
@@ -118,7 +123,7 @@ def delete(tx: Transaction, command: c.DeleteWebhook) -> dict[str, object]:
 
 
 def deliver(tx: Transaction, command: c.DeliverWebhook) -> dict[str, object]:
-    """Make the run of a delivery. A repeated delivery is answered with the run of the first one."""
+    """Create the run for a webhook delivery. A repeated delivery returns the run of the first one."""
     row = tx.db.execute(_KNOWN, (command.webhook_id,)).fetchone()
     if row is None or row[3] != command.fence:
         raise PistageError(Code.UNAVAILABLE, "the webhook was changed just now", hint="send it again")

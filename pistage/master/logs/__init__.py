@@ -1,1 +1,10 @@
-"""The output of steps: stored, indexed, replicated, compressed, repaired, archived and dropped."""
+"""Step logs ("output" in identifiers): storage, replication, compaction, repair, archiving and retention.
+
+`store` queues log frames for the thread in `writer`, which maintains each run's files and index (`run_index`,
+`run_state`, `index_blocks`). `replication`, `replication_leader`, `follower_feed` and `feed_policy` copy them to other
+masters. `compactor` compresses finished attempts into a `compacted_file`, using `repair` for damaged data. `archiver`
+moves old logs to the `archive`, `retention` deletes them, and `run_archive` packs them for backups. `reading` serves
+readers.
+
+See docs/internals/decisions/0006-copies-of-output.md and docs/internals/decisions/0009-output-kept-and-found.md.
+"""

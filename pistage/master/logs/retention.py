@@ -166,7 +166,7 @@ class OutputRemover:
 
 
 def dropped_runs_by(replica: Replica) -> FindDroppedRuns:
-    """Return a function that looks up in this master's state which of the given runs have had their logs dropped."""
+    """Return a function that queries this master's state for which of the given runs have had their logs dropped."""
 
     async def dropped(run_ids: Sequence[str]) -> Collection[str]:
         async with replica.reader.single() as snapshot:

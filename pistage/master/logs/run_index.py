@@ -1,7 +1,7 @@
-"""Reads the index of a run's output: one record of fixed size for each frame, in the order of arrival.
+"""The index of a run's logs: one fixed-size record per log frame, in order of arrival.
 
-Copies of an index on several masters are compared as Raft compares logs (§5.3): if two records have the same number
-and term, they are equal, and so is everything before them, because only one master appends in a term.
+Replicas of an index are compared the way Raft compares logs (§5.3). If two records have the same number and term, they
+are equal, and so are all records before them, because only one master appends in a term.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pistage.master.logs.compacted_file import UNSEALING, OpenFiles, SealedFile
 from pistage.value import Frozen
 from pistage.wire import GapReason
 
-# attempt, step, stream, kind, lines, length, offset, place, at, term: record N begins at byte 64 * N.
+# attempt, step, stream, kind, lines, length, offset, place, at, term. Record N starts at byte 64 * N.
 _RECORD = struct.Struct("<16sHBBIQQQQQ")
 RECORD_BYTES: Final = _RECORD.size
 _TERM = struct.Struct("<Q")
@@ -32,11 +32,11 @@ StreamKey = tuple[str, str, int]  # attempt, step, stream (1 stdout, 2 stderr)
 
 
 class RecordKind(IntEnum):
-    """What a record stands for."""
+    """The type of a log index record: log data, a term barrier, or a gap of missing data."""
 
     OUTPUT = 1
-    BARRIER = 2  # no output: the first record of a leader's term, see `barrier`
-    GAP_LIMIT = 3  # missing output; GapReason gives the reasons
+    BARRIER = 2  # the first record of a leader's term, without data; see `barrier`
+    GAP_LIMIT = 3  # missing log data; see `GapReason` for the causes
     GAP_ENGINE = 4
     GAP_LOST = 5
 
@@ -50,11 +50,11 @@ _KIND_OF_GAP: Final = {reason: kind for kind, reason in _GAPS.items()}
 
 
 class FrameRecord(Frozen, kw_only=False):
-    """The index entry of a frame: `length` bytes of a stream, printed from byte `offset` on.
+    """The index record of a log frame: `length` bytes that a step printed to a stream, starting at byte `offset`.
 
-    They are stored from byte `place` of the stream's file on. The two differ behind a gap, a record whose `length`
-    bytes are not stored. `lines` is the number of newlines in the frame, `at` the time in milliseconds UTC, `term`
-    the term of the leader that accepted the frame.
+    `place` is the offset of these bytes in the stream's file. It differs from `offset` after a gap, which is a record
+    whose `length` bytes are not stored. `lines` is the number of newlines in the frame, `at` is the time in
+    milliseconds UTC, and `term` is the Raft term of the leader that accepted the frame.
     """
 
     attempt_id: str
@@ -74,43 +74,43 @@ class FrameRecord(Frozen, kw_only=False):
 
     @property
     def is_barrier(self) -> bool:
-        """Whether this is the first record of a leader's term, which belongs to no stream."""
+        """Return whether this record marks the start of a leader's term. Such a record belongs to no stream."""
         return self.kind is RecordKind.BARRIER
 
     @property
     def gap(self) -> GapReason | None:
-        """Why the bytes are missing; None for output."""
+        """Return why the record's bytes are missing, or None if it is not a gap."""
         return _GAPS.get(self.kind)
 
     @property
     def makes_room(self) -> bool:
-        """Whether this is a gap made by a limit, behind which a tail of the stream is still kept."""
+        """Return whether this is a gap caused by a log size limit, after which the stream's tail is still stored."""
         return self.kind is RecordKind.GAP_LIMIT and self.length > 0
 
     @property
     def kept(self) -> int:
-        """How many bytes are stored."""
+        """Return the number of stored bytes, which is 0 for a gap or barrier."""
         return self.length if self.kind is RecordKind.OUTPUT else 0
 
     @property
     def is_sound(self) -> bool:
-        """Whether this is a valid record. Power loss can leave zeros in the index, which name no file."""
+        """Return whether the record is valid. A power loss can leave zeros in the index, which refer to no file."""
         if not ids.is_id(self.attempt_id) or self.lines > self.kept:
             return False
         return not self.length if self.is_barrier else self.stream in {1, 2} and self.step != "0"
 
 
 def barrier(run_id: str, term: int) -> FrameRecord:
-    """The record that a leader appends first in a run that has output of earlier terms.
+    """Return the record that a new leader appends first to a run that has logs from earlier terms.
 
-    §5.4.2: records of earlier terms are safe only below one of the leader's own term. Without it, a shorter copy with
-    a later term could replace output that has been acknowledged.
+    By Raft §5.4.2, records from earlier terms are safe only once a record of the leader's own term follows them.
+    Without the barrier, a shorter replica with a later term could replace acknowledged logs.
     """
     return FrameRecord(run_id, "0", 0, 0, 0, 0, term, kind=RecordKind.BARRIER)
 
 
 def kind_of(reason: GapReason) -> RecordKind:
-    """The kind of the record of a gap."""
+    """Return the record kind for a gap with this reason."""
     return _KIND_OF_GAP[reason]
 
 
@@ -131,12 +131,12 @@ def pack(record: FrameRecord) -> bytes:
 
 
 def unpack(raw: bytes) -> list[FrameRecord]:
-    """Decode all complete records in `raw`. Check `is_sound`: bytes that are no record are decoded, too."""
+    """Decode all complete records in `raw`. Invalid bytes are decoded too, so callers must check `is_sound`."""
     return list(unpacked(raw))
 
 
 def unpacked(raw: bytes) -> Iterator[FrameRecord]:
-    """Like `unpack`, one record at a time."""
+    """Yield the records in `raw` one at a time; see `unpack`."""
     whole = len(raw) - len(raw) % RECORD_BYTES
     for attempt, step, stream, kind, lines, length, offset, place, at, term in _RECORD.iter_unpack(raw[:whole]):
         yield FrameRecord(_id_of(attempt), str(step), stream, length, offset, at, term, lines, place, _kind(kind))
@@ -156,11 +156,12 @@ _KINDS: Final = {int(kind): kind for kind in RecordKind}
 
 
 def _kind(number: int) -> RecordKind:
-    return _KINDS.get(number, RecordKind.BARRIER)  # an unknown kind has a length, and a barrier with one is not sound
+    # An unknown kind is decoded as a barrier. It has a length, so `is_sound` rejects it.
+    return _KINDS.get(number, RecordKind.BARRIER)
 
 
 def read_raw(index: Path, start: int, count: int) -> bytes:
-    """Up to `count` records from number `start` on, not decoded; b"" if there are none."""
+    """Return up to `count` encoded records, starting at record `start`, or b"" if there are none."""
     try:
         with index.open("rb", buffering=0) as file:
             left = os.fstat(file.fileno()).st_size - start * RECORD_BYTES
@@ -170,20 +171,20 @@ def read_raw(index: Path, start: int, count: int) -> bytes:
 
 
 def read_records(index: Path, start: int, count: int) -> list[FrameRecord]:
-    """Up to `count` records from number `start` on; none at the end."""
+    """Return up to `count` decoded records, starting at record `start`."""
     return unpack(read_raw(index, start, count))
 
 
 def all_records(index: Path) -> Iterator[FrameRecord]:
-    """Every record, in order."""
+    """Yield every record of an index, in order."""
     start = 0
-    while records := read_records(index, start, _RECORDS_AT_ONCE):  # a week of output has millions
+    while records := read_records(index, start, _RECORDS_AT_ONCE):  # a week of logs has millions of records
         yield from records
         start += len(records)
 
 
 def extent(index: Path) -> tuple[int, int]:
-    """How many records there are, and the term of the last. Neither is checked."""
+    """Return the number of records in an index and the term of the last one, without validating them."""
     try:
         count = index.stat().st_size // RECORD_BYTES
     except FileNotFoundError:
@@ -193,13 +194,16 @@ def extent(index: Path) -> tuple[int, int]:
 
 
 def term_of(raw: bytes, number: int = 0) -> int:
-    """The term of the record at position `number` in `raw`."""
+    """Return the term of the record at position `number` in the encoded records `raw`."""
     term: int = _TERM.unpack_from(raw, number * RECORD_BYTES + _TERM_AT)[0]
     return term
 
 
 def first_of_term(index: Path, number: int) -> int:
-    """The first record of the term that record `number` has: if that record differs, all of its term may."""
+    """Return the number of the first record with the same term as record `number`.
+
+    If a record differs between replicas, all records of its term may differ.
+    """
     term = term_of(read_raw(index, number, 1))
     while number > 0:
         start = max(0, number - _RECORDS_AT_ONCE)
@@ -212,12 +216,12 @@ def first_of_term(index: Path, number: int) -> int:
 
 
 def is_preceded_by(index: Path, number: int, expected: bytes) -> bool:
-    """Whether the record before `number` equals `expected`; always true at the beginning."""
+    """Return whether the record before `number` equals `expected`. This is always true for record 0."""
     return number == 0 or read_raw(index, number - 1, 1) == expected
 
 
 def equal_count(ours: bytes, theirs: bytes) -> int:
-    """How many records are equal before the first that differs."""
+    """Return the number of leading records that are equal in both encoded sequences."""
     if theirs.startswith(ours):
         return len(ours) // RECORD_BYTES
     starts = range(0, len(ours), RECORD_BYTES)
@@ -225,18 +229,18 @@ def equal_count(ours: bytes, theirs: bytes) -> int:
 
 
 def split(raw: bytes, number: int) -> tuple[bytes, bytes]:
-    """Split encoded records behind the first `number`."""
+    """Split encoded records into the first `number` records and the rest."""
     return raw[: number * RECORD_BYTES], raw[number * RECORD_BYTES :]
 
 
 def stream_path(directory: Path, key: StreamKey) -> Path:
-    """Where a stream of the run in `directory` is stored until its attempt is sealed."""
+    """Return the path of a stream's plain file, which is used until the attempt's logs are compacted."""
     attempt_id, step, stream = key
     return directory / attempt_id / f"{step}.{stream}"
 
 
 def sealed_path(directory: Path, attempt_id: str) -> Path:
-    """Where all streams of an attempt are stored once it is sealed."""
+    """Return the path of the compacted file that holds all log streams of an attempt."""
     return directory / f"{attempt_id}.sealed"
 
 
@@ -244,29 +248,29 @@ _sealed_files: Final = OpenFiles()
 
 
 def stub_path(directory: Path, attempt_id: str) -> Path:
-    """Where the stub stands that replaces a sealed file once only the archive has it."""
+    """Return the path of the stub that replaces an attempt's compacted file once only the archive has it."""
     return directory / f"{attempt_id}.stub"
 
 
 def is_sealed(directory: Path, attempt_id: str) -> bool:
-    """Whether the output of the attempt is sealed, here or in the archive."""
+    """Return whether the attempt's logs are compacted, either locally or in the archive."""
     return sealed_path(directory, attempt_id).exists() or stub_path(directory, attempt_id).exists()
 
 
 def sealed_file(directory: Path, attempt_id: str) -> SealedFile | None:
-    """The sealed file of an attempt, or its stub; None if there is neither. PistageError `storage` for damage."""
+    """Return an attempt's compacted file or its stub, or None. Raises PistageError `storage` if it is damaged."""
     return _sealed_files.at(sealed_path(directory, attempt_id)) or _sealed_files.at(stub_path(directory, attempt_id))
 
 
 def close_sealed(directory: Path) -> None:
-    """Close the open sealed files below `directory`, each once nobody reads it any more."""
+    """Close the cached compacted files under `directory`, each once its last reader is done."""
     _sealed_files.forget(directory)
 
 
 def read_bytes(directory: Path, key: StreamKey, place: int, length: int) -> bytes:
-    """Read `length` bytes of a stream from the stored byte `place` on, or fewer at its end.
+    """Read up to `length` stored bytes of a stream, starting at file offset `place`.
 
-    PistageError `storage` if the sealed file is damaged.
+    Raises PistageError `storage` if the compacted file is damaged.
     """
     _, step, stream = key
     match _find(directory, key):
@@ -280,7 +284,7 @@ def read_bytes(directory: Path, key: StreamKey, place: int, length: int) -> byte
 
 
 def stored_length(directory: Path, key: StreamKey) -> int:
-    """How many bytes of a stream are stored. PistageError `storage` if the sealed file is damaged."""
+    """Return the stored length of a stream. Raises PistageError `storage` if the compacted file is damaged."""
     _, step, stream = key
     match _find(directory, key):
         case None:
@@ -293,7 +297,7 @@ def stored_length(directory: Path, key: StreamKey) -> int:
 
 
 def _find(directory: Path, key: StreamKey) -> FileIO | SealedFile | None:
-    """The open file of a stream, or the sealed file that has it."""
+    """Open a stream's plain file, or else the compacted file that contains it. Return None if neither exists."""
 
     def look() -> FileIO | SealedFile | None:
         try:
@@ -303,12 +307,12 @@ def _find(directory: Path, key: StreamKey) -> FileIO | SealedFile | None:
 
     if (found := look()) is not None:
         return found
-    with UNSEALING:  # it may have been unsealed between the two tries
+    with UNSEALING:  # the compacted file may have been expanded between the two checks
         return look()
 
 
 def spans(records: list[FrameRecord]) -> Iterator[tuple[StreamKey, int, int]]:
-    """Merge records that continue each other into (stream, place, length), to read or write each with one call."""
+    """Merge contiguous records into (stream, file offset, length) spans, so that each needs only one read or write."""
     key: StreamKey | None = None
     place = length = 0
     for record in records:
@@ -328,10 +332,11 @@ Stubs = tuple[tuple[str, bytes], ...]
 
 
 def read_batch(directory: Path, start: int, end: int, bytes_max: int) -> tuple[bytes, bytes, bytes, Stubs]:
-    """Read the record before `start`, the records `start` to `end - 1`, and their output.
+    """Read a replication batch: the record before `start`, records `start` to `end - 1`, their data, and stubs.
 
-    At most `bytes_max` bytes, but at least one record. Attempts that only the archive has are represented by their
-    stubs, whose size counts as well. PistageError `storage` if the files hold less than the index says.
+    The batch has at most `bytes_max` bytes, but at least one record. Attempts that exist only in the archive are
+    represented by their stubs, which count towards the size. Raises PistageError `storage` if the files are shorter
+    than the index states.
     """
     index = directory / "index"
     before = read_raw(index, start - 1, 1) if start else b""
@@ -359,7 +364,7 @@ def read_batch(directory: Path, start: int, end: int, bytes_max: int) -> tuple[b
 
 
 def _read_stub(directory: Path, attempt_id: str) -> bytes:
-    """The stub of an attempt that only the archive has; b"" if its output is here."""
+    """Return the stub of an attempt that exists only in the archive, or b"" if its logs are on this master."""
     if (directory / attempt_id).exists() or sealed_path(directory, attempt_id).exists():
         return b""
     try:

@@ -1,4 +1,4 @@
-"""The state of a run's output that its writer holds in memory, and its recovery from the files after a crash."""
+"""The log writer's in-memory state of a run, and its recovery from the files after a crash."""
 
 from __future__ import annotations
 
@@ -25,20 +25,20 @@ log = logging.getLogger(__name__)
 
 
 class Stream(Mutable, kw_only=False):
-    """How long a stream of a step is."""
+    """The current length of one log stream (stdout or stderr) of a step."""
 
-    end: int = 0  # bytes printed so far, those in gaps included
+    end: int = 0  # bytes printed so far, including gaps
     kept: int = 0  # bytes in the file
-    tail: int | None = None  # bytes kept behind the newest gap that a limit has made
-    last_gap: tuple[RecordKind, int] | None = None  # kind and end of the newest gap
+    tail: int | None = None  # bytes stored after the latest gap caused by a size limit
+    last_gap: tuple[RecordKind, int] | None = None  # kind and end offset of the latest gap
 
     @property
     def missing(self) -> int:
-        """How many bytes are lost in gaps."""
+        """Return the number of bytes that are missing because of gaps."""
         return self.end - self.kept
 
     def add(self, record: FrameRecord) -> None:
-        """Advance by a record of this stream."""
+        """Update the lengths with the next record of this stream."""
         self.end = record.offset + record.length
         self.kept += record.kept
         if record.gap is not None:
@@ -49,12 +49,15 @@ class Stream(Mutable, kw_only=False):
             self.tail += record.length
 
     def is_followed_by(self, record: FrameRecord) -> bool:
-        """Whether the record begins where the stream ends."""
+        """Return whether the record starts exactly where the stream ends."""
         return record.offset == self.end and record.place == self.kept
 
 
 def without_repeat(frame: OutputFrame | OutputGap, stream: Stream, term: int) -> tuple[bytes, FrameRecord | None]:
-    """The bytes of a frame or gap that are new to the stream, and their record; None if there are none."""
+    """Trim the part of a frame or gap that the stream already has, and return the new bytes with their record.
+
+    The record is None if nothing is new.
+    """
     known = stream.end - frame.offset
     match frame:
         case OutputFrame():
@@ -72,38 +75,38 @@ def without_repeat(frame: OutputFrame | OutputGap, stream: Stream, term: int) ->
 
 
 class OpenRun(Mutable, kw_only=False):
-    """A run that is open for writing. All counts include the records in `unwritten`."""
+    """The state of a run whose logs are open for writing. All counts include the records in `unwritten`."""
 
     directory: Path
     index_fd: int = -1
     streams: dict[StreamKey, Stream] = field(default_factory=dict)
-    steps: Counter[tuple[str, str]] = field(default_factory=Counter)  # attempt, step -> bytes kept
+    steps: Counter[tuple[str, str]] = field(default_factory=Counter)  # stored bytes by attempt and step
     kept_bytes: int = 0
     gaps: int = 0
-    tails: int = 0  # gaps with a tail behind them
-    count: int = 0  # records
-    term: int = 0  # of the last record
+    tails: int = 0  # gaps that are followed by a stored tail
+    count: int = 0  # number of records
+    term: int = 0  # Raft term of the last record
     unwritten: list[FrameRecord] = field(default_factory=list)
-    block: IndexBlock = field(default_factory=IndexBlock)  # of the records since the last full block
-    new_blocks: list[IndexBlock] = field(default_factory=list)  # full, but not yet in their file
-    blocks_crc: int = 0  # CRC32 of all records whose blocks are in the file
+    block: IndexBlock = field(default_factory=IndexBlock)  # summary of the records since the last full block
+    new_blocks: list[IndexBlock] = field(default_factory=list)  # full summaries not yet written to their file
+    blocks_crc: int = 0  # CRC32 of all records whose summaries are in the file
 
     @property
     def extent(self) -> Extent:
-        """How much of the run there is, as masters report it to each other."""
+        """Return the run's record count and last term, in the form that masters exchange."""
         return Extent(self.directory.name, self.count, self.term)
 
     @property
     def disk_bytes(self) -> int:
-        """Bytes on the disk. The index counts: for output that comes line by line it is as large as the output."""
+        """Return the run's disk usage, including the index, which is as large as the data if logs arrive line by line."""
         return self.kept_bytes + self.count * RECORD_BYTES
 
     def stream(self, key: StreamKey) -> Stream:
-        """The state of that stream; of an empty one if nothing of it came yet."""
+        """Return the state of a stream, or an empty state if no data has arrived for it."""
         return self.streams.get(key) or Stream()
 
     def add(self, record: FrameRecord) -> None:
-        """Count a record that is in the index, or about to be written there."""
+        """Update the counts with a record that is in the index or about to be written to it."""
         if not record.is_barrier:
             if record.key not in self.streams:
                 self.streams[record.key] = Stream()
@@ -120,7 +123,7 @@ class OpenRun(Mutable, kw_only=False):
             self.block = IndexBlock()
 
     def add_block(self, block: IndexBlock, term: int) -> None:
-        """Count the records of a block at once; it must have no gaps, as those need to be counted one by one."""
+        """Update the counts from a block summary. It must have no gaps, because gaps are counted record by record."""
         for key, amount in block.streams.items():
             stream = self.streams.setdefault(key, Stream())
             stream.end += amount.size
@@ -133,7 +136,7 @@ class OpenRun(Mutable, kw_only=False):
         self.term = term
 
     def take_new_blocks(self) -> bytes:
-        """Encode the new blocks for their file. Their records must be in the index already."""
+        """Encode and clear the pending block summaries. Their records must already be in the index."""
         packed, number = b"", self.count // BLOCK_RECORDS - len(self.new_blocks)
         for block in self.new_blocks:
             raw = run_index.read_raw(self.directory / "index", number * BLOCK_RECORDS, BLOCK_RECORDS)
@@ -144,16 +147,16 @@ class OpenRun(Mutable, kw_only=False):
         return packed
 
     def write(self, record: FrameRecord) -> None:
-        """Count a record, and keep it until it is written to the index."""
+        """Update the counts with a record, and buffer it until it is written to the index."""
         self.unwritten.append(record)
         self.add(record)
 
 
 def recover_run(directory: Path) -> OpenRun:
-    """Open a run from its index, and cut its files to match: a crash leaves data that has no record.
+    """Load a run's state from its index, and truncate its files to match, since a crash can leave unindexed data.
 
-    Where the check sum of a block matches its records, the sums in the block are used instead of the records: that
-    reads a million records in a tenth of a second instead of five.
+    Where a block summary's checksum matches its records, the summary is used instead of the records. That loads a
+    million records in 0.1 s instead of 5 s.
     """
     index = directory / "index"
     run = OpenRun(directory)
@@ -173,13 +176,13 @@ def recover_run(directory: Path) -> OpenRun:
         blocks.append(packed)
     if index.exists() and index.stat().st_size != run.count * RECORD_BYTES:
         os.truncate(index, run.count * RECORD_BYTES)
-    for path in directory.glob("*.unsealing"):  # left by a crash; the sealed file is still whole
+    for path in directory.glob("*.unsealing"):  # left by a crash; the compacted file is still intact
         shutil.rmtree(path)
     if not _unseal_beyond_index(run):
         return recover_run(directory)
     for path in directory.glob("*/*"):
         step, _, stream = path.name.partition(".")
-        if stream in {"1", "2"}:  # anything else was not written by this program
+        if stream in {"1", "2"}:  # other files were not written by Pistage
             kept = run.stream((path.parent.name, step, int(stream))).kept
             if path.stat().st_size > kept:
                 os.truncate(path, kept)
@@ -188,19 +191,19 @@ def recover_run(directory: Path) -> OpenRun:
 
 
 def _add_records(run: OpenRun, records: Sequence[FrameRecord], sizes: _StoredLengths) -> int:
-    """Count records up to the first that is damaged or whose bytes are missing; returns how many were counted."""
+    """Add records to the run until one is damaged or lacks its data. Return how many were added."""
     for number, record in enumerate(records):
         stream = run.stream(record.key)
         if not record.is_sound or not (record.is_barrier or stream.is_followed_by(record)):
             return number
         if record.kept and record.place + record.kept > sizes.of(record.key):
-            return number  # only a disk that lied about fdatasync gets here: keep what is intact
+            return number  # happens only if the disk ignored fdatasync; retain the intact part
         run.add(record)
     return len(records)
 
 
 class _StoredLengths:
-    """How many bytes of each stream are on the disk."""
+    """A cache of the on-disk length of each log stream of a run."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -212,7 +215,7 @@ class _StoredLengths:
         return self._known[key]
 
     def hold(self, run: OpenRun, block: IndexBlock) -> bool:
-        """Whether all the bytes that the block counts are there."""
+        """Return whether the files contain all the bytes that the block summary counts."""
         parts = block.streams.items()
         return all(not part.size or run.stream(key).kept + part.size <= self.of(key) for key, part in parts)
 
@@ -222,11 +225,14 @@ def _stored_length(directory: Path, key: StreamKey) -> int:
         return run_index.stored_length(directory, key)
     except PistageError as damage:
         log.error("run=%s attempt=%s %s", directory.name, key[0], damage)
-        return 1 << 62  # it matched the index when it was sealed; readers get an error for what is damaged
+        return 1 << 62  # assume it is complete, as it was when compacted; readers get an error for the damage
 
 
 def _unseal_beyond_index(run: OpenRun) -> bool:
-    """Unseal attempts that hold more than the index says, so that they can be cut; False if one was set aside."""
+    """Expand compacted attempts that have more data than the index, so that they can be truncated.
+
+    Returns False if an attempt's logs had to be moved aside.
+    """
     beyond = []
     for path in run.directory.glob("*.sealed"):
         try:
@@ -240,10 +246,10 @@ def _unseal_beyond_index(run: OpenRun) -> bool:
 
 
 def unseal_for_writing(directory: Path, attempt_id: str) -> bool:
-    """Unseal the attempt if it is sealed, so that it can be written to; False if its output had to be set aside.
+    """Expand an attempt's compacted logs so that they can be written to. Return False if they had to be moved aside.
 
-    That happens if the sealed file is damaged, or if only the archive has it, because the writing thread cannot wait
-    for an archive. The run then ends before this attempt, and the leader sends the rest again.
+    That happens if the compacted file is damaged, or exists only in the archive, which the writer thread cannot wait
+    for. The run's log is then truncated before this attempt, and the leader sends the rest again.
     """
     path, what = run_index.sealed_path(directory, attempt_id), ""
     try:
@@ -261,7 +267,7 @@ def unseal_for_writing(directory: Path, attempt_id: str) -> bool:
 
 
 def put_stub(directory: Path, attempt_id: str, stub: bytes) -> None:
-    """Replace whatever is here of an attempt by its stub. PistageError `invalid` if `stub` is not a valid one."""
+    """Replace an attempt's local log files with an archive stub. Raises PistageError `invalid` for a bad stub."""
     fresh = directory / f"{attempt_id}.stub.new"
     with fresh.open("wb") as file:
         file.write(stub)
@@ -282,7 +288,7 @@ FilesSeen = dict[str, tuple[int, int, int]]
 
 
 def files_seen(directory: Path) -> FilesSeen:
-    """Inode, size and time of each file in a directory: if they are equal later, no file has changed."""
+    """Return the inode, size and modification time of each file in a directory, to detect later changes."""
     try:
         with os.scandir(directory) as entries:
             return {entry.name: _seen(entry.stat()) for entry in entries}

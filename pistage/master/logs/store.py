@@ -1,9 +1,9 @@
-"""The output of steps on disk: a raw file for each stream and an index for each run, both append-only.
+"""Step logs on disk: one raw file per stream and one index per run, both append-only.
 
-`logs/<run>/<attempt>/<step>.<stream>` holds a stream's bytes as they were printed. `logs/<run>/index` has a record of
-fixed size for each frame, in the order of arrival, so that a run can be read with its streams merged, and reading can
-resume at any record. A frame is appended exactly where its stream ends: repeated bytes are trimmed, and a frame that
-begins beyond the end is refused. A frame that is durable here may not be acknowledged yet: see `replication`.
+`logs/<run>/<attempt>/<step>.<stream>` holds a stream's bytes as they were printed. `logs/<run>/index` has a fixed-size
+record for each frame, in order of arrival, so that a run can be read with its streams merged, and reading can resume at
+any record. A frame is appended exactly at the end of its stream: repeated bytes are trimmed, and a frame that starts
+past the end is rejected. A frame that is durable on this master is not necessarily acknowledged yet; see `replication`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from pistage.wire.log_replication import Extent, Fetched, Fit, RecordBatch
 
 log = logging.getLogger(__name__)
 
-_QUEUE_FRAMES = 256  # at most 64 MiB; when it is full, sessions wait, and so do their agents (back-pressure)
+_QUEUE_FRAMES = 256  # At most 64 MiB. When the queue is full, sessions wait, and so do their agents (back-pressure).
 _BATCH_FRAMES = 64
 _LISTED_AT_ONCE = 500
 _REMOVED = ".removed"  # suffix of a directory that is being deleted
@@ -41,9 +41,10 @@ T = TypeVar("T")
 
 
 class OutputStore:
-    """The output on this master. Run `serve()` in a task group while any other method is in use, then call `close()`.
+    """The asynchronous interface to the step logs stored on this master.
 
-    One thread does all writing, and it alone knows how long the streams are; readers open files of their own.
+    Run `serve()` in a task group while any other method is in use, then call `close()`. A single thread does all
+    writing, and only that thread tracks stream lengths. Readers open their own files.
     """
 
     def __init__(self, directory: Path, bounds: OutputLimits) -> None:
@@ -53,7 +54,7 @@ class OutputStore:
         self._thread = ThreadPoolExecutor(1, "logs")
         self._queue: asyncio.Queue[_QueuedFrame | _QueuedJob] = asyncio.Queue(maxsize=_QUEUE_FRAMES)
         self._is_refusing = self._is_working = False
-        self.signals = Signals()  # by run: more of its output may be read, or the run has ended
+        self.signals = Signals()  # by run id: more logs are readable, or the run has finished
 
     async def serve(self) -> None:
         """Write queued frames in batches, until cancelled."""
@@ -72,7 +73,7 @@ class OutputStore:
                     _settle(queued.answer, answer)
         finally:
             left = [self._queue.get_nowait() for _ in range(self._queue.qsize())]
-            for queued in [*batch, *left]:  # written or not: no caller may wait for ever
+            for queued in [*batch, *left]:  # written or not, no caller may be left waiting forever
                 _settle(queued.answer, PistageError(Code.UNAVAILABLE, "this master is stopping", hint="try again"))
 
     def _work(self, batch: Sequence[_QueuedFrame | _QueuedJob]) -> list[Any]:
@@ -96,10 +97,10 @@ class OutputStore:
     # --- for the leader -----------------------------------------------------------------------------------------
 
     async def append(self, run_id: str, frame: OutputFrame | OutputGap, *, term: int) -> asyncio.Future[Appended]:
-        """Queue a frame, waiting while the queue is full. The future is done once the frame is durable here.
+        """Queue a frame, waiting if the queue is full. Return a future that completes once it is durable locally.
 
-        The future raises PistageError `storage` while the disk is full (the sender keeps the frame and tries again),
-        and `conflict` if a later term was promised.
+        The future raises PistageError `storage` while the disk is full (the sender retains the frame and retries), and
+        `conflict` if a later term was promised.
         """
         if not (ids.is_id(run_id) and ids.is_id(frame.attempt_id) and frame.step.isascii() and frame.step.isdigit()):
             raise PistageError(Code.INVALID, "a frame must carry the ids of its run, attempt and step")
@@ -108,27 +109,27 @@ class OutputStore:
         return queued.answer
 
     async def promise(self, term: int) -> None:
-        """Refuse leaders of lower terms from now on. PistageError `conflict` if a higher term was promised already."""
+        """Promise to reject leaders of lower terms. Raises PistageError `conflict` if a higher term was promised."""
         await self._run_job(lambda: self._writer.promise(term))
 
     async def begin_term(self, run_id: str, term: int) -> Extent:
-        """Append the barrier of this term to a run that has output of earlier terms; returns how much there is."""
+        """Append this term's barrier record if the run has logs from earlier terms, and return the run's extent."""
         return await self._run_job(lambda: self._writer.begin_term(run_id, term))
 
-    # --- for other masters, too ---------------------------------------------------------------------------------
+    # --- also for requests from other masters ---
 
     async def survey(self, term: int, run_ids: Sequence[str]) -> tuple[Extent, ...]:
-        """Promise the term, then report how much output there is of each of these runs."""
+        """Promise to reject earlier terms, then return each run's record count and last term."""
         return await self._run_job(lambda: self._writer.survey(term, run_ids))
 
     async def extend(self, term: int, batches: Sequence[RecordBatch]) -> tuple[Fit, ...]:
-        """Store the leader's batches, replacing whatever contradicts them here; at most one batch for each run."""
+        """Store batches from the leader, replacing conflicting local records. Pass at most one batch per run."""
         return await self._run_job(lambda: self._writer.extend(term, batches))
 
     async def inventory(self, before: str, limit: int) -> tuple[Extent, ...]:
-        """List the runs that have output here, newest first: at most `limit`, all older than `before` ("" for any).
+        """List up to `limit` runs with logs on this master, newest first, that are older than `before` ("" for all).
 
-        The extents are read from the indexes without checking them.
+        The extents are read from the indexes without validation.
         """
         return await asyncio.to_thread(self._inventory, before, limit)
 
@@ -138,12 +139,15 @@ class OutputStore:
         return tuple(Extent(name, *run_index.extent(self.directory / name / "index")) for name in newest)
 
     async def read_batch(self, run_id: str, start: int, end: int, bytes_max: int) -> RecordBatch:
-        """Read the records `start` to `end - 1` and their output: at most `bytes_max`, but at least one record."""
+        """Read records `start` to `end - 1` and their data: at most `bytes_max` bytes, but at least one record."""
         parts = await asyncio.to_thread(run_index.read_batch, self.directory / run_id, start, end, bytes_max)
         return RecordBatch(run_id, start, *parts)
 
     async def fetch(self, run_id: str, start: int, before: bytes, bytes_max: int) -> Fetched:
-        """Read from record `start` on if the record before it is `before`; else the answer says where to try next."""
+        """Read records from `start` on, provided that the preceding record equals `before`.
+
+        Otherwise, the result gives the record number to try next.
+        """
         return await asyncio.to_thread(self._fetch, run_id, start, before, bytes_max)
 
     def _fetch(self, run_id: str, start: int, before: bytes, bytes_max: int) -> Fetched:
@@ -158,16 +162,16 @@ class OutputStore:
         _, records, data, stubs = run_index.read_batch(directory, start, count, bytes_max)
         return Fetched(Fit(True, start + len(records) // run_index.RECORD_BYTES), records, data, stubs)
 
-    # --- sealing ------------------------------------------------------------------------------------------------
+    # --- compaction ---
 
     async def streams(self, run_id: str, attempt_ids: Collection[str]) -> dict[StreamKey, Stream] | None:
-        """How long the streams of these attempts are; None if the run is not open: read its index then."""
+        """Return the stream lengths of these attempts, or None if the run is not open; the caller then reads the index."""
         return await self._run_job(lambda: self._writer.streams(run_id, attempt_ids))
 
     async def seal(self, run_id: str, attempt_id: str, fresh: Path | None, seen: FilesSeen) -> bool:
-        """Replace an attempt's plain files by the sealed file `fresh`, or by the one that exists if `fresh` is None.
+        """Replace an attempt's plain files with the compacted file `fresh`, or with the existing one if that is None.
 
-        Returns False, and changes nothing, if the plain files are not as `seen` any more.
+        Returns False, and changes nothing, if the plain files have changed since `seen` was recorded.
         """
         aside = self.directory / (attempt_id + _REMOVED)
         await asyncio.to_thread(shutil.rmtree, aside, ignore_errors=True)  # left by an interrupted call
@@ -176,11 +180,11 @@ class OutputStore:
         return is_done
 
     async def archive(self, run_id: str, attempt_id: str, stub: bytes) -> bool:
-        """Replace an attempt's sealed file, which the archive has, by a stub; False if there is no such file."""
+        """Replace an attempt's archived compacted file with a stub. Return False if there is no such file."""
         return await self._run_job(lambda: self._writer.archive(run_id, attempt_id, stub))
 
     async def adopt(self, run_id: str, fresh: Path) -> bool:
-        """Move the directory `fresh` into the place of a run that has no output here; False if it has some."""
+        """Install the directory `fresh` as a run's log directory. Return False if the run already has logs here."""
 
         def move() -> bool:
             directory = self.directory / run_id
@@ -196,10 +200,10 @@ class OutputStore:
 
         return await self._run_job(move)
 
-    # --- runs that ended ----------------------------------------------------------------------------------------
+    # --- finished runs ---
 
     async def end(self, *run_ids: str) -> None:
-        """Close the files of runs that are over, and wake their readers."""
+        """Close the log files of finished runs, and wake their readers."""
 
         def forget() -> None:
             for run_id in run_ids:
@@ -211,11 +215,12 @@ class OutputStore:
             self.signals.wake(run_id)
 
     async def remove(self, run_id: str) -> None:
-        """Delete a run's output on this master. PistageError `unavailable` if the disk refuses."""
+        """Delete a run's logs from this master. Raises PistageError `unavailable` on a disk error."""
         directory, aside = self.directory / run_id, self.directory / (run_id + _REMOVED)
 
         def set_aside() -> None:
-            # Renamed in one step by the writing thread, so that nobody opens, or writes to, a half-deleted directory.
+            # The writer thread renames the directory atomically, so that a half-deleted directory is never read or
+            # written.
             self._writer.close_run(run_id)
             run_index.close_sealed(directory)
             try:
@@ -231,7 +236,7 @@ class OutputStore:
         await asyncio.to_thread(shutil.rmtree, aside, ignore_errors=True)
 
     async def finish_removals(self) -> None:
-        """Delete what is left of removals that a stop of this master interrupted."""
+        """Complete the deletions that were interrupted when this master stopped."""
 
         def finish() -> None:
             for path in self.directory.glob(f"*{_REMOVED}"):
@@ -240,7 +245,7 @@ class OutputStore:
         await asyncio.to_thread(finish)
 
     async def run_ids(self) -> AsyncGenerator[list[str], None]:
-        """The ids of all runs that have output here, a page at a time, in no particular order."""
+        """Yield the ids of all runs with logs on this master, in pages and in no particular order."""
         names = _run_ids_in(self.directory)
         while page := await asyncio.to_thread(lambda: list(islice(names, _LISTED_AT_ONCE))):
             yield page
@@ -270,13 +275,13 @@ class _QueuedJob(Frozen, kw_only=False):
     def done(self) -> Any:
         try:
             return self.work()
-        except PistageError as refusal:  # any other error means that the disk failed, and ends the master
+        except PistageError as refusal:  # any other exception means that the disk failed, and stops the master
             return refusal
 
 
 def _run_ids_in(directory: Path) -> Iterator[str]:
-    # The generator owns the directory handle, so the last thread that uses it closes it. To close an os.scandir while
-    # another thread reads from it would crash the process (readdir of NULL).
+    # The generator owns the directory handle, so the last thread that uses it closes it. Closing an os.scandir iterator
+    # while another thread reads from it would crash the process (readdir of NULL).
     with os.scandir(directory) as entries:
         for entry in entries:
             if ids.is_id(entry.name):

@@ -1,7 +1,7 @@
-"""Writes output on a thread of its own: knows how long each stream is, and in what order bytes become durable.
+"""The log writer, which runs on a dedicated thread: tracks stream lengths and makes writes durable in a safe order.
 
-Data is synced before the index that names it. Bytes that a crash left without a record are cut off when the run is
-opened again; they were never acknowledged, so their sender still has them.
+Data is synced before the index records that refer to it. Bytes that a crash left without a record are truncated when
+the run is reopened. They were never acknowledged, so their sender still has them.
 """
 
 from __future__ import annotations
@@ -39,19 +39,20 @@ from pistage.wire.log_replication import Extent, Fit, RecordBatch
 
 log = logging.getLogger(__name__)
 
-_RUNS_OPEN = 512  # whose lengths are held in memory; those of another run are read from its index
+_RUNS_OPEN = 512  # runs whose stream lengths are held in memory; others are reloaded from their index
 _FILES_OPEN = 256
 _SYNCS_AT_ONCE = 16
-_GAPS_MAX = 65_536  # of a run: over two for each stream it can have; without a limit an agent could add them for ever
+# Per run, which is more than two for each possible stream. Without a limit, an agent could add gaps forever.
+_GAPS_MAX = 65_536
 _TAILS_MIN = 64
 T = TypeVar("T")
 
 
 class Appended(Frozen, kw_only=False, not_compared="count"):
-    """The answer to a frame: the stream is durable up to byte `length`, of which gaps have taken `missing` bytes.
+    """The result of appending a log frame: the stream is durable up to byte `length`, with `missing` bytes in gaps.
 
-    `is_gap`: the frame began beyond the end of the stream. `is_full`: a limit is reached, and only a tail is kept.
-    Once `count` records of the run are replicated, so is all of the stream up to `length`.
+    `is_gap` means that the frame started past the end of the stream. `is_full` means that a size limit was reached, and
+    only a tail will be stored. Once `count` records of the run are replicated, so is the whole stream up to `length`.
     """
 
     length: int
@@ -62,7 +63,7 @@ class Appended(Frozen, kw_only=False, not_compared="count"):
 
 
 class IncomingFrame(Frozen, kw_only=False):
-    """A frame or a gap of a run, to be appended in the `term` of the leader that accepted it."""
+    """A log frame or gap to append to a run, with the Raft `term` of the leader that accepted it."""
 
     run_id: str
     frame: OutputFrame | OutputGap
@@ -70,7 +71,7 @@ class IncomingFrame(Frozen, kw_only=False):
 
 
 class OutputLimits(Frozen, kw_only=False):
-    """How many bytes are kept of each run and of each step, and how many must stay free on the disk."""
+    """Size limits for the logs of each run and each step, and the minimum free disk space, in bytes."""
 
     run_bytes_max: int
     step_bytes_max: int
@@ -78,29 +79,30 @@ class OutputLimits(Frozen, kw_only=False):
 
 
 class FullDiskError(PistageError):
-    """The disk is full, and no output is accepted for now; its code is `storage`."""
+    """The disk is full, so logs are temporarily rejected. The error code is `storage`."""
 
 
 class OutputWriter:
-    """Call every method on the one writing thread.
+    """Writes the log files and indexes of all runs. Every method must be called on the single writer thread.
 
-    PistageError `storage` while the disk is full. Any other OSError is fatal: what the disk holds is unknown.
+    Methods raise PistageError `storage` while the disk is full. Any other OSError is fatal, because the state of the
+    disk is then unknown.
     """
 
     def __init__(self, directory: Path, bounds: OutputLimits) -> None:
         self._directory = directory
         self._bounds = bounds
-        # The tails of a run, together, may be as large as the run itself.
+        # All tails of a run together may be as large as the run's own limit.
         self._tails_max = max(_TAILS_MIN, bounds.run_bytes_max // limits.LOG_TAIL_BYTES_MAX)
         self._runs: OrderedDict[str, OpenRun] = OrderedDict()
         self._files: OrderedDict[Path, int] = OrderedDict()
         self._syncers = ThreadPoolExecutor(_SYNCS_AT_ONCE, "sync")
-        self.term = promised_term(directory)  # leaders of lower terms are refused
+        self.term = promised_term(directory)  # leaders of lower terms are rejected
 
     # --- for this master as leader ------------------------------------------------------------------------------
 
     def write(self, batch: Sequence[IncomingFrame]) -> list[Appended | PistageError]:
-        """Append the frames, then make all of them durable at once; one answer for each."""
+        """Append the frames and make them durable together. Return one result or error per frame."""
         touched: dict[str, OpenRun] = {}
         try:
             return self._durably(touched, lambda: [self._append(incoming, touched) for incoming in batch])
@@ -108,7 +110,7 @@ class OutputWriter:
             return [refusal] * len(batch)
 
     def begin_term(self, run_id: str, term: int) -> Extent:
-        """Append the barrier of this term to a run that has output of earlier terms."""
+        """Append this term's barrier record if the run has logs from earlier terms, and return the run's extent."""
         touched: dict[str, OpenRun] = {}
 
         def begin_term() -> Extent:
@@ -137,7 +139,7 @@ class OutputWriter:
             return Appended(stream.end, stream.missing, is_full=True, count=run.count)
         try:
             fd = self._file(stream_path(run.directory, key)) if data else -1
-        except PistageError as damage:  # of the sealed file; it concerns no other frame of the batch
+        except PistageError as damage:  # a damaged compacted file affects no other frame in the batch
             return damage
         touched[incoming.run_id] = run
         if data:
@@ -147,9 +149,9 @@ class OutputWriter:
         return Appended(stream.end, stream.missing, count=run.count)
 
     def _is_within_limits(self, run: OpenRun, stream: Stream, record: FrameRecord) -> bool:
-        """Whether a record may be appended: it is within the limits, in the tail that is kept behind one, or a gap.
+        """Return whether a record may be appended: as data within the size limits, as part of a tail, or as a gap.
 
-        If not even a gap is accepted, the agent gives up on the stream, and the rest of it is missing.
+        If even a gap is rejected, the agent abandons the stream, and the rest of it is missing.
         """
         if record.gap is not None:
             return run.gaps < _GAPS_MAX and not (record.makes_room and run.tails >= self._tails_max)
@@ -163,10 +165,10 @@ class OutputWriter:
     # --- for other masters --------------------------------------------------------------------------------------
 
     def promise(self, term: int) -> None:
-        """Refuse leaders of lower terms from now on, also after a crash. `conflict` if a higher term was promised.
+        """Durably promise to reject leaders of lower terms. Raises `conflict` if a higher term was already promised.
 
-        A new leader collects everything that was acknowledged before it. The promise keeps an old leader from having
-        more acknowledged after that.
+        A new leader collects everything that was acknowledged before its term. The promise prevents an old leader from
+        acknowledging more after that.
         """
         self._refuse_deposed(term)
         if term == self.term:
@@ -178,7 +180,7 @@ class OutputWriter:
         self.term = term
 
     def survey(self, term: int, run_ids: Sequence[str]) -> tuple[Extent, ...]:
-        """Promise the term, then report how much there is of each of these runs."""
+        """Promise to reject earlier terms, then return each run's record count and last term."""
         self.promise(term)
         known = (run_id for run_id in run_ids if ids.is_id(run_id))
         return tuple(
@@ -187,7 +189,7 @@ class OutputWriter:
         )
 
     def extend(self, term: int, batches: Sequence[RecordBatch]) -> tuple[Fit, ...]:
-        """Store the leader's batches of records, after cutting off whatever contradicts them here."""
+        """Store batches of records from the leader, after truncating any conflicting local records."""
         self.promise(term)
         touched: dict[str, OpenRun] = {}
         return self._durably(touched, lambda: tuple(self._store_batch(batch, touched) for batch in batches))
@@ -255,20 +257,20 @@ class OutputWriter:
             os.close(fd)
         return self._open(run_id)  # truncates the streams to match
 
-    # --- attempts that ended ------------------------------------------------------------------------------------
+    # --- finished attempts ---
 
     def streams(self, run_id: str, attempt_ids: Collection[str]) -> dict[StreamKey, Stream] | None:
-        """How long the streams of these attempts are; None if the run is not open: read its index then."""
+        """Return the stream lengths of these attempts, or None if the run is not open; the caller then reads the index."""
         run = self._runs.get(run_id)
         if run is None:
             return None
         return {key: replace(stream) for key, stream in run.streams.items() if key[0] in attempt_ids}
 
     def seal(self, run_id: str, attempt_id: str, fresh: Path | None, seen: FilesSeen, aside: Path) -> bool:
-        """Replace an attempt's plain files by a sealed one, unless they have changed since `seen`; whether it was done.
+        """Replace an attempt's plain files with a compacted file. Return False if they have changed since `seen`.
 
-        The plain files are moved to `aside`, for the caller to delete. A crash may leave the plain files, the sealed
-        one or both, each of them whole. If both are there, call this without `fresh` to remove the plain ones.
+        The plain files are moved to `aside`, for the caller to delete. A crash may leave the plain files, the compacted
+        file or both, each complete. If both exist, call this with `fresh=None` to remove the plain files.
         """
         directory = self._directory / run_id
         plain = directory / attempt_id
@@ -287,9 +289,9 @@ class OutputWriter:
         return True
 
     def archive(self, run_id: str, attempt_id: str, stub: bytes) -> bool:
-        """Replace an attempt's sealed file by a stub, unless it was unsealed or removed meanwhile; whether it was done.
+        """Replace an attempt's compacted file with a stub. Return False if it has since been expanded or removed.
 
-        A crash may leave both: then the sealed file is read.
+        A crash may leave both files, in which case the compacted file is read.
         """
         directory = self._directory / run_id
         if (directory / attempt_id).exists() or not run_index.sealed_path(directory, attempt_id).exists():
@@ -305,13 +307,13 @@ class OutputWriter:
     # --- files --------------------------------------------------------------------------------------------------
 
     def _durably(self, touched: dict[str, OpenRun], work: Callable[[], T]) -> T:
-        """Do the work and make it durable, or leave nothing of it if the disk is full or the work is refused."""
+        """Run `work` and make its writes durable. If the disk is full or `work` raises PistageError, discard them."""
         try:
             self._refuse_unless_space()
             result = work()
             self._make_durable(touched.values())
         except OSError as error:
-            for run_id in touched:  # opening the run again cuts off what is on disk beyond its index
+            for run_id in touched:  # reopening the run truncates data that is not in its index
                 self.close_run(run_id)
             raise _full_or_fatal(error) from None
         except PistageError:
@@ -336,7 +338,7 @@ class OutputWriter:
             for run in written
             for key in {record.key for record in run.unwritten if record.kept}
         }
-        # A file that was closed since was synced when it was closed; an attempt with a stub has no files.
+        # Skip files that are not open: they were synced when they were closed, or their attempt has only a stub.
         self._sync([self._files[path] for path in paths if path in self._files])
         for run in written:
             _write_all(run.index_fd, memoryview(b"".join(run_index.pack(record) for record in run.unwritten)))
@@ -348,12 +350,12 @@ class OutputWriter:
                     file.write(run.take_new_blocks())
 
     def _sync(self, fds: Sequence[int]) -> None:
-        """Sync in parallel: the file system then writes one journal entry for all instead of one for each."""
+        """Sync files in parallel, so that the file system writes one journal entry for all of them."""
         if len(fds) == 1:
             os.fdatasync(fds[0])
             return
         syncs = [self._syncers.submit(os.fdatasync, fd) for fd in fds]
-        wait(syncs)  # for all of them, because the files are closed after an error
+        wait(syncs)  # wait for all, because the files are closed after an error
         for sync in syncs:
             sync.result()
 
@@ -391,7 +393,7 @@ class OutputWriter:
         return fd
 
     def _unseal(self, directory: Path, attempt_id: str) -> None:
-        """Make the attempt writable again, for the output of an agent that was away: this is rare."""
+        """Make a compacted attempt writable again, for the rare case that a disconnected agent delivers more logs."""
         if (path := run_index.sealed_path(directory, attempt_id)).exists():
             unseal(path, directory / attempt_id)
         elif run_index.is_sealed(directory, attempt_id):
@@ -406,7 +408,7 @@ class OutputWriter:
         self._close_below(self._directory / run_id)
 
     def has_open(self, run_id: str) -> bool:
-        """Whether `close_run` has anything to do."""
+        """Return whether the run has cached state or open files that `close_run` would release."""
         return run_id in self._runs or bool(self._files and self._open_below(self._directory / run_id))
 
     def _close_below(self, directory: Path) -> None:
@@ -414,7 +416,8 @@ class OutputWriter:
             os.close(self._files.pop(path))
 
     def _open_below(self, directory: Path) -> list[Path]:
-        below = f"{directory}{os.sep}"  # as text: `parents` would make thousands of paths for each run that ends
+        # Compare strings: `Path.parents` would create thousands of paths per finished run.
+        below = f"{directory}{os.sep}"
         return [path for path in self._files if str(path).startswith(below)]
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""Batches: many runs of one definition in one submission. Runs with equal parameters share a plan."""
+"""Batch submission: plans many runs of one pipeline file in one request. Runs with equal parameters share a plan."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from pistage.validation import InvalidValueError
 from pistage.value import Frozen, Hidden
 
 _EXPECTED = 'send {"action": name or "definition": text, "runs": [{"with": {…}}, …]}'
-_RUN_BYTES = 64  # of the log entry, for the id of a run and the number of its plan
-#: Findings about the input of a run, not about the document.
+_RUN_BYTES = 64  # Raft entry bytes per run, for its id and its plan number
+#: Diagnostics that concern a run's input rather than the pipeline file, mapped to the field of the request.
 _INPUT_FINDINGS: Final[Mapping[str, str]] = {
     "missing-parameter": ".with",
     "unused-parameter": ".with",
@@ -33,14 +33,14 @@ _INPUT_FINDINGS: Final[Mapping[str, str]] = {
 
 
 class RunInput(Frozen, kw_only=False):
-    """The input of one run of the batch."""
+    """The parameters and start node of one run in a batch."""
 
     parameters: dict[str, Any]
     start_node: str | None
 
 
 class BatchRequest(Frozen, kw_only=False):
-    """A definition's text or the name of an action, and the input of each run."""
+    """A parsed batch submission: the text of a pipeline file or the name of an action, and the input of each run."""
 
     text: str
     action: str | None
@@ -48,7 +48,7 @@ class BatchRequest(Frozen, kw_only=False):
 
 
 class Batch(Frozen, kw_only=False):
-    """The different plans, the number of each run's plan, and the text that they were made from."""
+    """A planned batch: the distinct plans, the index of each run's plan, and the source of the pipeline file."""
 
     plans: tuple[Plan, ...]
     plan_of: tuple[int, ...]
@@ -58,7 +58,10 @@ class Batch(Frozen, kw_only=False):
 
 
 def parse_batch(body: bytes) -> BatchRequest:
-    """The request in a body. PistageError `invalid` names the wrong place, such as `runs[3].with`."""
+    """Parse the body of a batch submission.
+
+    Raises PistageError `invalid` with the path of the wrong field, such as `runs[3].with`.
+    """
     try:
         sent = BatchBody.model_validate(loads(body))
     except UnreadableError as error:
@@ -71,15 +74,16 @@ def parse_batch(body: bytes) -> BatchRequest:
 
 
 def plan_batch(source: str, runs: Sequence[RunInput], plan: Callable[..., Planned]) -> Batch:
-    """Plan the text once for each different input. `plan` is `make_plan` without `parameters` and `start_node`.
+    """Plan the pipeline file once for each distinct input.
 
-    PistageError `invalid` names the first wrong run, `too_large` the limit.
+    `plan` is `make_plan` with everything bound except `parameters` and `start_node`. Raises PistageError `invalid`
+    naming the first invalid run, or `too_large` naming the exceeded limit.
     """
     builder = _BatchBuilder(source)
     planned: dict[str, int] = {}
     plan_of = []
     for number, run in enumerate(runs):
-        # Not sorted: a template that prints a mapping shows the order of its keys.
+        # Keys are not sorted, because a template that prints a mapping shows their order.
         given = dumps([run.parameters, run.start_node])
         if given not in planned:
             builder.refuse_unless_plannable(len(planned) + 1)
@@ -111,12 +115,12 @@ def _input_paths(error: PistageError) -> Iterator[str]:
 
 
 def _is_of_run_input(finding: Mapping[str, Any]) -> bool:
-    """Whether the finding is about the run's own input. The same codes also name inputs of a step, by another path."""
+    """Return whether a diagnostic concerns the run's own input. Step inputs use the same codes, with another path."""
     return finding["code"] in FAULT_CODES and str(finding["path"]).startswith("with")
 
 
 class _BatchBuilder:
-    """Collects the different plans of a batch, within the limits of one log entry."""
+    """Collects the distinct plans of a batch, and enforces the size limits of a single Raft log entry."""
 
     def __init__(self, source: str) -> None:
         self.plans: list[Plan] = []
@@ -129,7 +133,7 @@ class _BatchBuilder:
         self._tasks = 0
 
     def add(self, planned: Planned) -> int:
-        """Add a plan and return its number."""
+        """Add a plan and return its index."""
         plan, findings = planned.plan, planned.findings
         self.secrets |= planned.secrets
         self.findings |= dict.fromkeys(findings[: limits.FINDINGS_MAX - len(self.findings)])
@@ -140,7 +144,7 @@ class _BatchBuilder:
         return len(self.plans) - 1
 
     def count(self, index: int) -> None:
-        """Count one more run of this plan."""
+        """Count one more run of the plan at `index`. Raises PistageError `too_large` if the batch exceeds a limit."""
         self._entry_bytes += _RUN_BYTES
         self._rows_bytes += self._sizes[index] + self._source_bytes
         self._tasks += len(self.plans[index].tasks)
@@ -150,7 +154,7 @@ class _BatchBuilder:
             raise _too_large(f"the runs have more than {limits.BATCH_TASKS_MAX:,} tasks together")
 
     def refuse_unless_plannable(self, times: int) -> None:
-        """PistageError `too_large` if the document is too long to be planned so many times."""
+        """Raise PistageError `too_large` if the pipeline file is too long to be planned this many times."""
         _refuse_over(times * self._source_bytes, limits.BATCH_TEXT_BYTES_MAX, "of document, planned for each of them")
 
 

@@ -1,4 +1,4 @@
-"""Plans the files of a commit. Nobody waits for an error, so a broken file becomes a run that has failed."""
+"""Plans the pipeline files of a Git commit. No client is waiting for errors, so an invalid file yields a failed run."""
 
 from __future__ import annotations
 
@@ -32,17 +32,19 @@ from pistage.value import replace
 
 log = logging.getLogger(__name__)
 
-#: Brings what the state has of the repository with an id up to date, as far as its server allows.
+#: Updates the stored state of the repository with this id, as far as its Git server is reachable.
 Refresh = Callable[[str], Awaitable[None]]
 
-_NAMELESS: Final = "file"  # for one whose own name cannot be shown
-_NAME_CHARS_MAX: Final = limits.NAME_CHARS_MAX - 10  # of a schedule, which gets a number if its name is taken
+_NAMELESS: Final = "file"  # fallback for a file whose own name cannot be displayed
+# For schedule names; leaves space for a number if the name is taken.
+_NAME_CHARS_MAX: Final = limits.NAME_CHARS_MAX - 10
 
 
 async def plan_file(planner: Planner, commit: Commit, project: str) -> FileRun | str:
-    """The run that an event makes of `commit.git.file`, or why it makes none. Raises only PistageError `unavailable`.
+    """Return the run that an event creates from `commit.git.file`, or the reason why it creates none.
 
-    Only the event in `commit.git` is asked for: a push does not fit `on.pull_request`, even if it has a pull request.
+    Only the event in `commit.git` is considered: a push does not match `on.pull_request`, even if its branch has a pull
+    request. Raises only PistageError `unavailable`.
     """
     reason = await asyncio.to_thread(reason_for_no_run, commit)
     submission = submission_of(commit)
@@ -59,16 +61,16 @@ async def plan_file(planner: Planner, commit: Commit, project: str) -> FileRun |
 
 
 async def lint_file(planner: Planner, commit: Commit, project: str) -> Lint:
-    """The findings about `commit.git.file` for any event. `Finding.in_file` names the place of each."""
+    """Lint `commit.git.file`, regardless of the event. `Finding.in_file` gives the location of each diagnostic."""
     return await planner.lint(submission_of(commit), project)
 
 
 async def follow_default_branch(
     replica: Replica, planner: Planner, repository: StoredRepository, commit: Commit | None
 ) -> None:
-    """Make the schedules of a repository those in the newest commit of its default branch, which they then run.
+    """Update a repository's schedules from the latest commit of its default branch, which is the commit they run.
 
-    A file with errors keeps the schedules that it had: their runs fail. To repeat the call changes nothing.
+    A file with errors retains its previous schedules, whose runs then fail. The call is idempotent.
     """
     async with replica.reader.single() as snapshot:
         had = await schedule_queries.files_with_schedules(snapshot, repository.id)
@@ -90,9 +92,9 @@ async def follow_default_branch(
 
 
 async def refusal_of_schedule(replica: Replica, schedule_id: str, refresh: Refresh | None) -> str:
-    """Why a schedule must not run the commit that the state has for it; "" if it may. Looks at its repository first.
+    """Refresh a schedule's repository, then return why the schedule must not run its stored commit, or "" if it may.
 
-    An outage is no reason: that commit is the newest as far as anybody can tell.
+    A Git server outage does not prevent the run, because the stored commit is the latest one known.
     """
     async with replica.reader.single() as snapshot:
         repository = await schedule_queries.repository_of(snapshot, schedule_id)
@@ -105,12 +107,12 @@ async def refusal_of_schedule(replica: Replica, schedule_id: str, refresh: Refre
 
 
 def scheduled_submission(commit: Commit, parameters: dict[str, Any]) -> Submission:
-    """What the schedule in a file submits, with the parameters of its `with`."""
+    """Return the submission for a schedule in a commit's pipeline file, with the parameters from its `with`."""
     return replace(submission_of(commit), parameters=parameters, is_stored=True, names_secrets=True)
 
 
 def submission_of(commit: Commit) -> Submission:
-    """The submission of `commit.git.file`. Its `text`, which people are shown, is empty if the file is no text."""
+    """Return the submission for `commit.git.file`. Its `text`, shown to users, is empty for a binary or oversized file."""
     content, text = commit.files[commit.git.file], ""
     if len(content) <= limits.DOCUMENT_BYTES_MAX:
         with suppress(NoTextError):
@@ -119,7 +121,10 @@ def submission_of(commit: Commit) -> Submission:
 
 
 async def plan_of(planner: Planner, submission: Submission, project: str) -> Plan:
-    """The plan of a commit's file, or one with a refusal. Raises only PistageError `unavailable`."""
+    """Plan a commit's pipeline file. If it is invalid, return a plan that carries the rejection reason.
+
+    Raises only PistageError `unavailable`.
+    """
     assert submission.commit is not None, "a submission without a commit was taken for a file"
     made = await planner.plan_unattended(submission, project)
     if not isinstance(made, PistageError):
@@ -137,14 +142,14 @@ async def _refused(git: GitFacts, text: str, refusal: str) -> Plan:
 
 
 def _twin_of(commit: Commit) -> str | None:
-    """Another file whose status has the same name. Some forges ignore the case of letters in these."""
+    """Return another pipeline file with the same commit status name, if any. Some Git providers ignore case there."""
     others = (file for file in commit.pipelines if file != commit.git.file)
     own = context_of(commit.git).casefold()
     return next((file for file in others if context_of(replace(commit.git, file=file)).casefold() == own), None)
 
 
 async def _errors_of_triggers(planner: Planner, commit: Commit, project: str) -> Sequence[Finding]:
-    """Find errors that prevent a file from ever starting, and that no run would otherwise show."""
+    """Return errors that prevent a pipeline file from ever being triggered, and that no run would otherwise report."""
     if not skip_asked_in(commit.git) and await asyncio.to_thread(may_have_lost_events, commit.files[commit.git.file]):
         found = await _checked(planner, commit, project)
         if found is not None and any(one.code == MISPLACED_EVENT for one in found.errors):
@@ -153,7 +158,10 @@ async def _errors_of_triggers(planner: Planner, commit: Commit, project: str) ->
 
 
 async def _errors_of_schedules(planner: Planner, commit: Commit, project: str) -> Sequence[Finding]:
-    """The errors of a file with `schedule` that is pushed to the default branch. It might never fire to show them."""
+    """Return the errors of a file with `schedule` when it is pushed to the default branch.
+
+    Its schedule might never trigger a run that would report them.
+    """
     git = commit.git
     if git.event is not GitEvent.PUSH or git.branch != git.default_branch or skip_asked_in(git):
         return ()
@@ -164,7 +172,7 @@ async def _errors_of_schedules(planner: Planner, commit: Commit, project: str) -
 
 
 async def _checked(planner: Planner, commit: Commit, project: str) -> Lint | None:
-    """What lint finds; None for a bug in Pistage, which must not stop the looks at the repository."""
+    """Lint a commit's pipeline file. Return None on an internal error, which must not stop polling the repository."""
     try:
         return await lint_file(planner, commit, project)
     except sqlite3.Error as error:
@@ -175,7 +183,7 @@ async def _checked(planner: Planner, commit: Commit, project: str) -> Lint | Non
 
 
 def _schedules_in(repository: str, file: str, found: Lint | None) -> Iterator[FileSchedule]:
-    """They are called by their file, so that two files with one `name` have their own."""
+    """Yield the schedules of a file. They are named after the file, so that files with the same `name` do not collide."""
     for name, schedule in found.schedules.items() if found is not None else ():
         key = "" if found is not None and name == found.name else name
         whole = "/".join(filter(None, (repository, name_by_file(file) or _NAMELESS, key)))

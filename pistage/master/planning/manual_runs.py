@@ -1,4 +1,4 @@
-"""Chooses the file of a commit that somebody starts by hand, and admits the inputs that they give to it."""
+"""Manual runs of a repository: selects the pipeline file in a commit, and validates the inputs that the user gives."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ from pistage.value import replace
 
 
 def manual_submission(commit: Commit, pipeline: str, given: Mapping[str, Any]) -> Submission:
-    """The submission of the file with this path, `name` or stem. It parses files, so call it on a thread."""
+    """Return the submission for the pipeline file whose path, `name` or stem is `pipeline`.
+
+    This parses files, so call it in a thread.
+    """
     git = replace(commit.git, file=_file_named(commit, pipeline))
     commit = replace(commit, git=git)
     if reason := reason_for_no_run(commit):
@@ -33,7 +36,10 @@ def manual_submission(commit: Commit, pipeline: str, given: Mapping[str, Any]) -
 
 
 def with_inputs(submission: Submission, given: Mapping[str, Any]) -> Submission:
-    """The submission of a commit's file with values of a person who may not push: declared inputs, which stay text."""
+    """Add user-supplied inputs to the submission of a commit's pipeline file.
+
+    The user may lack push access, so only declared inputs are accepted, and their values are treated as plain data.
+    """
     inputs = declared_inputs(submission.text) if given else None
     declared = () if inputs is None else inputs.entries
     for name, value in given.items():
@@ -47,7 +53,7 @@ def with_inputs(submission: Submission, given: Mapping[str, Any]) -> Submission:
 
 
 def pipeline_names(commit: Commit) -> dict[str, str]:
-    """The name of each pipeline without that of the repository, by its file."""
+    """Return the name of each pipeline in a commit, without the repository prefix, by file path."""
     return {file: name_and_notify(commit.files[file])[0] or name_by_file(file) or file for file in commit.pipelines}
 
 

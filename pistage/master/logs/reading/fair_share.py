@@ -1,8 +1,8 @@
-"""Shares the time of the event loop fairly among readers of output; agents come first.
+"""Shares event loop time fairly among log readers, while giving agents priority.
 
-A reader that follows a run needs little time, but a thousand of them need it for each printed line. So readers queue
-for turns. Each round of the loop grants a few, and all readers together get a limited share of the loop's time, which
-shrinks to a twentieth while the process is busy with other work.
+A reader that follows a run needs little time, but a thousand readers need it for every printed line, so readers queue
+for turns. Each loop iteration grants a few turns. All readers together get a limited share of the loop's time, which
+shrinks to 5 % while the process is busy with other work.
 """
 
 from __future__ import annotations
@@ -13,19 +13,22 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-_FREE: Final = 16  # as long as there are no more readers, none has to queue
+_FREE: Final = 16  # with up to this many readers, none has to queue
 _SHARE_MOST, _SHARE_LEAST = 0.6, 0.05
-_AT_ONCE: Final = 4  # turns for each round of the loop
+_AT_ONCE: Final = 4  # turns granted per event loop iteration
 _CREDIT_MOST_S: Final = 0.002
 _TURN_S: Final = 30e-6  # the overhead of a turn
-_WINDOW_S: Final = 0.01  # over which the load of the process is measured
-_CALM_S: Final = 0.3  # after which the measured load counts half
+_WINDOW_S: Final = 0.01  # interval over which the process load is measured
+_CALM_S: Final = 0.3  # half-life of the measured load
 
 TurnQueue = deque["asyncio.Future[None]"]
 
 
 class FairShare:
-    """`take` a turn, work without awaiting anything, and call `done`; or use it as `async with`."""
+    """A scheduler that limits how much event loop time log readers use.
+
+    Call `take` to get a turn, work without awaiting anything, and call `done`. Or use the object with `async with`.
+    """
 
     def __init__(
         self, clock: Callable[[], float] = time.monotonic, cpu: Callable[[], float] = time.process_time
@@ -36,14 +39,15 @@ class FairShare:
         self._is_scheduled = False
         self._began = 0.0
         self._credit_s, self._credit_at = _CREDIT_MOST_S, clock()
-        self._busy = 0.0  # the share of one core that other work takes
+        self._busy = 0.0  # fraction of one core used by other work
         self._window_at, self._window_cpu, self._window_s = clock(), cpu(), 0.0
-        self.readers = 0  # set by the caller
+        self.readers = 0  # number of active readers, set by the caller
 
     @property
     def share(self) -> float:
-        """The share of the loop's time that readers may use."""
-        # Not all of the rest: readers would slow down the other work, which would then seem to need less.
+        """Return the fraction of the event loop's time that readers may currently use."""
+        # Readers do not get all remaining time: they would slow down the other work, which would then appear to need
+        # less.
         return max(_SHARE_LEAST, _SHARE_MOST - self._busy)
 
     async def take(self) -> None:
@@ -56,19 +60,19 @@ class FairShare:
         self._began = self._clock()
 
     def queue(self) -> asyncio.Future[None]:
-        """Enter the queue at its end; pass the result to `wait_for`."""
+        """Join the end of the queue, and return a future to pass to `wait_for`."""
         place: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._queue.append(place)
         self._schedule()
         return place
 
     def admit(self, waiting: TurnQueue) -> None:
-        """Add readers that waited for something else to the end of the queue."""
+        """Append readers that were waiting for another event to the end of the queue."""
         self._queue.extend(waiting)
         self._schedule()
 
     async def wait_for(self, place: asyncio.Future[None]) -> None:
-        """Wait for the turn that a place in the queue gives."""
+        """Wait until the queue entry `place` is granted its turn."""
         try:
             await place
         except asyncio.CancelledError:
@@ -79,7 +83,7 @@ class FairShare:
         self._began = self._clock()
 
     def done(self, before_s: float = 0.0) -> None:
-        """End the turn; `before_s` is work that was done for it before it began."""
+        """Finish the turn. `before_s` is additional time to charge, for work done before the turn started."""
         self._granted -= 1
         spent = self._clock() - self._began + _TURN_S + before_s
         self._began = self._clock()
@@ -93,7 +97,7 @@ class FairShare:
     async def __aexit__(self, *_: object) -> None:
         self.done()
 
-    # --- below --------------------------------------------------------------------------------------------------
+    # --- internals ---
 
     def _schedule(self) -> None:
         if self._is_scheduled or self._granted > 0 or not self._queue:
@@ -122,6 +126,6 @@ class FairShare:
         if (window := now - self._window_at) >= _WINDOW_S:
             cpu = self._cpu()
             busy = max(0.0, cpu - self._window_cpu - self._window_s) / window
-            # Agents send in bursts: make way at once when one begins, and come back slowly.
+            # Agents send in bursts, so back off immediately when the load rises, and recover slowly.
             self._busy = max(busy, self._busy * 0.5 ** (window / _CALM_S))
             self._window_at, self._window_cpu, self._window_s = now, cpu, 0.0

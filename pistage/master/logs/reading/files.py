@@ -1,4 +1,4 @@
-"""Reads the files of output for the API, in threads of its own."""
+"""Reads log files for the API, in a dedicated thread pool."""
 
 from __future__ import annotations
 
@@ -12,33 +12,33 @@ from pistage.errors import Code, PistageError
 from pistage.master.logs import run_index
 from pistage.master.logs.run_index import FrameRecord, StreamKey
 
-_THREADS = 4  # separate, so that only readers wait when they keep the disk busy
+_THREADS = 4  # a separate pool, so that readers who saturate the disk delay only other readers
 T = TypeVar("T")
 
 
 class OutputFiles:
-    """Reads the output below `directory`. PistageError `storage` for damage."""
+    """Asynchronous read access to the log files under `directory`. Damaged files raise PistageError `storage`."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._threads = ThreadPoolExecutor(_THREADS, "readers")
 
     def of(self, run_id: str) -> Path:
-        """The directory with the output of a run."""
+        """Return the log directory of a run."""
         return self._directory / run_id
 
     async def do(self, work: Callable[[], T]) -> T:
-        """Run `work` in one of the threads. It should wait for the disk, or release the interpreter lock."""
+        """Run `work` in a reader thread. It should be I/O-bound or release the GIL."""
         return await asyncio.get_running_loop().run_in_executor(self._threads, work)
 
     async def records(self, run_id: str, start: int, count: int) -> list[FrameRecord]:
-        """Up to `count` records from number `start` on; none at the end."""
+        """Return up to `count` index records of a run, starting at record `start`."""
         if count <= 0:
             return []
         return await self.do(lambda: run_index.read_records(self.of(run_id) / "index", start, count))
 
     async def read(self, run_id: str, key: StreamKey, place: int, length: int) -> bytes:
-        """Read `length` bytes of a stream from the stored byte `place` on."""
+        """Read `length` stored bytes of a stream, starting at file offset `place`."""
         return await self.do(lambda: read_whole(self.of(run_id), key, place, length))
 
 

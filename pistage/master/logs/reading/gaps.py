@@ -1,4 +1,4 @@
-"""Describes missing output: how much is missing, and why, in a sentence for people."""
+"""Describes gaps in logs for users: how much is missing, and why."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from pistage.master.logs.run_index import FrameRecord
 from pistage.value import Frozen
 from pistage.wire import GapReason
 
-RETENTION: Final = "retention"  # a reason in addition to those of GapReason
+RETENTION: Final = "retention"  # a gap reason in addition to those in `GapReason`
 
 
 class MissingOutput(Frozen, kw_only=False):
-    """Output of `count` bytes is missing, None if unknown; `text` is a sentence without its full stop."""
+    """A gap in a log. `count` is the missing bytes, or None if unknown; `text` is a message without a final period."""
 
     count: int | None
     reason: str
@@ -20,7 +20,7 @@ class MissingOutput(Frozen, kw_only=False):
 
 
 def missing_of(record: FrameRecord) -> MissingOutput | None:
-    """What is missing according to this record; None if it is no gap."""
+    """Return a description of the gap that an index record represents, or None if it is not a gap."""
     reason, count = record.gap, record.length or None
     if reason is None:
         return None
@@ -38,10 +38,10 @@ def missing_of(record: FrameRecord) -> MissingOutput | None:
 
 
 def lost(count: int) -> MissingOutput:
-    """Output that was acknowledged, and lost with the masters that had it."""
+    """Describe log data that was acknowledged, but then lost with the masters that stored it."""
     return MissingOutput(count, GapReason.LOST, f"{count:,} bytes are lost: the masters that had them are gone")
 
 
 def dropped(run: str, at: str, reason: str) -> MissingOutput:
-    """Output of the run `name#42` that was dropped."""
+    """Describe logs that were deleted by retention. `run` is a display name such as `name#42`."""
     return MissingOutput(None, RETENTION, f"the logs of {run} were deleted at {at}: {reason}")

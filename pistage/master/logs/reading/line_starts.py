@@ -1,4 +1,4 @@
-"""Finds where the current line of a stream begins, by searching its records backwards."""
+"""Finds the start of the current line of a log stream by searching its index records backwards."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from pistage.value import Frozen
 
 
 class LineStart(Frozen, kw_only=False):
-    """A line that begins at the stored byte `place`, and so far extends to the end of the record `last`."""
+    """The current line of a stream: it starts at file offset `place`, and extends to the end of the record `last`."""
 
     place: int
     last: FrameRecord
 
     @property
     def length(self) -> int:
-        """The length of the line so far: 0 right after a newline or a gap."""
+        """Return the length of the line so far, which is 0 directly after a newline or a gap."""
         return self.last.place + self.last.kept - self.place
 
 
 def line_starts_of(directory: Path, keys: Collection[StreamKey], before: int) -> dict[StreamKey, LineStart]:
-    """The current line of each stream, as of record number `before` of the run in `directory`.
+    """Return the current line of each stream just before record `before` of the run in `directory`.
 
-    A stream that has no record before that one is left out.
+    Streams with no earlier record are omitted.
     """
     candidates: dict[StreamKey, list[int]] = {key: [] for key in keys}
     for number, streams in _streams_by_block(directory, before):
@@ -49,7 +49,7 @@ def line_starts_of(directory: Path, keys: Collection[StreamKey], before: int) ->
 
 
 class _BackwardSearch:
-    """Searches the blocks of an index, the last one first."""
+    """Searches the blocks of a log index, from last to first, for the latest newline or gap of each stream."""
 
     def __init__(self, directory: Path, before: int) -> None:
         self._directory, self._before = directory, before
@@ -75,7 +75,7 @@ class _BackwardSearch:
 
 
 def _streams_by_block(directory: Path, before: int) -> Iterator[tuple[int, dict[StreamKey, int]]]:
-    """The number of each block, with how many newlines it has of each stream."""
+    """Yield the number of each index block, with its newline count per stream."""
     number = 0
     for block in index_blocks.each(directory / "blocks"):
         if (number + 1) * BLOCK_RECORDS > before:

@@ -1,4 +1,4 @@
-"""Splits output into lines. A line belongs to one stream, and is returned once its newline has come."""
+"""Splits log data into lines. Each line belongs to one stream, and is returned when its newline arrives."""
 
 from __future__ import annotations
 
@@ -12,16 +12,17 @@ from pistage.master.logs.run_index import FrameRecord, StreamKey
 from pistage.value import Frozen, Mutable, replace
 
 PART_BYTES: Final = 64 * 1024  # longer lines are sent in parts of this size
-_HELD_BYTES_MAX: Final = 8 * 1024 * 1024  # of unfinished lines; those beyond are read again when they end
+# Memory for unfinished lines; the excess is reread from disk when the line ends.
+_HELD_BYTES_MAX: Final = 8 * 1024 * 1024
 
 Key = tuple[int, StreamKey]  # source and stream
 
 
 class LineSpan(Frozen, kw_only=False):
-    """A line without its newline: `length` bytes of a stream from the stored byte `place` on.
+    """A log line without its newline: `length` stored bytes of a stream, starting at file offset `place`.
 
-    `record` is that of its last piece. `data` is None if the line must be read from the file. `is_open` means that no
-    newline has ended the line.
+    `record` is the index record that holds the end of the line. `data` is None if the line must be read from the file.
+    `is_open` means that the line is not terminated by a newline.
     """
 
     number: int
@@ -34,44 +35,47 @@ class LineSpan(Frozen, kw_only=False):
 
 
 class _OpenLine(Mutable, kw_only=False):
-    """A line whose newline has not come yet. `data` is None if it is too long to keep."""
+    """A log line whose newline has not arrived yet. `data` is None if the line is too long to buffer."""
 
     place: int
     length: int
     data: bytes | None
     source: int
-    record: FrameRecord  # of its last piece
+    record: FrameRecord  # the record with the line's latest bytes
 
 
 class LineSplitter:
-    """Turns pieces, in order for each stream, into lines. Long lines are not kept in memory, but read again."""
+    """Assembles log chunks, which must be in order within each stream, into lines.
+
+    Long lines are not buffered in memory, but reread from disk.
+    """
 
     def __init__(self, number: int) -> None:
         self._open_lines: dict[Key, _OpenLine] = {}
         self._held_bytes = 0
-        self.number = number  # of the line whose newline comes next
+        self.number = number  # number of the next line to be completed
 
     def unknown_streams(self, pieces: Collection[OutputPiece]) -> dict[int, set[StreamKey]]:
-        """Streams that these pieces enter in the middle, by source. Call `set_line_starts` for them first."""
+        """Return the streams, by source, that these chunks enter midway. Call `set_line_starts` for them before `feed`."""
         first: dict[Key, OutputPiece] = {}
         for piece in pieces:
             first.setdefault((piece.source, piece.record.key), piece)
         found: dict[int, set[StreamKey]] = {}
         for (source, key), piece in first.items():
-            # If the beginning of a piece is skipped, reading starts at that position on purpose.
+            # If the start of a chunk is skipped, the reader chose to start at that position.
             if piece.place > 0 and not piece.skip and (source, key) not in self._open_lines:
                 found.setdefault(source, set()).add(key)
         return found
 
     def set_line_starts(self, source: int, line_starts: Mapping[StreamKey, LineStart]) -> None:
-        """Say where the current lines of these streams begin."""
+        """Record where the current lines of these streams start."""
         for key, line_start in line_starts.items():
             self._open_lines[source, key] = _OpenLine(
                 line_start.place, line_start.length, None, source, line_start.last
             )
 
     def feed(self, piece: OutputPiece, data: bytes) -> Iterator[LineSpan | OutputPiece]:
-        """The lines that end in this piece. For a gap: the line that it interrupts, if any, and the gap itself."""
+        """Yield the lines that end in this chunk. For a gap, yield the line that it interrupts, if any, then the gap."""
         key = (piece.source, piece.record.key)
         open_line = self._open_lines.get(key)
         if open_line is None:
@@ -102,11 +106,11 @@ class LineSplitter:
 
     @property
     def streams(self) -> Collection[Key]:
-        """The streams that have been seen so far."""
+        """Return the streams that have been seen so far."""
         return self._open_lines.keys()
 
     def unfinished(self) -> dict[Key, LineSpan]:
-        """The unfinished line of each stream; their numbers are not set."""
+        """Return the unfinished line of each stream, without line numbers."""
         return {
             key: self._line(open_line, 0, is_open=True)
             for key, open_line in self._open_lines.items()
@@ -135,7 +139,7 @@ class LineSplitter:
 
 
 async def parts_of(line: LineSpan, files: OutputFiles, run_id: str) -> AsyncGenerator[tuple[bytes, bool], None]:
-    """The line in parts of at most 64 KiB, each with whether more follows. No UTF-8 character is split."""
+    """Yield a line in parts of up to 64 KiB, each with whether more follows. UTF-8 characters are never split."""
     at = 0
     while True:
         size = min(PART_BYTES, line.length - at)
@@ -153,15 +157,15 @@ async def parts_of(line: LineSpan, files: OutputFiles, run_id: str) -> AsyncGene
 
 
 def open_lines(found: Mapping[Key, LineSpan], number: int) -> list[LineSpan]:
-    """Order unfinished lines as they are sent, and number them from `number` on, as if their newlines came now."""
+    """Sort unfinished lines into sending order, and number them from `number`, as if their newlines just arrived."""
     return [replace(found[key], number=here) for here, key in enumerate(sorted(found, key=_order), number)]
 
 
 def whole_characters(data: bytes) -> int:
-    """The length of the data without an incomplete UTF-8 character at its end."""
+    """Return the length of `data`, excluding an incomplete UTF-8 character at its end."""
     for back in range(1, min(4, len(data) + 1)):
         byte = data[-back]
-        if byte & 0xC0 != 0x80:  # the first of a character
+        if byte & 0xC0 != 0x80:  # the first byte of a character
             length = 2 if byte >> 5 == 0b110 else 3 if byte >> 4 == 0b1110 else 4 if byte >> 3 == 0b11110 else 1
             return len(data) - back if length > back and back < len(data) else len(data)
     return len(data)

@@ -1,6 +1,6 @@
-"""Finds the position of a byte, a line, a piece or a time in a selection, without reading the output before it.
+"""Seeks to a byte, line, chunk or time in selected logs, without reading the log data before it.
 
-First the sums of the index blocks are added up, then the records of one block, and then one frame is read.
+A seek adds up the index block summaries, then the records of one block, and finally reads a single frame.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pistage.value import Frozen
 
 
 class OutputUnit(StrEnum):
-    """What offsets and limits count."""
+    """The unit of offsets and limits when reading logs. A `piece` is one stored chunk of a stream."""
 
     BYTE = "byte"
     PIECE = "piece"
@@ -29,9 +29,9 @@ class OutputUnit(StrEnum):
 
 
 class OutputPosition(Frozen, kw_only=False, order=True, not_compared="lines inner"):
-    """A position in the output: before byte `skip` of a record of a source.
+    """A position in the selected logs: just before byte `skip` of a record in one of the source runs.
 
-    The selection has `lines` newlines before that record, and `inner` newlines in the skipped part of it.
+    `lines` counts the selection's newlines before that record, and `inner` those in the record's skipped bytes.
     """
 
     source: int = 0
@@ -42,12 +42,12 @@ class OutputPosition(Frozen, kw_only=False, order=True, not_compared="lines inne
 
     @property
     def line(self) -> int:
-        """The number of the line at this position."""
+        """Return the line number at this position."""
         return self.lines + self.inner
 
 
 class _BlockSum(Frozen, kw_only=False):
-    """How much of the selection a block holds, and when the first and last of all its records was printed."""
+    """The selected bytes and lines in one index block, and the time range of all the block's records."""
 
     size: int
     lines: int
@@ -56,15 +56,15 @@ class _BlockSum(Frozen, kw_only=False):
 
 
 class SelectionLayout:
-    """How the output of a selection is laid out at one moment. It reads files, so use it in a thread.
+    """A snapshot of the sizes and line counts of selected logs, used for seeking. It reads files, so use a thread.
 
-    `directories` are those of the sources, and `readable` says how many records of each may be shown.
+    `directories` are the log directories of the source runs, and `readable` is how many records of each may be shown.
     """
 
     def __init__(self, selection: StreamSelection, directories: Sequence[Path], readable: Sequence[int]) -> None:
         self._selection = selection
         self._directories = directories
-        #: Bytes of each selected stream, by source.
+        #: The size in bytes of each selected stream, by source.
         self.sizes: list[Counter[StreamKey]] = [Counter() for _ in directories]
         self.counts: list[int] = []  # readable records, by source
         self._sums: list[list[_BlockSum]] = []
@@ -74,19 +74,21 @@ class SelectionLayout:
 
     @property
     def lines(self) -> int:
-        """How many newlines the selection has."""
+        """Return the number of newlines in the selection."""
         return sum(part.lines for sums in self._sums for part in sums)
 
     @property
     def end(self) -> OutputPosition:
-        """The position after all readable output."""
+        """Return the position after all readable log data."""
         return OutputPosition(len(self.counts) - 1, self.counts[-1], 0, self.lines)
 
     # --- positions ----------------------------------------------------------------------------------------------
 
     def find(self, unit: OutputUnit, number: int) -> tuple[OutputPosition, int]:
-        """Where byte, piece or line `number` begins. The second value is 0, or how many bytes or lines must still be
-        printed before it."""
+        """Return the position where byte, chunk or line `number` starts.
+
+        The second value is how many bytes or lines must still be printed to reach it, or 0 if it exists already.
+        """
         if unit is OutputUnit.PIECE:
             return self._find_record(*divmod(number, SOURCE_RECORDS_MAX)), 0
         if number == 0:
@@ -95,8 +97,7 @@ class SelectionLayout:
         return self._find_unit(unit, number, is_timed=False), max(0, number - there)
 
     def find_from_end(self, unit: OutputUnit, count: int) -> tuple[OutputPosition, int]:
-        """Where the last `count` bytes, pieces or lines of the selected times begin, and the number of the first line
-        among them."""
+        """Return where the last `count` bytes, chunks or lines in the selected time range start, and that line number."""
         if unit is OutputUnit.PIECE:
             position = self._find_piece_from_end(count)
             return position, position.line
@@ -121,7 +122,7 @@ class SelectionLayout:
         return position, position.line
 
     def find_first_in_time(self) -> OutputPosition:
-        """The position of the first record that was printed at one of the selected times."""
+        """Return the position of the first record at or after the start of the selected time range."""
         since = self._selection.query.since
         lines = 0
         for source, sums in enumerate(self._sums):
@@ -136,7 +137,7 @@ class SelectionLayout:
         return self.end
 
     def end_in_time(self, source: int) -> int:
-        """The number of records of a source after which no selected time can come."""
+        """Return a record count for the source beyond which no record is in the selected time range."""
         until = self._selection.query.until
         if until == FOREVER:
             return self.counts[source]
@@ -146,7 +147,7 @@ class SelectionLayout:
         return min(number * BLOCK_RECORDS, self.counts[source])
 
     def open_lines(self) -> dict[tuple[int, StreamKey], LineStart]:
-        """The unfinished lines, by source and stream."""
+        """Return the unfinished lines, by source and stream."""
         if self._open_lines is None:
             self._open_lines = {}
             for source, count in enumerate(self.counts):
@@ -156,10 +157,10 @@ class SelectionLayout:
                 }
         return self._open_lines
 
-    # --- below --------------------------------------------------------------------------------------------------
+    # --- internals ---
 
     def _blocks(self, source: int, count: int) -> Iterator[IndexBlock]:
-        """Summaries of all readable records: from the file of blocks, then computed for the records after those."""
+        """Yield summaries of all readable records: those in the `blocks` file, then computed ones for the rest."""
         number = 0
         for block in index_blocks.each(self._directories[source] / "blocks"):
             if (number + 1) * BLOCK_RECORDS > count:
@@ -182,7 +183,7 @@ class SelectionLayout:
         return _BlockSum(size, lines, block.at_min, block.at_max)
 
     def _amount(self, unit: OutputUnit, source: int, number: int) -> int:
-        """How many bytes or lines of the selected times a block has."""
+        """Return how many selected bytes or lines of an index block are in the selected time range."""
         part, query = self._sums[source][number], self._selection.query
         if part.at_max < query.since or part.at_min >= query.until:
             return 0
@@ -195,7 +196,7 @@ class SelectionLayout:
         )
 
     def _find_unit(self, unit: OutputUnit, number: int, *, is_timed: bool) -> OutputPosition:
-        """The position of byte or line `number`; with `is_timed` only output of the selected times counts."""
+        """Return the position of byte or line `number`. With `is_timed`, count only logs in the selected time range."""
         left = number if unit is OutputUnit.BYTE else number - 1  # bytes or newlines still to pass
         lines = 0
         for source, sums in enumerate(self._sums):
@@ -226,7 +227,7 @@ class SelectionLayout:
         return self.end
 
     def _find_record(self, source: int, record: int) -> OutputPosition:
-        """The position of a record, also of one that does not exist yet."""
+        """Return the position of a record, which does not have to exist yet."""
         if source >= len(self.counts):
             return self.end
         lines = sum(part.lines for sums in self._sums[:source] for part in sums)
@@ -264,7 +265,7 @@ def _amount_in(unit: OutputUnit, record: FrameRecord) -> int:
 
 
 def _after_newline(data: bytes, number: int) -> int:
-    """The position after newline `number` of the data, counted from 0."""
+    """Return the offset just after newline `number` in `data`, counting from 0."""
     at = 0
     for _ in range(number + 1):
         at = data.index(b"\n", at) + 1

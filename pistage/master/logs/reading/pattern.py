@@ -1,7 +1,7 @@
-"""Matches lines against a text or an RE2 expression, in time proportional to their length.
+"""Matches log lines against a literal string or an RE2 regular expression, in linear time.
 
-This is the only module of the master that imports re2. Each line is matched on its own: `^` is its beginning, `$` its
-end, and nothing matches the newline.
+This is the only module of the master that imports re2. Each line is matched separately: `^` matches at its start, `$`
+at its end, and nothing matches the newline.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ import re2
 from pistage.errors import Code, PistageError
 
 PATTERN_BYTES_MAX: Final = 1_000
-_MEMORY_BYTES_MAX: Final = 8 * 1024 * 1024  # of a compiled expression; at the limit RE2 gets slower, not larger
-#: Syntax that refers to the whole text, or to single bytes: with it, lines cannot be searched several at a time.
+_MEMORY_BYTES_MAX: Final = 8 * 1024 * 1024  # per compiled expression; at the limit, RE2 slows down instead of growing
+#: Syntax that refers to the whole input or to single bytes. Patterns that use it must be matched one line at a time.
 _OF_THE_TEXT: Final = re.compile(r"\\[AzC]|\(\?[a-zA-Z]*-[a-zA-Z]*m")
 
 
 class LinePattern:
-    """A compiled pattern; any thread may use it."""
+    """A compiled, thread-safe search pattern for log lines."""
 
     def __init__(self, text: str, *, is_regex: bool = False, ignores_case: bool = False) -> None:
-        """PistageError `usage` if the text is not a valid pattern."""
+        """Compile the pattern. Raises PistageError `usage` if it is invalid."""
         raw = text.encode("utf-8", "surrogatepass")
         if len(raw) > PATTERN_BYTES_MAX:
             raise PistageError(Code.USAGE, f"grep: at most {PATTERN_BYTES_MAX} bytes, not {len(raw):,}")
@@ -37,29 +37,29 @@ class LinePattern:
         options.max_mem = _MEMORY_BYTES_MAX
         try:
             self._expression = re2.compile(raw, options)
-            if is_regex:  # only after the first try, because brackets could make an invalid expression valid
+            if is_regex:  # compile the bare pattern first, because wrapping it in parentheses could make it valid
                 self._expression = re2.compile(b"(?m:" + raw + b")", options)
         except re2.error as error:
             reason = error.args[0].decode("utf-8", "replace") if error.args else "not an expression"
             hint = "the syntax is that of RE2: https://github.com/google/re2/wiki/Syntax"
             raise PistageError(Code.USAGE, f"grep: {reason}", hint=hint) from None
         finally:
-            re2.purge()  # re2 would keep the last 128 expressions with all their memory
+            re2.purge()  # otherwise re2 caches the last 128 expressions with all their memory
         self._is_split = is_regex and _OF_THE_TEXT.search(text) is not None
 
     def matches(self, line: bytes) -> bool:
-        """Whether a line, without its newline, matches."""
+        """Return whether a line, passed without its newline, matches."""
         return self._expression.search(line) is not None
 
     def matches_part(self, part: bytes, *, is_first: bool, is_last: bool) -> bool:
-        """Whether a part of a line matches, not counting matches that only exist because the line is cut there."""
+        """Return whether part of a long line matches, ignoring matches that exist only because the line was cut there."""
         end = len(part) - (not is_last)
         return self._expression.search(part, 0 if is_first else 1, end) is not None
 
     def lines_in(self, data: bytes, start: int, end: int, count_max: int) -> tuple[list[tuple[int, int]], int]:
-        """Up to `count_max` matching lines between `start` and `end`, as (begin, end), and where the search stopped.
+        """Return the (start, end) offsets of up to `count_max` matching lines, and the offset where the search stopped.
 
-        The range must consist of whole lines, the last one with its newline.
+        The range from `start` to `end` must consist of whole lines, including the last newline.
         """
         if self._is_split:
             return self._each_line_in(data, start, end, count_max)

@@ -1,9 +1,9 @@
-"""Finds the lines that match a pattern, searching chunks of the streams in parallel.
+"""Log search: finds the lines that match a pattern, searching chunks of the streams in parallel.
 
-A chunk holds consecutive pieces of one stream. A thread reads and searches it without holding the interpreter lock;
-only lines that cross the border between two chunks are put together here. A line of more than 1 MiB is searched in
-parts of that size that overlap by 64 KiB, so a match that is longer than the overlap, and crosses the end of a part,
-is missed.
+Here, a chunk is a contiguous range of one stream, made of consecutive `OutputPiece` objects. A thread reads and
+searches it without holding the GIL; only lines that span two chunks are reassembled on the event loop. A line over 1
+MiB is searched in 1 MiB parts that overlap by 64 KiB, so a match is missed if it is longer than the overlap and crosses
+the end of a part.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ from pistage.value import Frozen, Mutable, field
 
 _CHUNK_BYTES: Final = 2 * 1024 * 1024
 _AT_ONCE_BYTES: Final = 4 * _CHUNK_BYTES
-_TASKS_AHEAD: Final = 2  # one is searched while the results of the one before it are sent
-_FOUND_AT_ONCE: Final = 1 << 16  # matching lines of one task; if there are more, it is split
-_WHOLE_BYTES_MAX: Final = 1024 * 1024  # of a line that is searched at once
+_TASKS_AHEAD: Final = 2  # one task is searched while the previous task's results are sent
+_FOUND_AT_ONCE: Final = 1 << 16  # matching lines per task; a task with more is split
+_WHOLE_BYTES_MAX: Final = 1024 * 1024  # longest line that is searched in one go
 _SHARED_BYTES: Final = 64 * 1024  # the overlap of the parts of a longer line
-_HELD_BYTES_MAX: Final = 16 * 1024 * 1024  # of unfinished lines, of all streams together
+_HELD_BYTES_MAX: Final = 16 * 1024 * 1024  # memory for the unfinished lines of all streams
 T = TypeVar("T")
 
 
 class SearchPool:
-    """The threads that search, about one for each core, and a limit on concurrent searches."""
+    """The thread pool for log searches, with about one thread per core, and a limit on concurrent searches."""
 
     def __init__(self) -> None:
         self._threads = ThreadPoolExecutor(max(2, min(4, os.cpu_count() or 2)), "searchers")
@@ -51,10 +51,11 @@ class SearchPool:
 
     @asynccontextmanager
     async def slot(self) -> AsyncIterator[None]:
-        """Hold a slot in the block, to search a few megabytes and no more, so that all searches make progress.
+        """Hold a search slot for the duration of the block.
 
-        Send nothing to a reader meanwhile: the others would wait for it. PistageError `unavailable` if no slot gets
-        free in time.
+        Search only a few megabytes per slot, so that all searches make progress. Do not send to a client while holding
+        it, because other searches would wait for that client. Raises PistageError `unavailable` if no slot becomes free
+        in time.
         """
         try:
             async with asyncio.timeout(limits.SEARCH_WAIT_S):
@@ -74,7 +75,7 @@ class SearchPool:
 
 
 class _Chunk(Frozen, kw_only=False):
-    """Consecutive pieces of one stream."""
+    """A contiguous range of one log stream that a single thread searches."""
 
     directory: Path
     pieces: Sequence[OutputPiece]
@@ -88,7 +89,7 @@ class _Chunk(Frozen, kw_only=False):
         return self.pieces[-1].place + self.pieces[-1].kept - self.place
 
     def search(self, pattern: LinePattern, count_max: int, start: int = 0) -> _ChunkMatches:
-        """Search the chunk, from byte `start` on, which must follow a newline."""
+        """Search the chunk from byte `start`, which must be 0 or directly follow a newline."""
         data = read_whole(self.directory, self.pieces[0].record.key, self.place, self.size)
         first, last = data.find(b"\n"), data.rfind(b"\n")
         if first < 0:
@@ -108,7 +109,7 @@ class _Chunk(Frozen, kw_only=False):
         return found
 
     def _newlines(self, data: bytes, places: Sequence[int]) -> Iterator[_Newline]:
-        """The newlines at these positions, which must be in ascending order."""
+        """Yield a `_Newline` for each of these offsets, which must be in ascending order."""
         starts = array("Q", (piece.place - self.place for piece in self.pieces))
         here, at, count = -1, 0, 0
         for place in places:
@@ -121,7 +122,7 @@ class _Chunk(Frozen, kw_only=False):
 
 
 class _Newline(Frozen, kw_only=False):
-    """Newline number `count` of a piece, counted from 0, at the stored byte `place` of its stream."""
+    """A newline in a log stream: number `count` (from 0) within `piece`, at file offset `place`."""
 
     piece: OutputPiece
     count: int
@@ -129,19 +130,20 @@ class _Newline(Frozen, kw_only=False):
 
     @property
     def order(self) -> tuple[int, int]:
-        """Sorts the newlines of a source as they came."""
+        """Return a key that sorts the newlines of a source run in order of arrival."""
         return self.piece.number, self.count
 
     def line(self, place: int, length: int, data: bytes | None) -> LineSpan:
-        """The line that this newline ends."""
+        """Return the line that this newline terminates."""
         return LineSpan(self.piece.lines + self.count, self.piece.source, self.piece.record, place, length, data)
 
 
 class _ChunkMatches(Mutable, kw_only=False):
-    """The result of searching a chunk: its first newline, and the matching lines behind that one.
+    """The result of searching a chunk: its first newline, and the matching lines after that newline.
 
-    The bytes `before` the first and `after` the last newline belong to lines that cross the border of the chunk; they
-    are None if there are too many. From byte `more` on the chunk has not been searched yet; None if it has been.
+    `before` (up to the first newline) and `after` (past the last newline) belong to lines that span chunks; each is
+    None if it is too long. `more` is the offset at which the search must continue, or None if the whole chunk was
+    searched.
     """
 
     first: _Newline | None
@@ -153,7 +155,7 @@ class _ChunkMatches(Mutable, kw_only=False):
 
 
 class _OpenLine(Mutable, kw_only=False):
-    """A line whose newline has not come yet. `held` is None if it is too long to keep; then it is read again."""
+    """A log line whose newline has not arrived yet. `held` is None if it is too long to buffer and must be reread."""
 
     place: int
     record: FrameRecord
@@ -168,9 +170,9 @@ _OrderedLine = tuple[tuple[int, int], LineSpan]
 
 
 class LineSearch:
-    """Searches the output of a selection from `start` on.
+    """Searches the selected logs for matching lines, starting at position `start`.
 
-    Pass the batches of a RecordWalk to `found`. Then check the lines that are still unfinished with `matches`.
+    Pass the batches of a `RecordWalk` to `found`. Then use `matches` to check the lines that are still unfinished.
     """
 
     def __init__(
@@ -186,15 +188,15 @@ class LineSearch:
         self._open_lines: dict[Key, _OpenLine] = {}
         self._held_bytes = 0
         self._part_bytes = _AT_ONCE_BYTES
-        self.number = start.line  # of the line whose newline comes next
+        self.number = start.line  # number of the next line to be completed
 
     @property
     def streams(self) -> Collection[Key]:
-        """The streams that have been seen so far."""
+        """Return the streams that have been seen so far."""
         return self._open_lines.keys()
 
     def unfinished(self) -> dict[Key, LineSpan]:
-        """The unfinished line of each stream, whether it matches or not; their numbers are not set."""
+        """Return the unfinished line of each stream, whether it matches or not, without line numbers."""
         return {
             (source, key): LineSpan(0, source, open_line.record, open_line.place, open_line.length, None, is_open=True)
             for (source, key), open_line in self._open_lines.items()
@@ -202,13 +204,13 @@ class LineSearch:
         }
 
     async def matches(self, line: LineSpan) -> bool:
-        """Whether a line matches."""
+        """Return whether a line matches the pattern, reading it from disk if necessary."""
         if line.data is not None and line.length <= PART_BYTES:
             return self._pattern.matches(line.data)
         return await self._is_match(line.source, _OpenLine(line.place, line.record, line.length, None))
 
     async def found(self, batches: AsyncIterator[PieceBatch]) -> AsyncGenerator[list[LineSpan | OutputPiece], None]:
-        """The matching lines, in the order of their newlines, some at a time."""
+        """Yield lists of matching lines, in the order in which their newlines arrived."""
         async for batch in batches:
             async with aclosing(self._found_in(batch)) as found:
                 async for lines in found:
@@ -244,7 +246,7 @@ class LineSearch:
                 task.cancel()
 
     async def _search_halves(self, pieces: PieceBatch) -> AsyncGenerator[list[_OrderedLine], None]:
-        """Search pieces with too many matches for one task: half of them at a time, or one piece bit by bit."""
+        """Search a batch that has too many matches for one task, by halving it. A single item is searched in steps."""
         if len(pieces) == 1:
             task = self._start_task(pieces)
             more = None if await task.is_whole() else await task.more()
@@ -272,7 +274,7 @@ class LineSearch:
         return task
 
     async def _collect(self, task: _SearchTask) -> list[_OrderedLine]:
-        """The matching lines that end in this task, in no particular order."""
+        """Return the matching lines that end within this search task, in no particular order."""
         matches: list[_OrderedLine] = []
         for step, found in task.steps:
             if found is None:
@@ -286,7 +288,7 @@ class LineSearch:
     # --- lines that cross chunks --------------------------------------------------------------------------------
 
     async def _find_line_starts(self, batch: PieceBatch) -> None:
-        """For streams that are in the middle of a line when reading begins, find where that line begins."""
+        """Find the start of the current line for each stream that is in mid-line where the search starts."""
         first: dict[Key, OutputPiece] = {}
         for piece in batch:
             first.setdefault((piece.source, piece.record.key), piece)
@@ -345,7 +347,7 @@ class LineSearch:
             open_line.held.append(data)
 
     async def _is_match(self, source: int, open_line: _OpenLine) -> bool:
-        """Whether a line that has ended matches."""
+        """Return whether a completed line matches the pattern."""
         if open_line.length <= _WHOLE_BYTES_MAX:
             if open_line.held is not None and open_line.length <= PART_BYTES:
                 return self._pattern.matches(b"".join(open_line.held))
@@ -357,7 +359,7 @@ class LineSearch:
         return open_line.is_match
 
     async def _search_ahead(self, source: int, open_line: _OpenLine, size: int) -> None:
-        """Search a long line in parts until less than `size` bytes are left of it."""
+        """Search a long line in parts, until it matches or at most `size` bytes remain unsearched."""
         while open_line.length - open_line.searched > size and not open_line.is_match:
             end = open_line.searched + size
             task = partial(self._matches_part, source, open_line, end, is_last=False)
@@ -381,7 +383,7 @@ class LineSearch:
 
 
 class _SearchTask:
-    """The search of a few pieces: the chunks that they form, and the gaps between these, in order for each stream."""
+    """One unit of parallel search work: a batch of log data split into chunks and gaps, in order within each stream."""
 
     def __init__(self, pieces: PieceBatch, directory: Path) -> None:
         self.pieces = pieces
@@ -406,15 +408,15 @@ class _SearchTask:
             self.steps.append((_Chunk(self._directory, pieces), None))
 
     def start(self, search: Callable[[_Chunk], asyncio.Future[_ChunkMatches]]) -> None:
-        """Start to search all chunks."""
+        """Start searching all chunks."""
         self.steps = [(step, search(step) if isinstance(step, _Chunk) else None) for step, _ in self.steps]
 
     async def is_whole(self) -> bool:
-        """Wait for the results; False if a chunk has more matches than were asked for."""
+        """Wait for the results, and return False if a chunk has more matches than were requested."""
         return all([(await found).more is None for _, found in self.steps if found is not None])
 
     async def more(self) -> tuple[_Chunk, int]:
-        """For a task with a single chunk that has more matches: the chunk, and the byte to go on from."""
+        """Return the chunk and the offset to continue from. The task must have a single, incompletely searched chunk."""
         ((chunk, found),) = self.steps
         assert isinstance(chunk, _Chunk) and found is not None, "it has more"
         more = (await found).more
@@ -422,7 +424,7 @@ class _SearchTask:
         return chunk, more
 
     def cancel(self) -> None:
-        """Cancel the searches that have not begun."""
+        """Cancel the searches that have not started."""
         for _, found in self.steps:
             if found is not None:
                 found.cancel()

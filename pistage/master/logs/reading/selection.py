@@ -1,4 +1,4 @@
-"""Selects output: which runs hold it, which of their streams are included, and which times."""
+"""Selects which logs to read: the runs that hold them, the streams to include, and the time range."""
 
 from __future__ import annotations
 
@@ -11,36 +11,36 @@ from pistage.master.state.queries.log_queries import AttemptOrigin
 from pistage.master.state.timestamps import FOREVER
 from pistage.value import Frozen
 
-#: More than any index has. Record `n` of source `i` has the number `i * SOURCE_RECORDS_MAX + n` among all records of a
-#: selection: so the numbers grow, and never change.
+#: More records than any index can have. Within a selection, record `n` of source `i` has the number `i *
+#: SOURCE_RECORDS_MAX + n`, so the numbers are increasing and stable.
 SOURCE_RECORDS_MAX: Final = 1 << 40
 _UNKNOWN: Final = AttemptOrigin("", 0)
 
 
 class OutputQuery(Frozen):
-    """Which part of a run's output is wanted: None stands for all. `since` <= time < `until`, in milliseconds UTC."""
+    """A filter on a run's logs, in which None matches everything. `since` <= time < `until`, in milliseconds UTC."""
 
-    task: str | None = None  # of a matrix, all of its legs
-    step: str | None = None  # the log of a service is read only by its id
-    attempt: str | None = None  # its id, or its number
+    task: str | None = None  # the name of a matrix task selects all its matrix jobs
+    step: str | None = None  # a service's log is included only if its id is given
+    attempt: str | None = None  # attempt id or number
     stream: int | None = None
     since: int = 0
     until: int = FOREVER
 
     @property
     def is_timed(self) -> bool:
-        """Whether the query is limited to certain times."""
+        """Return whether the query has a time range."""
         return self.since > 0 or self.until < FOREVER
 
     def includes_time(self, at: int) -> bool:
-        """Whether the query includes this time."""
+        """Return whether the time `at` is within the query's time range."""
         return self.since <= at < self.until
 
 
 class StreamSelection:
-    """The streams that match a query. Tell it the attempts with `set_attempts`, again whenever there are new ones.
+    """The log streams that match a query. Call `set_attempts` initially, and again whenever there are new attempts.
 
-    `sources` are the runs that hold the output: see `output_sources`. Until the run ends, more may follow.
+    `sources` are the runs that hold the logs (see `output_sources`). More may be added until the run finishes.
     """
 
     def __init__(self, run_id: str, sources: Sequence[str], query: OutputQuery) -> None:
@@ -56,15 +56,18 @@ class StreamSelection:
         self._included = {}
 
     def is_growing(self, source: int) -> bool:
-        """Whether more may be printed there. Reused output is added only when the selected tasks have ended."""
+        """Return whether more logs may be added to this source.
+
+        Logs of reused results are added as further sources only after the selected tasks have finished.
+        """
         return self.sources[source] == self.run_id == self.sources[-1]
 
     def origin(self, attempt_id: str) -> AttemptOrigin:
-        """The origin of an attempt; without a name and with the number 0 if it is not known."""
+        """Return an attempt's task and number. An unknown attempt has an empty name and the number 0."""
         return self.attempts.get(attempt_id, _UNKNOWN)
 
     def includes(self, source: int, key: StreamKey) -> bool:
-        """Whether this stream of that source is selected."""
+        """Return whether the stream `key` of a source run is selected."""
         is_included = self._included.get(key)
         if is_included is None:
             is_included = self._included[key] = self._matches_query(source, key)
@@ -73,7 +76,7 @@ class StreamSelection:
     def _matches_query(self, source: int, key: StreamKey) -> bool:
         attempt_id, step, stream = key
         if self.sources[source] != self.run_id and attempt_id not in self.attempts:
-            return False  # its task was not kept from that run
+            return False  # this task's result was not taken over from that run
         query = self.query
         origin = self.origin(attempt_id)
         return (

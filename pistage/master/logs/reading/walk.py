@@ -1,4 +1,4 @@
-"""Walks through the pieces of a selection from a position on, and changes their order, size and number as asked."""
+"""Iterates over the chunks of selected logs from a position, with stages that sort, split, limit and load them."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from pistage.master.logs.run_index import FrameRecord, StreamKey
 from pistage.value import Frozen, Mutable, replace
 
 _RECORDS_AT_ONCE = 512
-_SORTED_AT_ONCE = 1 << 16  # records that are held while they are sorted: some 30 MB
+_SORTED_AT_ONCE = 1 << 16  # records buffered for sorting; about 30 MB
 
 
 class OutputPiece(Frozen, kw_only=False):
-    """A piece of output: `kept` bytes of a record from byte `skip` on. If `missing` is set, it is a gap.
+    """A chunk of a log stream: `kept` bytes of an index record, starting at byte `skip`.
 
-    `lines` newlines of the selection come before it.
+    If `missing` is set, the chunk is a gap. `lines` is the number of newlines in the selection before it.
     """
 
     source: int
-    number: int  # of the record in its source
+    number: int  # record number within its source
     record: FrameRecord
     lines: int
     skip: int = 0
@@ -38,50 +38,50 @@ class OutputPiece(Frozen, kw_only=False):
 
     @property
     def id(self) -> int:
-        """The number of the piece in the selection, over all sources."""
+        """Return the chunk's number within the selection, which is unique across all sources."""
         return self.source * SOURCE_RECORDS_MAX + self.number
 
     @property
     def place(self) -> int:
-        """Where the piece begins among the stored bytes of its stream."""
+        """Return the offset at which the chunk starts in its stream's stored bytes."""
         return self.record.place + self.skip
 
 
 class LiveRuns(Protocol):
-    """What the API knows about runs while their output is read."""
+    """The information about runs that a log reader needs, provided by the API layer."""
 
     def news(self, run_id: str) -> asyncio.Event:
-        """An event that is set when the run has more output, or ends. Get it before you check for output."""
+        """Return an event that is set when the run gets more logs or finishes. Get it before checking for logs."""
 
     async def readable(self, run_id: str) -> int:
-        """How many records of the run may be shown now."""
+        """Return how many of the run's records may currently be shown."""
 
     async def is_over(self, run_id: str, news: asyncio.Event) -> bool:
-        """Whether the run had ended at some time after `news` was returned, so that no more output can come."""
+        """Return whether the run was seen to be finished after `news` was obtained, so that no more logs can arrive."""
 
     async def update_attempts(self, selection: StreamSelection) -> None:
-        """Pass all attempts that exist by now to the selection."""
+        """Update the selection with all attempts that currently exist."""
 
     async def update_sources(self, selection: StreamSelection) -> None:
-        """Add the runs whose tasks the selection's run has reused by now."""
+        """Add to the selection the runs whose task results its run has reused so far."""
 
     async def wait(self, news: asyncio.Event) -> None:
-        """Wait for the event, sending signs of life to the reader."""
+        """Wait for the event, sending keep-alive messages to the client."""
 
     async def dropped(self, selection: StreamSelection, source: int) -> Sequence[tuple[FrameRecord, MissingOutput]]:
-        """For an earlier run whose tasks were kept: gaps for the output that retention has dropped."""
+        """Return gaps for logs that retention has deleted from an earlier run whose task results were taken over."""
 
     async def lost(self, selection: StreamSelection, source: int) -> Sequence[tuple[FrameRecord, MissingOutput]]:
-        """For a run that has ended: gaps for output that was printed, but is neither stored nor recorded as missing."""
+        """Return gaps for a finished run's logs that were printed, but are neither stored nor recorded as missing."""
 
 
 PieceBatch = list[OutputPiece]
 
 
 class RecordWalk(Mutable, kw_only=False):
-    """Walks through the records of a selection.
+    """Iterates over the index records of selected logs, optionally following a live run.
 
-    `ends` says how many records of each source there are; it does not limit the run itself if that is followed.
+    `ends` is the record count of each source. It does not limit the run itself while that run is followed.
     """
 
     files: OutputFiles
@@ -92,7 +92,7 @@ class RecordWalk(Mutable, kw_only=False):
     has_all_times: bool = False  # do not filter by time
 
     async def batches(self, start: OutputPosition) -> AsyncGenerator[PieceBatch, None]:
-        """The pieces from that position on; with `is_followed` until the run is over."""
+        """Yield batches of log chunks from position `start`. With `is_followed`, continue until the run finishes."""
         lines = start.lines
         for source in takewhile(lambda one: one < len(self.selection.sources), count(start.source)):
             at, skipped = (start.record, start) if source == start.source else (0, OutputPosition())
@@ -136,7 +136,7 @@ class RecordWalk(Mutable, kw_only=False):
                 at += len(records)
             elif is_over:
                 return
-            else:  # once the run is over, look once more for output that came before its end
+            else:  # after the run has finished, check once more for logs that arrived before that
                 is_over = await self.live.is_over(run_id, news)
                 if not is_over:
                     await self.live.wait(news)
@@ -144,7 +144,7 @@ class RecordWalk(Mutable, kw_only=False):
     def _select(
         self, source: int, number: int, records: Sequence[FrameRecord], lines: int, skipped: OutputPosition
     ) -> tuple[PieceBatch, int]:
-        """The selected pieces among these records, and the number of newlines before the record that follows them."""
+        """Return the selected chunks among these records, and the selection's newline count after the last record."""
         batch: PieceBatch = []
         query = self.selection.query
         is_timed = query.is_timed and not self.has_all_times
@@ -166,16 +166,16 @@ def _gap_pieces(source: int, number: int, gaps: Sequence[tuple[FrameRecord, Miss
 
 
 async def sorted_by_time(batches: AsyncIterator[PieceBatch]) -> AsyncGenerator[PieceBatch, None]:
-    """Sort the pieces by time, keeping the order within each stream.
+    """Sort log chunks by time, preserving the order within each stream.
 
-    A piece that arrived more than 65,536 pieces late stays late.
+    A chunk that is more than 65,536 positions out of order is not sorted completely.
     """
     latest: dict[StreamKey, int] = {}
     held: list[tuple[int, int, OutputPiece]] = []
     async for batch in batches:
         ready: PieceBatch = []
         for piece in batch:
-            # A clock may have been set back: a piece is never sorted before an earlier one of the same stream.
+            # A clock may have been set back, but a chunk must never be sorted before an earlier one of the same stream.
             at = latest[piece.record.key] = max(piece.record.at, latest.get(piece.record.key, 0))
             entry = (at, piece.id, piece)
             if len(held) < _SORTED_AT_ONCE:
@@ -191,7 +191,7 @@ async def sorted_by_time(batches: AsyncIterator[PieceBatch]) -> AsyncGenerator[P
 async def limited(
     batches: AsyncIterator[PieceBatch], unit: OutputUnit, skip_bytes: int, limit: int
 ) -> AsyncGenerator[PieceBatch, None]:
-    """Skip the first `skip_bytes` bytes, and stop after `limit` bytes or pieces."""
+    """Skip the first `skip_bytes` bytes, and stop after `limit` bytes or chunks."""
     async for batch in batches:
         kept: PieceBatch = []
         for piece in batch:
@@ -217,7 +217,7 @@ async def limited(
 
 
 async def split_large(batches: AsyncIterator[PieceBatch], bytes_max: int) -> AsyncGenerator[PieceBatch, None]:
-    """Split pieces of more than `bytes_max` bytes. `lines` is correct only in the first part of each."""
+    """Split log chunks larger than `bytes_max` bytes. `lines` is correct only in the first part of each."""
     async for batch in batches:
         yield [
             replace(piece, skip=piece.skip + at, kept=min(bytes_max, piece.kept - at))
@@ -229,13 +229,14 @@ async def split_large(batches: AsyncIterator[PieceBatch], bytes_max: int) -> Asy
 async def with_data(
     files: OutputFiles, selection: StreamSelection, batches: AsyncIterator[PieceBatch], bytes_max: int
 ) -> AsyncGenerator[list[tuple[OutputPiece, bytes]], None]:
-    """Read the bytes of the pieces: at most `bytes_max` at a time, but at least one piece."""
+    """Yield log chunks with their data, reading at most `bytes_max` bytes at a time, but at least one chunk."""
     async for batch in batches:
         start = 0
         while start < len(batch):
             end = _end_of(batch, start, bytes_max)
             directory, some = files.of(selection.sources[batch[start].source]), batch[start:end]
-            # Yielded without a name: a slow reader must not keep the data in memory while this generator is suspended.
+            # Not assigned to a variable, so that the suspended generator does not hold the data in memory for a slow
+            # reader.
             yield list(zip(some, await files.do(partial(read_pieces, directory, some)), strict=True))
             start = end
 
@@ -251,7 +252,7 @@ def _end_of(batch: PieceBatch, start: int, bytes_max: int) -> int:
 
 
 def read_pieces(directory: Path, pieces: PieceBatch) -> list[bytes]:
-    """The bytes of each piece. Pieces that continue each other in a stream are read at once."""
+    """Return the data of each log chunk. Contiguous chunks of a stream are fetched with a single read."""
     data = [b""] * len(pieces)
     by_stream: dict[StreamKey, list[int]] = {}
     for number, piece in enumerate(pieces):

@@ -1,1 +1,5 @@
-"""Images for the runtime `oci`: pulled or read from archives, and kept as layers that an overlay can mount."""
+"""Image storage for the `oci` runtime, as unpacked layers that overlayfs can mount.
+
+`store` pulls images from registries or reads them from `archives`, and `directory` manages the files on disk.
+`unpacking` streams each layer into the `unpacker` program. See docs/internals/decisions/0028-runtime-oci.md.
+"""

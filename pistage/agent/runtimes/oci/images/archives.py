@@ -1,4 +1,4 @@
-"""Images in archives: what `docker save` writes, and OCI layouts, as a directory or a tar. They are read in place."""
+"""Reads images in place from `docker save` archives and from OCI layouts, which may be directories or tar files."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _PIECE_BYTES: Final = limits.MIB
 
 
 class ImageArchives:
-    """The archives of the settings. One that has changed is read again."""
+    """The archives in the `image_archives` setting. An archive is read again when it changes."""
 
     def __init__(self, paths: Sequence[Path], platform: ImagePlatform) -> None:
         self._paths, self._platform = paths, platform
@@ -46,7 +46,10 @@ class ImageArchives:
         self._lock = asyncio.Lock()
 
     async def find(self, reference: ImageReference) -> tuple[ImageContents, ImageArchive] | None:
-        """The image in the first archive that has it. RegistryError if one cannot be read: it might have it."""
+        """Return an image's contents and the first archive that has it, or None.
+
+        Raise `RegistryError` if an archive is unreadable, because it might contain the image.
+        """
         for path in self._paths:
             try:
                 archive = await self._archive(path)
@@ -66,7 +69,7 @@ class ImageArchives:
 
 
 class ImageArchive:
-    """One archive, as a `LayerSource`. Making it reads its table of contents."""
+    """One image archive, usable as a `LayerSource`. The constructor reads its table of contents."""
 
     origin = ""
 
@@ -84,7 +87,7 @@ class ImageArchive:
                 self._enter(listed, _names_of(listed, path))
 
     async def contents(self, reference: ImageReference, platform: ImagePlatform) -> ImageContents | None:
-        """The image of this name, if the archive has it."""
+        """Return the contents of the referenced image, or None if the archive does not have it."""
         if reference not in self._contents and reference in self._entries:
             entry = self._entries[reference][0]
             if isinstance(entry, _Saved):
@@ -93,7 +96,8 @@ class ImageArchive:
                 contents = read_contents(configuration, digest_of(configuration), blobs)
             else:
                 listed = {one.digest: one for one in self._entries[reference] if isinstance(one, BlobDescriptor)}
-                index = ImageManifest(manifests=[*listed.values()]).model_dump_json().encode()  # one for each platform
+                # The archive lists one manifest per platform.
+                index = ImageManifest(manifests=[*listed.values()]).model_dump_json().encode()
                 top = await self._blob(entry.digest) if len(listed) == 1 else index
                 manifest = await resolve_manifest(top, platform, self._blob)
                 sizes = [(layer.digest, layer.size) for layer in manifest.layers or ()]
@@ -118,7 +122,7 @@ class ImageArchive:
 
     def _enter(self, entry: _Saved | BlobDescriptor, names: Sequence[str]) -> None:
         for name in names:
-            with suppress(ExecutionError):  # nobody can ask for it
+            with suppress(ExecutionError):  # skip invalid names, which can never be requested
                 self._entries.setdefault(parse_reference(name), []).append(entry)
 
     async def _blob(self, digest: str) -> bytes:
@@ -131,7 +135,10 @@ class ImageArchive:
         return _piece_of(file, start, size)
 
     def _place(self, member: str) -> tuple[Path, int, int]:
-        """The file that has a member, where it begins there, and its size. A directory's members are named by us."""
+        """Return the file that holds an archive member, and the member's offset and size in it.
+
+        For a directory layout, member names are built by this module, so they are safe to use as paths.
+        """
         with suppress(KeyError, FileNotFoundError):
             if self._members is None:
                 return self._path / member, 0, (self._path / member).stat().st_size
@@ -145,7 +152,10 @@ def _stamp_of(path: Path) -> tuple[int, ...]:
 
 
 def _members_of(path: Path) -> dict[str, tuple[int, int]]:
-    """Where the files of a tar begin, and their sizes. `docker save` writes a layer that it has written as a link."""
+    """Return the offset and size of each file in a tar archive.
+
+    Links are resolved, because `docker save` stores a repeated layer as a link.
+    """
     try:
         with tarfile.open(path, "r:") as archive:
             members = {posixpath.normpath(member.name): member for member in archive}
@@ -169,7 +179,10 @@ def _member_of(digest: str) -> str:
 
 
 def _names_of(listed: BlobDescriptor, path: Path) -> list[str]:
-    """Tools write either a full name or a tag alone; then the archive's own name is that of the repository."""
+    """Return the names under which an OCI index entry can be requested.
+
+    Tools record either a full name or only a tag. For a bare tag, the archive's file name serves as the repository.
+    """
     notes = listed.annotations or {}
     name = notes.get("io.containerd.image.name") or notes.get("org.opencontainers.image.ref.name") or "latest"
     if "/" not in name and ":" not in name:

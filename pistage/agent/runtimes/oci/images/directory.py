@@ -1,12 +1,13 @@
-"""The directory of images, which several processes of one user may share, and which any of them may leave by kill -9.
+"""The on-disk layout of the image store. Several processes of one user may share it, and it survives kill -9.
 
     layers/KEY/       a layer's files
-    layers/KEY.json   its record, written last and removed first; its time is that of the last use
-    names/HASH.json   what a name stood for when it was pulled
-    holders/HASH      a link to an agent's directory of holds, which has a file for each attempt
-    work/NAME/        a layer that is being unpacked, as long as it is locked; else rubbish
+    layers/KEY.json   its record, written last and removed first; the mtime is the time of last use
+    names/HASH.json   the image that a name referred to when it was pulled
+    holders/HASH      a symlink to an agent's holds directory, which has a file for each attempt
+    work/NAME/        a layer being unpacked while it is locked, and garbage otherwise
 
-Nothing is synced while a step waits. A record names the boot in which it was made, and counts in no other until `sync`.
+A hold protects the layers that an attempt uses from eviction. Nothing is synced to disk while a step waits. Instead, a
+layer's record names the boot in which it was created, and is invalid after a reboot unless the layer was synced.
 """
 
 from __future__ import annotations
@@ -30,11 +31,14 @@ from pistage.wire.clock import boot_id
 Record = TypeVar("Record", bound=Model)
 
 _LOCK_WAIT_MAX_S, _LOCK_AGAIN_S = 60.0, 0.002
-_SOURCES_MAX: Final = 16  # beyond it the oldest is forgotten, and would have to send the layer again
+_SOURCES_MAX: Final = 16  # beyond this, the oldest source is dropped and must send the layer again
 
 
 class LayerRecord(Model):
-    """A complete layer. `sources` have sent all of it, each as `ORIGIN DIGEST`."""
+    """The metadata of a fully unpacked layer.
+
+    `sources` lists the registries that have sent the whole layer, each as `ORIGIN DIGEST`.
+    """
 
     diff_id: str
     disk_bytes: int
@@ -45,7 +49,7 @@ class LayerRecord(Model):
 
 
 class NameRecord(Model):
-    """A pulled image. `is_public`: it was pulled without a login."""
+    """The stored record of a pulled image. `is_public` means that it was pulled without credentials."""
 
     contents: ImageContents
     is_public: bool
@@ -58,7 +62,10 @@ class _Hold(Model):
 
 
 class ImageDirectory:
-    """The files of the store; its methods raise OSError. `holds` is the directory of this agent's holds."""
+    """Reads and writes the files of the image store. Methods raise `OSError`.
+
+    `holds` is the directory in which this agent records the images that its attempts use.
+    """
 
     def __init__(self, root: Path, holds: Path) -> None:
         self.layers, self._names = root / "layers", root / "names"
@@ -66,7 +73,10 @@ class ImageDirectory:
         self._boot = boot_id()
 
     def create(self) -> None:
-        """Make what is missing. Layers have setuid programs of strangers, so nobody else may enter."""
+        """Create any missing directories, accessible only to this user.
+
+        Layers may contain untrusted setuid programs.
+        """
         self._root.mkdir(mode=0o700, parents=True, exist_ok=True)
         if self._root.lstat().st_uid != os.geteuid():
             raise PermissionError(0, "it belongs to another user")
@@ -78,7 +88,7 @@ class ImageDirectory:
 
     @asynccontextmanager
     async def locked(self) -> AsyncIterator[None]:
-        """Keep other tasks and processes from changing anything. TimeoutError if one of them is stuck."""
+        """Lock the store against other tasks and processes. Raise `TimeoutError` if the lock stays taken."""
         with _opened(self._root) as fd:
             async with asyncio.timeout(_LOCK_WAIT_MAX_S):
                 while not has_locked(fd):  # noqa: ASYNC110 -- another process sets no event
@@ -86,20 +96,23 @@ class ImageDirectory:
             yield
 
     def image(self, reference: ImageReference) -> NameRecord | None:
-        """What was pulled under this name. Its layers may be gone."""
+        """Return the record of the image pulled under this name, if any. Its layers may have been evicted."""
         return _load(NameRecord, self._names / f"{_hashed(str(reference))}.json")
 
     def put_image(self, reference: ImageReference, record: NameRecord) -> None:
-        """Call it while `locked`."""
+        """Store the record of a pulled image. The store must be `locked`."""
         self._save(self._names / f"{_hashed(str(reference))}.json", record)
 
     def layer(self, layer: ImageLayer) -> LayerRecord | None:
-        """The record of a layer, if it is complete."""
+        """Return a layer's record, or None if the layer is missing or incomplete."""
         record = self._record(key_of(layer))
         return record if record is not None and record.diff_id == layer.diff_id else None
 
     def put_layer(self, layer: ImageLayer, files: Path, record: LayerRecord) -> None:
-        """Take verified `files` out of a `workplace`, unless the layer is there. Call it while `locked`."""
+        """Move verified `files` from a `workplace` into the store, unless the layer already exists.
+
+        The store must be `locked`.
+        """
         key = key_of(layer)
         if (known := self._record(key)) is None:
             self._discard(key)
@@ -114,7 +127,7 @@ class ImageDirectory:
 
     @asynccontextmanager
     async def workplace(self) -> AsyncIterator[Path]:
-        """An empty directory to unpack into. What is left of it at the end is `rubbish`."""
+        """Yield an empty directory to unpack a layer into. Anything left in it afterwards becomes garbage."""
         place = self._work / new_id()
         async with self.locked():
             place.mkdir()
@@ -127,30 +140,34 @@ class ImageDirectory:
             os.close(fd)
 
     def hold(self, holder: str, name: str, contents: ImageContents, *, is_given: bool) -> None:
-        """Keep the layers, also those that are still to come, and count them as used. Call it while `locked`."""
-        with (self._holds / holder).open("a", encoding="utf-8") as file:  # a full disk may have cut the last line
+        """Protect an image's layers from eviction, including those not yet pulled, and mark them as used.
+
+        The store must be `locked`.
+        """
+        with (self._holds / holder).open("a", encoding="utf-8") as file:  # a full disk may have truncated the last line
             file.write(f"\n{_Hold(name=name, contents=contents, is_given=is_given).model_dump_json()}")
         now_ns = time.time_ns()
-        for height, layer in enumerate(contents.layers):  # lower layers go last: other images may want them
+        # Lower layers are evicted last, because other images may share them.
+        for height, layer in enumerate(contents.layers):
             with suppress(FileNotFoundError):
                 os.utime(self.layers / f"{key_of(layer)}.json", ns=(now_ns, now_ns - height))
 
     def given_to(self, holder: str) -> dict[str, ImageContents]:
-        """The images that a holder has got, by their names."""
+        """Return the images that `holder` has been granted, by name."""
         return {hold.name: hold.contents for hold in _holds_in(self._holds / holder) if hold.is_given}
 
     def release(self, holder: str) -> None:
-        """End the holds of one holder."""
+        """Release all images that `holder` holds."""
         (self._holds / holder).unlink(missing_ok=True)
 
     def holders(self) -> list[str]:
-        """Those of this agent."""
+        """Return the ids of this agent's attempts that hold images."""
         return [file.name for file in _listed(self._holds)]
 
     def evict(self, *, bytes_max: int, used_since: float) -> None:
-        """Turn layers that nobody holds into rubbish: the old ones, and the least recently used beyond `bytes_max`.
+        """Move unheld layers to the garbage if they are too old, or least recently used beyond `bytes_max`.
 
-        Call it while `locked`. It needs no free space.
+        The store must be `locked`. This works on a full disk.
         """
         held, free = self._held_keys(), []
         for key in {entry.name.removesuffix(".json") for entry in _listed(self.layers)} - held:
@@ -170,19 +187,22 @@ class ImageDirectory:
                 file.unlink()
 
     def unheld(self) -> dict[str, int]:
-        """When the layers that nobody holds were last used, in nanoseconds, by their keys. Call it while `locked`."""
+        """Return the last use, in nanoseconds, of each layer that is not held. The store must be `locked`."""
         held = self._held_keys()
         return {file.stem: file.stat().st_mtime_ns for file in self.layers.glob("*.json") if file.stem not in held}
 
     def evict_layer(self, key: str) -> list[Path]:
-        """Turn a layer into rubbish, and return all rubbish; nothing if it is held. Call it while `locked`."""
+        """Move a layer to the garbage and return all garbage directories, or nothing if the layer is held.
+
+        The store must be `locked`.
+        """
         if key in self._held_keys():
             return []
         self._discard(key)
         return self.rubbish()
 
     def rubbish(self) -> list[Path]:
-        """What may be removed, at any time from now on. Call it while `locked`."""
+        """Return the garbage directories. The store must be `locked`, but they can be removed at any later time."""
         found = []
         for place in _listed(self._work):
             with suppress(FileNotFoundError), _opened(place) as fd:  # another process may be removing it
@@ -191,14 +211,20 @@ class ImageDirectory:
         return found
 
     def unsynced(self, *, made_before: float) -> dict[str, float]:
-        """When the layers were made that would not count after a reboot, by their keys."""
+        """Return the creation time of each layer that is not yet synced to disk, by key.
+
+        Such layers would be invalid after a reboot.
+        """
         records = {file.stem: self._record(file.stem) for file in self.layers.glob("*.json")}
         return {
             key: one.made_at for key, one in records.items() if one and one.unsynced_boot and one.made_at < made_before
         }
 
     def mark_synced(self, layers: dict[str, float]) -> None:
-        """For what `unsynced` gave before the file system was synced. Call it while `locked`."""
+        """Mark layers as durable. The store must be `locked`.
+
+        `layers` must be a result of `unsynced` from before the file system was synced.
+        """
         for key, made_at in layers.items():
             if (record := self._record(key)) is not None and record.made_at == made_at:
                 file = self.layers / f"{key}.json"
@@ -214,7 +240,7 @@ class ImageDirectory:
     def _held_keys(self) -> set[str]:
         held: set[str] = set()
         for link in _listed(self._holders):
-            if not link.exists():  # that agent's directory is gone
+            if not link.exists():  # that agent's data directory was deleted
                 link.unlink()
             for file in _listed(link):
                 held.update(key_of(layer) for hold in _holds_in(file) for layer in hold.contents.layers)
@@ -232,14 +258,18 @@ class ImageDirectory:
 
 
 def key_of(layer: ImageLayer) -> str:
-    """The name of a layer's directory. It is short, since all of an image must fit the 4,096 bytes of a mount."""
+    """Return the name of a layer's directory.
+
+    It is short, because the names of all an image's layers must share 4,096 bytes of mount options.
+    """
     return layer.diff_id.partition(":")[2][:20]
 
 
 def stacked(layers: Sequence[ImageLayer], hiding: Collection[str]) -> tuple[str, ...]:
-    """The keys for an overlay, topmost first, down to the first that is `hiding` all below it.
+    """Return the layer keys for an overlay mount, topmost first, down to the first opaque layer in `hiding`.
 
-    An overlay refuses a directory twice. Nothing of a layer's lower copy would be seen, so the upper one is enough.
+    Overlayfs rejects duplicate directories. Only the upper copy of a repeated layer is used, since it hides the lower
+    one completely.
     """
     keys = tuple(dict.fromkeys(key_of(layer) for layer in reversed(layers)))
     return next((keys[: index + 1] for index, key in enumerate(keys) if key in hiding), keys)
@@ -252,7 +282,7 @@ def _hashed(text: str) -> str:
 def _load(kind: type[Record], file: Path) -> Record | None:
     try:
         return kind.model_validate_json(file.read_bytes())
-    except (FileNotFoundError, InvalidValueError):  # a loss of power may leave it empty
+    except (FileNotFoundError, InvalidValueError):  # a power loss may leave the file empty
         return None
 
 

@@ -1,8 +1,9 @@
-"""The store of images: pulls what is missing, decides who may have what is there, and removes what is old.
+"""The image store of the oci runtime: pulls missing images, controls access to cached ones, and evicts old ones.
 
-An image that was pulled with a login is there only for logins that this process has seen pull it. A layer is kept by
-the digest of its tar, which is computed here, so no image can change another's. Naming a layer is not enough to get
-it: the registry must have sent all of it before, and say that it would send it to this login; else it is sent again.
+An image that was pulled with credentials is available only to credentials that have pulled it during this process's
+lifetime. A layer is stored under the digest of its tar, computed locally, so one image cannot alter another's layers.
+Referencing a cached layer is not enough to get it: the registry must have sent the whole layer before, and must confirm
+that it would send it for these credentials. Otherwise the layer is downloaded again.
 """
 
 from __future__ import annotations
@@ -56,19 +57,19 @@ LAYERS_MAX: Final = 128
 LAYER_ENTRIES_MAX: Final = 500_000
 #: A layer may unpack to this multiple of its size, plus an allowance for the empty files of databases.
 _RATIO_MAX, _ALLOWANCE_BYTES = 50, 256 * limits.MIB
-#: Of one pull. No limit is shared between pulls, so that a slow registry holds up nobody else.
+#: Concurrent layer downloads per pull. Pulls share no limit, so that a slow registry does not delay other pulls.
 _LAYERS_AT_ONCE: Final = 4
-_GRANTS_MAX: Final = 4096  # beyond it the oldest is forgotten, and that login asks the registry again
+_GRANTS_MAX: Final = 4096  # beyond this, the oldest is dropped and its credentials are checked again
 _TIDY_EVERY_S: Final = 600.0
-#: By then the kernel has written a layer by itself, and syncing costs little.
+#: By this age the kernel has usually written a layer to disk, so syncing is cheap.
 _SYNC_AFTER_S: Final = 60.0
 
 
 class StoredImage(Frozen):
-    """An image that is ready. `id` is the digest of its configuration.
+    """An unpacked image that is ready to mount. `id` is the digest of its configuration.
 
-    `layers` are names in `directory`, topmost first and none twice: with that as the working directory they are the
-    `lowerdir` of an overlay. It needs `userxattr` if the privileges are rootless.
+    `layers` are unique names within `directory`, topmost first. With `directory` as the working directory, they form
+    the `lowerdir` of an overlay mount, which needs `userxattr` when rootless.
     """
 
     id: str
@@ -78,14 +79,14 @@ class StoredImage(Frozen):
 
 
 class ImageStore:
-    """The images of one agent. Set `privileges` anew if their namespace was lost."""
+    """One agent's store of unpacked images. Reassign `privileges` if their user namespace was lost."""
 
     is_remote = False
     untraced: Container[str] = ()
 
     def __init__(self, settings: AgentConfig, privileges: Privileges) -> None:
         self.privileges, self._settings = privileges, settings
-        # The owners of files and the marks of opaque directories depend on who unpacks.
+        # File ownership and opaque directory markers depend on the id mapping, so each mapping has its own store.
         form = f"ids-{privileges.uids}-{privileges.gids}" if privileges.is_rootless else "root"
         self._root = (settings.images_dir or settings.data_dir.absolute() / "images") / form
         self._directory = ImageDirectory(self._root, settings.data_dir.absolute() / "image_holds")
@@ -100,7 +101,10 @@ class ImageStore:
         self.tags = TagResolver(self, settings.pull)
 
     async def open(self, background: asyncio.TaskGroup | None = None) -> None:
-        """Make the directory, and keep it tidy in `background`. PistageError `usage` if it cannot be used."""
+        """Create the store's directory, and start periodic cleanup in `background`.
+
+        Raise `PistageError` (`usage`) if the directory cannot be used.
+        """
         try:
             self._directory.create()
         except OSError as error:
@@ -111,32 +115,35 @@ class ImageStore:
             background.create_task(self._keep_tidy())
 
     async def close(self) -> None:
-        """Close the connections. Holds stay."""
+        """Close the registry connections. Holds on images remain."""
         await self._registries.close()
 
     def of(self, holder: str) -> HeldImages:
-        """The images as one attempt gets them. `holder` is its id."""
+        """Return a view of the store for one attempt, whose id is `holder`."""
         return HeldImages(self, holder)
 
     def progress_of(self, reference: ImageReference) -> PullProgress:
         return self._pulls.setdefault(reference, PullProgress())
 
     def release(self, holder: str) -> None:
-        """Let the images of a holder be removed. Call it when nothing of the holder has them mounted."""
+        """Allow the images of `holder` to be evicted. Call this only once none of its containers mount them."""
         try:
             self._directory.release(holder)
         except OSError as error:
             log.warning("attempt=%s keeps its images: %s", holder, error)
 
     def sweep(self, holders: Collection[str]) -> None:
-        """Release all holders but these."""
+        """Release the images of all holders except `holders`."""
         for holder in set(self._directory.holders()).difference(holders):
             self.release(holder)
 
     async def ensure(
         self, holder: str, name: str, auth: RegistryAuth | None, find_login: FindLogin | None = None
     ) -> StoredImage:
-        """See `PulledImages`. A holder always gets the same image for a name, until it is released."""
+        """Return an image, pulling it if necessary, and hold it for `holder`.
+
+        Until it is released, a holder always gets the same image for a name.
+        """
         require_image(name)
         reference = parse_reference(name)
         try:
@@ -159,7 +166,10 @@ class ImageStore:
             raise failed_pull(name, why, auth, is_shortage=is_shortage) from None
 
     async def find_local(self, name: str) -> str:
-        """See `ImageSource`. An image in an archive is local. `ensure` decides who may have a private one."""
+        """Return a pinned reference to the local copy of an image, or "" if there is none.
+
+        Images in archives count as local. Access to private images is checked later, by `ensure`.
+        """
         try:
             if (archived := await self._archives.find(reference := parse_reference(name))) is not None:
                 return name if reference.digest else archived[0].id
@@ -171,7 +181,7 @@ class ImageStore:
         return with_digest(name, record.contents.configuration.digest)
 
     async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
-        """See `ImageSource`. No registry's image replaces that of an archive."""
+        """Resolve a tag in its registry and return a pinned reference. An image in an archive takes precedence."""
         if local and await self._archives.find(parse_reference(name)) is not None:
             return local
         digest = await self._registries.fetch_digest(
@@ -181,7 +191,7 @@ class ImageStore:
         return with_digest(name, digest)
 
     def _record_of(self, reference: ImageReference) -> NameRecord | None:
-        """Return the record of a reference. One with a digest may have been pulled by its tag."""
+        """Return the stored record for a reference. A digest also matches an image that was pulled by its tag."""
         if (record := self._directory.image(reference)) is not None or not reference.digest:
             return record
         record = self._directory.image(_tag_of(reference))
@@ -200,25 +210,31 @@ class ImageStore:
                 self._directory.put_image(tag, new)
 
     async def reserve(self, holder: str, names: Collection[str]) -> None:
-        """Keep the layers of these images from all agents of the directory. That gives the holder no right to them."""
+        """Protect these images' layers from eviction by any agent that shares the directory.
+
+        This does not grant `holder` access to the images.
+        """
         for name in names:
-            with suppress(ExecutionError, OSError):  # `ensure` tells what is wrong
+            with suppress(ExecutionError, OSError):  # errors are reported later by `ensure`
                 if (contents := await self._contents_of(name)) is not None:
                     async with self._directory.locked():
                         self._directory.hold(holder, name, contents, is_given=False)
 
     async def is_there(self, holder: str, name: str) -> bool:
-        """Whether `ensure` would ask no registry; then the holder has the image. RegistryError about an archive."""
+        """Return whether an image is available without a registry, and if so, hold it for `holder`.
+
+        Raise `RegistryError` if an archive is unreadable.
+        """
         return await self._without_registry(holder, parse_reference(name)) is not None
 
     async def has(self, name: str) -> bool:
-        """As `is_there`, but nothing is unpacked or held."""
+        """Return whether an image is available without a registry, without unpacking or holding it."""
         record = self._directory.image(reference := parse_reference(name))
         is_stored = record is not None and record.is_public and self._assembled(record.contents) is not None
         return await self._archives.find(reference) is not None or is_stored
 
     async def id_of(self, name: str) -> str | None:
-        """The id of the image in an archive, else of the one that was last pulled. Nothing is unpacked or held."""
+        """Return an image's id from an archive, or else from its last pull, without unpacking or holding it."""
         return None if (contents := await self._contents_of(name)) is None else contents.id
 
     async def _contents_of(self, name: str) -> ImageContents | None:
@@ -230,11 +246,14 @@ class ImageStore:
         return archived[0] if archived is not None else None if record is None else record.contents
 
     async def ask_registry(self, name: str) -> None:
-        """RegistryError unless the registry offers this image without a login. No layer is fetched."""
+        """Raise `RegistryError` unless the registry offers the image anonymously. No layer is downloaded."""
         await self._registries.contents(parse_reference(name), self._platform, None)
 
     async def tidy(self, *, bytes_max: int | None = None, now: float | None = None) -> None:
-        """Remove what is too old, beyond `bytes_max`, or left by a crash, and make the rest durable. Logs failures."""
+        """Remove layers that are too old, exceed `bytes_max` or were left by a crash, and sync the rest.
+
+        Failures are logged, not raised.
+        """
         directory, now = self._directory, now or time.time()
         bytes_max = self._settings.images_max if bytes_max is None else bytes_max
 
@@ -254,7 +273,7 @@ class ImageStore:
             log.warning("images=%s could not be tidied: %s", self._root, error)
 
     def disk_cache(self, needed: NeededImages) -> DiskCache:
-        """Each item is a layer."""
+        """Return the store as a `DiskCache` whose items are layers."""
         return DiskCache(directory=self._root, list_unused=partial(self._list_unused, needed))
 
     async def _list_unused(self, needed: NeededImages) -> list[CachedItem]:
@@ -291,7 +310,7 @@ class ImageStore:
                     await self._has_changed.wait()
 
     async def _without_registry(self, holder: str, reference: ImageReference) -> StoredImage | None:
-        """The image, if the holder has it already, an archive has it, or it is there for everybody."""
+        """Return the image if the holder already has it, an archive has it, or it is cached and public."""
         given = self._directory.given_to(holder).get(str(reference))
         if given is not None and (image := self._assembled(given)) is not None:
             return image
@@ -317,7 +336,7 @@ class ImageStore:
         return image
 
     async def _give(self, holder: str, reference: ImageReference, contents: ImageContents) -> StoredImage | None:
-        """Hold an image that the holder may have; None if a layer is missing."""
+        """Grant an image to `holder` and return it, or None if a layer is missing. The caller checks access."""
         async with self._directory.locked():
             if (image := self._assembled(contents)) is not None:
                 self._directory.hold(holder, str(reference), contents, is_given=True)
@@ -334,7 +353,10 @@ class ImageStore:
     async def _fetch(
         self, holder: str, reference: ImageReference, contents: ImageContents, source: LayerSource
     ) -> StoredImage:
-        """Get every layer from `source`, or its word that it has it. The largest begin, since they end last."""
+        """Download the image's layers from `source`, or have it confirm access to those that are cached.
+
+        The largest layers start first, because they take longest.
+        """
         if not 0 < len(contents.layers) <= LAYERS_MAX:
             raise RegistryError(f"it has {len(contents.layers)} layers; an image may have 1 to {LAYERS_MAX}")
         layers = sorted({layer.diff_id: layer for layer in contents.layers}.values(), key=lambda layer: -layer.size)
@@ -366,7 +388,7 @@ class ImageStore:
     async def _fetch_layer(
         self, source: LayerSource, layer: ImageLayer, disk_bytes_max: int, progress: PullProgress
     ) -> int:
-        """Returns what the layer takes of the disk."""
+        """Download and unpack a layer unless the cached copy may be used, and return its size on disk."""
         known, sender = self._directory.layer(layer), f"{source.origin} {layer.digest}"
         if known is not None and (not source.origin or sender in known.sources) and await source.offers(layer):
             progress.sizes.pop(layer.diff_id, None)
@@ -394,7 +416,7 @@ class ImageStore:
 
 
 class HeldImages(Frozen, kw_only=False):
-    """The store for one holder, as `PulledImages`."""
+    """A view of the `ImageStore` for one attempt; implements `PulledImages`."""
 
     store: ImageStore
     holder: str
@@ -407,7 +429,7 @@ class HeldImages(Frozen, kw_only=False):
         return self.store.progress_of(parse_reference(name))
 
     def forget(self, name: str) -> None:
-        """See `PulledImages`. There is nothing to forget: the directory is read every time."""
+        """Do nothing, because the store has no in-memory cache: it reads its directory every time."""
 
 
 def _tag_of(reference: ImageReference) -> ImageReference:
@@ -415,6 +437,9 @@ def _tag_of(reference: ImageReference) -> ImageReference:
 
 
 def _grant_of(reference: ImageReference, contents: ImageContents, auth: RegistryAuth | None) -> bytes:
-    """Stands for a login having pulled this image. It stays in memory: on a disk it would let passwords be guessed."""
+    """Return a hash that records that these credentials have pulled this image.
+
+    It must stay in memory, because on disk it would allow offline password guessing.
+    """
     repository = (reference.registry, reference.repository)
     return hashlib.sha256(repr((repository, contents.id, auth and (auth.username, auth.password))).encode()).digest()

@@ -1,8 +1,9 @@
-"""The program that unpacks one layer from standard input into a directory, in the form that an overlay mounts.
+"""A standalone program that unpacks one image layer from stdin into a directory that overlayfs can mount.
 
-Its argument is an `UnpackOrder`, and it prints an `UnpackOutcome`, both as JSON. It starts once for each layer, so it
-is run by its path and imports nothing of Pistage. `tarfile` only reads the headers. Every file is made here, by a
-single name in a directory that was opened without following a link: no name of a layer is resolved by the kernel.
+It takes an `UnpackOrder` as its argument and prints an `UnpackOutcome`, both as JSON. It starts once per layer, so it
+is run by its path and imports nothing from Pistage. `tarfile` is only used to parse headers. To prevent path traversal,
+this module creates every file by a single name relative to a directory that was opened without following symlinks, so
+the kernel never resolves a path from the layer.
 """
 
 from __future__ import annotations
@@ -25,10 +26,10 @@ from functools import partial
 from itertools import chain
 from typing import IO, Final, NamedTuple, cast
 
-#: What an entry counts on the disk besides its content.
+#: The disk space that each entry is assumed to take in addition to its content.
 ENTRY_BYTES: Final = 4096
 _PIECE_BYTES: Final = 1 << 18
-_MEMORY_BYTES_MAX: Final = 1 << 30  # tarfile keeps a header in memory, whatever size it claims
+_MEMORY_BYTES_MAX: Final = 1 << 30  # tarfile reads a whole header into memory, whatever size it claims
 _HEADER_BYTES_MAX: Final = 1 << 20
 _DEPTH_MAX: Final = 200
 _WHITEOUT, _RESERVED, _OPAQUE = ".wh.", ".wh..wh.", ".wh..wh..opq"
@@ -37,7 +38,10 @@ _DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 
 
 class UnpackOrder(NamedTuple):
-    """What to unpack into the empty `directory`. `digest` is of the input ("" if unknown), `diff_id` of its tar."""
+    """A request to unpack a layer into the empty `directory`, with size limits.
+
+    `digest` is the expected digest of the input ("" if unknown), and `diff_id` that of the uncompressed tar.
+    """
 
     directory: str
     digest: str
@@ -49,7 +53,11 @@ class UnpackOrder(NamedTuple):
 
 
 class UnpackOutcome(NamedTuple):
-    """`refusal` ends a sentence about the layer, and is "" if it is complete. `hides_all`: its top is opaque."""
+    """The result of unpacking a layer.
+
+    `refusal` is "" on success. Otherwise it completes a sentence that starts with the layer's name, such as "is
+    damaged". `hides_all` means that the layer's root directory is opaque.
+    """
 
     disk_bytes: int = 0
     hides_all: bool = False
@@ -58,7 +66,7 @@ class UnpackOutcome(NamedTuple):
 
 
 def unpack(order: UnpackOrder, pieces: Iterable[bytes]) -> UnpackOutcome:
-    """Unpack and verify a layer. After a refusal the caller removes the directory."""
+    """Unpack and verify a layer. If it is rejected, the caller must remove the directory."""
     try:
         tar = _ahead(_decompressed(_verified(pieces, order.digest, "digest")))
         stream = _Stream(_ahead(_verified(tar, order.diff_id, "diff id")), order.content_bytes_max)
@@ -79,7 +87,7 @@ class _RefusalError(Exception):
 
 
 def _ahead(pieces: Iterator[bytes]) -> Iterator[bytes]:
-    """Make each piece in a thread while the last is used: inflating, hashing and writing take about equally long."""
+    """Prefetch the next chunk in a thread, because decompressing, hashing and writing take about equally long."""
     with ThreadPoolExecutor(1) as thread:
         coming = thread.submit(next, pieces, None)
         while (piece := coming.result()) is not None:
@@ -100,7 +108,7 @@ def _verified(pieces: Iterable[bytes], expected: str, what: str) -> Iterator[byt
 
 
 def _decompressed(pieces: Iterator[bytes]) -> Iterator[bytes]:
-    """The first bytes tell the compression, as in engines: media types are often wrong."""
+    """Decompress a layer, detecting the format from its first bytes as Docker does, since media types are often wrong."""
     head = b""
     while len(head) < 10 and (piece := next(pieces, b"")):
         head += piece
@@ -114,7 +122,7 @@ def _decompressed(pieces: Iterator[bytes]) -> Iterator[bytes]:
 
 
 def _inflated(pieces: Iterator[bytes]) -> Iterator[bytes]:
-    """gzip, of any number of members. `GzipFile` reads 8 KiB at a time, which is much slower."""
+    """Decompress gzip data with any number of members. `GzipFile` reads 8 KiB at a time, which is much slower."""
     member = zlib.decompressobj(wbits=31)
     for piece in pieces:
         rest = piece
@@ -128,7 +136,7 @@ def _inflated(pieces: Iterator[bytes]) -> Iterator[bytes]:
 
 
 def _expanded(pieces: Iterator[bytes], *, is_xz: bool) -> Iterator[bytes]:
-    """xz or bzip2, which Docker takes though no media type names them."""
+    """Decompress xz or bzip2 data, which Docker accepts although no media type exists for them."""
     import bz2  # noqa: PLC0415 -- few layers need them, and Python can be built without
     import lzma  # noqa: PLC0415
 
@@ -155,7 +163,7 @@ def _unzstd(pieces: Iterator[bytes]) -> Iterator[bytes]:
 
 
 class _Stream:
-    """Pieces as a file that only goes forward. `last` is what `read` gave last."""
+    """A forward-only file object over an iterator of chunks. `last` is the result of the latest `read`."""
 
     def __init__(self, pieces: Iterator[bytes], bytes_max: int) -> None:
         self._pieces, self._bytes_max = filter(None, pieces), bytes_max
@@ -207,7 +215,7 @@ def _extract(stream: _Stream, tree: _Tree) -> None:
         return
     with tarfile.TarFile(fileobj=cast("IO[bytes]", stream), encoding=sys.getfilesystemencoding()) as archive:
         while (member := archive.next()) is not None:
-            archive.members.clear()  # type: ignore[attr-defined]  # or all headers stay in memory
+            archive.members.clear()  # type: ignore[attr-defined]  # otherwise all headers stay in memory
             if len(archive.pax_headers) > 100:
                 raise _RefusalError("has more than 100 global headers")
             sparse = archive.extractfile(member) if member.issparse() else None
@@ -221,9 +229,9 @@ def _extract(stream: _Stream, tree: _Tree) -> None:
             stream.seek(archive.offset)
             if member.isreg() and not sparse and stream.tell() < member.offset_data + member.size:
                 raise _RefusalError("is damaged: it ends too early")
-            if stream.is_at_end():  # as Go's reader, this needs neither padding nor end blocks after a whole entry
+            if stream.is_at_end():  # like Go's tar reader, accept an archive without final padding or end blocks
                 return
-    if any(stream.last):  # tarfile takes a damaged header for the end
+    if any(stream.last):  # tarfile treats a damaged header as the end of the archive
         raise _RefusalError("is damaged: it has a header that is none of tar")
 
 
@@ -241,7 +249,7 @@ def _parts_of(member: tarfile.TarInfo, path: str) -> list[str]:
 
 
 class _Opened(NamedTuple):
-    """A directory, and the time that it gets back when nothing more is made in it."""
+    """An open directory, and the mtime to restore once no more entries are created in it."""
 
     name: str
     fd: int
@@ -249,7 +257,10 @@ class _Opened(NamedTuple):
 
 
 class _Tree:
-    """The directory of a layer. A later entry replaces an earlier one; a whiteout is about lower layers alone."""
+    """Writes the entries of a layer into its directory.
+
+    A later entry replaces an earlier one. A whiteout affects only lower layers.
+    """
 
     def __init__(self, order: UnpackOrder) -> None:
         self._order = order
@@ -270,20 +281,20 @@ class _Tree:
         self._count(max(0, member.size) if member.isreg() else 0)
         *parents, name = _parts_of(member, member.name) or [""]
         if not name or any(part.startswith(_RESERVED) for part in parents):
-            return  # an overlay takes its top from the upper directory; the other is bookkeeping of AUFS
+            return  # Skip the root, which an overlay takes from its upper directory, and AUFS metadata.
         parent = self._enter(member, parents)
         if name == _OPAQUE:
             self._make_opaque(parent)
         elif name.startswith(_WHITEOUT):
             self._hide(parent, name.removeprefix(_WHITEOUT))
-        elif member.ischr() and not (member.devmajor or member.devminor):  # a whiteout, as an overlay itself has it
+        elif member.ischr() and not (member.devmajor or member.devminor):  # a whiteout in overlayfs's native format
             self._hide(parent, name)
         elif member.isdir():
             fd = self._open_directory(member, parent, name, replaces=True)
             self._path.append(_Opened(name, fd, member.mtime))
             _describe(fd, member)
         elif member.ischr() or member.isblk():
-            pass  # a container has the devices that its runtime gives it
+            pass  # a container's devices come from its runtime
         else:
             try:
                 self._make(member, parent, name, content)
@@ -305,7 +316,7 @@ class _Tree:
             raise _RefusalError("makes the image larger than the agent's images_max")
 
     def _enter(self, member: tarfile.TarInfo, parts: list[str]) -> int:
-        """The directory at this path, which is made if the layer has not named it."""
+        """Return a descriptor for the directory at `parts`, creating it if the layer has no entry for it."""
         shared = 0
         while shared < min(len(parts), len(self._path)) and self._path[shared].name == parts[shared]:
             shared += 1
@@ -339,7 +350,7 @@ class _Tree:
             self._count(0)
         os.mkdir(name, 0o755, dir_fd=parent)
         fd = os.open(name, _DIRECTORY, dir_fd=parent)
-        if mode:  # what it replaces has hidden the lower layers
+        if mode:  # the entry that it replaces was hiding the lower layers
             self._make_opaque(fd)
         return fd
 
@@ -368,7 +379,7 @@ class _Tree:
                     os.close(fd)
 
     def _make(self, member: tarfile.TarInfo, parent: int, name: str, content: Iterable[bytes | memoryview]) -> None:
-        """FileExistsError before anything is read, if the name is taken."""
+        """Create a file, FIFO or link. If the name is taken, raise `FileExistsError` before reading `content`."""
         if member.isreg():
             fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=parent)
         elif member.isfifo():
@@ -383,7 +394,7 @@ class _Tree:
             self._link(member, parent, name)
             if stat.S_ISLNK(os.lstat(name, dir_fd=parent).st_mode):
                 return
-            # As in engines, the last header of a file gives it its owner and mode.
+            # As in Docker, the last header for a file determines its owner and mode.
             fd = os.open(name, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW, dir_fd=parent)
         else:
             raise _refused(member, "which is not a file, directory or link")
@@ -418,7 +429,10 @@ def _is_directory(parent: int, name: str) -> bool:
 
 
 def _describe(fd: int, member: tarfile.TarInfo) -> None:
-    """Set the owner, the mode and the attributes, in this order: a change of the owner takes privileges away."""
+    """Set a file's owner, mode and extended attributes.
+
+    The order matters, because changing the owner clears setuid bits and capabilities.
+    """
     lost = _give(fd, member)
     os.fchmod(fd, member.mode & 0o7777 & ~lost)
     for key, value in member.pax_headers.items():
@@ -427,13 +441,16 @@ def _describe(fd: int, member: tarfile.TarInfo) -> None:
         if name != key and is_allowed:
             try:
                 os.setxattr(fd, name, value.encode("utf-8", "surrogateescape"))
-            except OSError as error:  # engines, too, go on without what the file system does not take
+            except OSError as error:  # like Docker, skip attributes that the file system rejects
                 if error.errno not in {errno.ENOTSUP, errno.EPERM, errno.EINVAL, errno.ERANGE, errno.E2BIG}:
                     raise
 
 
 def _give(file: int | str, member: tarfile.TarInfo, parent: int | None = None) -> int:
-    """Set owner and group, or leave root where a user namespace lacks the id. Returns the mode bits to drop then."""
+    """Set a file's owner and group, leaving root for an id that the user namespace lacks.
+
+    Return the setuid and setgid bits that must be dropped as a result.
+    """
     lost = 0
     for uid, gid, bit in ((member.uid, -1, stat.S_ISUID), (-1, member.gid, stat.S_ISGID)):
         try:
@@ -449,7 +466,7 @@ def _give(file: int | str, member: tarfile.TarInfo, parent: int | None = None) -
 
 def _main() -> None:
     os.umask(0o022)
-    with suppress(ValueError):  # the limit is lower already
+    with suppress(ValueError):  # the existing limit is already lower
         resource.setrlimit(resource.RLIMIT_AS, (_MEMORY_BYTES_MAX, _MEMORY_BYTES_MAX))
     with suppress(OSError):  # with a larger pipe, download and unpacking wait less for each other
         fcntl.fcntl(0, fcntl.F_SETPIPE_SZ, 4 * _PIECE_BYTES)

@@ -1,4 +1,4 @@
-"""Streams a layer from its source into the process that unpacks it."""
+"""Streams an image layer from its source into the `unpacker` process."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from pistage.core.values.text import end_of
 
 
 class LayerSource(Protocol):
-    """A repository or an archive. Its methods raise RegistryError."""
+    """A source of image layers: a registry repository or an archive. Its methods raise `RegistryError`."""
 
     @property
     def origin(self) -> str:
-        """The registry that answers; "" for what the agent's settings name, which is trusted."""
+        """Return the registry that serves the layers, or "" for a trusted source from the agent's settings."""
 
     async def offers(self, layer: ImageLayer) -> bool:
-        """Whether it says that it would send the layer."""
+        """Return whether the source confirms that it would send the layer."""
 
     async def send(self, layer: ImageLayer, write: WritePiece) -> None:
-        """Give `write` the layer, as it is packed."""
+        """Pass the layer's data to `write` in chunks, without decompressing it."""
 
 
 async def unpack_layer(
@@ -41,9 +41,13 @@ async def unpack_layer(
     prefix: Sequence[str],
     progress: PullProgress | None = None,
 ) -> UnpackOutcome:
-    """Unpack as root, by `prefix`. RegistryError for what is wrong with the layer, OSError for the machine's faults."""
+    """Unpack a layer in a subprocess that runs as root through `prefix`.
+
+    Raise `RegistryError` for a bad layer, and `OSError` for a problem with the machine.
+    """
     argv = [*prefix, sys.executable, "-P", "-Xutf8", unpacker.__file__, json.dumps(order)]
-    # In a session of its own, so that Ctrl-C reaches the agent alone. It ends with its input if the agent is killed.
+    # Use a new session, so that Ctrl-C reaches only the agent. If the agent is killed, the process exits when its stdin
+    # closes.
     process = await asyncio.create_subprocess_exec(*argv, stdin=PIPE, stdout=PIPE, stderr=PIPE, start_new_session=True)
     received = {} if progress is None else progress.received
 
@@ -57,13 +61,13 @@ async def unpack_layer(
     except BaseException:
         if process.returncode is None:
             with suppress(ProcessLookupError):
-                os.kill(process.pid, signal.SIGKILL)  # `Process.kill` may reap it behind the back of asyncio
+                os.kill(process.pid, signal.SIGKILL)  # `Process.kill` could reap the process without asyncio noticing
         raise
     finally:
         assert process.stdin is not None
         process.stdin.close()
         printed, complaint = await process.communicate()
-        with suppress(ConnectionError):  # asyncio logs a broken pipe that nobody has asked for
+        with suppress(ConnectionError):  # asyncio would log a broken pipe error that is never retrieved
             await process.stdin.wait_closed()
     if process.returncode != 0:
         said = end_of(complaint.decode(errors="replace").strip(), 300)
@@ -76,7 +80,7 @@ async def unpack_layer(
 
 
 class _EndedError(Exception):
-    """The process reads no more; it has printed why."""
+    """The unpacker process has stopped reading its input. Its output has the reason."""
 
 
 async def _feed(process: Process, piece: bytes) -> None:

@@ -1,4 +1,7 @@
-"""The containers that have an endpoint: a directory for each, with its files and what a later agent process needs."""
+"""Tracks the containers that have a network endpoint.
+
+Each has a directory with its hosts, resolv.conf and hostname files, and a record for recovery after an agent restart.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ _RECORD: Final = "member.json"
 
 
 class NetworkMember(Frozen):
-    """A container at the router. `tables` and `aliases` are by the names of its networks."""
+    """A container that is connected to the router. `tables` and `aliases` are keyed by network name."""
 
     container: str
     attempt_id: str
@@ -30,13 +33,13 @@ class NetworkMember(Frozen):
     aliases: Mapping[str, Sequence[str]]
 
     def line_for(self, reader: NetworkMember) -> str:
-        """Its line in the /etc/hosts of `reader`, with its aliases in the networks that both have joined."""
+        """Return this member's line for the /etc/hosts of `reader`, with its aliases in their shared networks."""
         aliases = [alias for network, own in self.aliases.items() if network in reader.tables for alias in own]
         return name_resolution.host_line(self.address, [self.hostname, *aliases])
 
 
 class NetworkMembers:
-    """The members by their containers. Keeps the /etc/hosts of each one true."""
+    """All containers that are connected to the router. Updates each one's /etc/hosts as others join and leave."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -49,15 +52,18 @@ class NetworkMembers:
         return len(self._members)
 
     def get(self, container: str) -> NetworkMember | None:
-        """The member that a container is, if any."""
+        """Return the member record for a container, or None."""
         return self._members.get(container)
 
     def files_of(self, member: NetworkMember) -> dict[str, Path]:
-        """Its files, by their paths in the container."""
+        """Return a member's files on the host, keyed by their paths in the container."""
         return {f"/etc/{name}": self._home(member) / name for name in _FILES}
 
     def table_of(self, network: str) -> int:
-        """The routing table of a network. A new one is random: that of an ended network may still have routes."""
+        """Return the id of a network's routing table.
+
+        A new network gets a random id, because the table of a removed network may still have routes.
+        """
         for member in self._members.values():
             if network in member.tables:
                 return member.tables[network]
@@ -67,7 +73,7 @@ class NetworkMembers:
         return table
 
     def load(self, addresses: Mapping[int, str]) -> None:
-        """Begin with the recorded members among those whose addresses the router has, and remove all others."""
+        """Load the recorded members whose addresses the router still has, and remove all others."""
         self._members.clear()
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         for home in self._directory.iterdir():
@@ -83,23 +89,24 @@ class NetworkMembers:
                     name_resolution.remove_host(self._home(member) / "hosts", address)
 
     def add(self, member: NetworkMember, resolver_settings: str) -> None:
-        """Write the files of a new member, and tell its neighbours. OSError if the disk is full."""
+        """Write a new member's files, and add it to its neighbors' hosts files. Raise `OSError` on a full disk."""
         neighbours = self._neighbours_of(member)
         self._members[member.container] = member
         hosts = name_resolution.LOCAL_HOSTS + "".join(other.line_for(member) for other in [member, *neighbours])
         self._home(member).mkdir(exist_ok=True)
         for name, text in zip(_FILES, (hosts, resolver_settings, f"{member.hostname}\n"), strict=True):
             (self._home(member) / name).write_text(text, encoding="utf-8")
-            (self._home(member) / name).chmod(0o644)  # for every user of the container, whatever the agent's umask
+            # Readable by every container user, regardless of the agent's umask.
+            (self._home(member) / name).chmod(0o644)
         for other in neighbours:
             name_resolution.add_host(self._home(other) / "hosts", member.line_for(other))
 
     def record(self, member: NetworkMember) -> None:
-        """Note that a member is complete. It need not survive a reboot, as its namespace does not."""
+        """Record that a member is fully set up. No sync is needed, since its namespace cannot survive a reboot."""
         (self._home(member) / _RECORD).write_text(json.dumps(asdict(member)), encoding="ascii")
 
     def remove(self, member: NetworkMember) -> None:
-        """Forget a member, and take its names from its neighbours."""
+        """Remove a member, and delete its names from its neighbors' hosts files."""
         del self._members[member.container]
         shutil.rmtree(self._home(member), ignore_errors=True)
         for other in self._neighbours_of(member):

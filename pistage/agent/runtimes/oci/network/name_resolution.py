@@ -1,4 +1,4 @@
-"""Names in a container: its /etc/hosts, which follows the members of its networks, and its /etc/resolv.conf."""
+"""Name resolution in OCI containers: /etc/hosts, which lists the members of its networks, and /etc/resolv.conf."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ from typing import Final
 
 HOST_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,252}")
 LOCAL_HOSTS: Final = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n"
-#: A container may write to its own file. Beyond this size, names are not removed from it.
+#: A container can write to its own hosts file. Names beyond this offset are not removed.
 _HOSTS_BYTES_MAX: Final = 1024**2
-_SERVERS_MAX: Final = 3  # resolvers read no more
+_SERVERS_MAX: Final = 3  # resolvers ignore further name servers
 
 
 def host_line(address: str, names: Iterable[str]) -> str:
-    """The line of /etc/hosts for an address."""
+    """Return the /etc/hosts line for an address."""
     return f"{address}\t{' '.join(dict.fromkeys(names))}\n"
 
 
 def add_host(hosts: Path, line: str) -> None:
-    """Append to the file of a running container. One that has made its file unwritable goes without."""
+    """Append a line to a running container's hosts file. Do nothing if the container made it unwritable."""
     with contextlib.suppress(OSError), hosts.open("a", encoding="ascii") as file:
         file.write(line)
 
 
 def remove_host(hosts: Path, address: str) -> None:
-    """Make comments of the lines of an address. Nothing moves, so a reader never misses another name."""
+    """Overwrite an address's lines with comments in place, so that concurrent readers never miss another name."""
     with contextlib.suppress(OSError), hosts.open("r+b", buffering=0) as file:
         for line in re.finditer(rb"(?m)^%b\t.*" % re.escape(address.encode()), file.read(_HOSTS_BYTES_MAX)):
             file.seek(line.start())
@@ -36,10 +36,11 @@ def remove_host(hosts: Path, address: str) -> None:
 
 
 def resolver_settings(of_machine: str, forwarder: str) -> str:
-    """A container's resolv.conf from the machine's.
+    """Return a container's resolv.conf, derived from the machine's.
 
-    The forwarder stands for the machine's first IPv4 server, which may be on loopback and may change. Of the others
-    those remain that a container can reach. With "" for the forwarder that holds for the first one, too.
+    `forwarder` replaces the machine's first IPv4 name server, which may be on loopback and may change. The other
+    servers are retained if a container can reach them. If `forwarder` is "", the first server is treated like the
+    others.
     """
     lines = [line.split() for line in of_machine.splitlines()]
     servers = []
@@ -55,13 +56,14 @@ def resolver_settings(of_machine: str, forwarder: str) -> str:
 
 
 def container_resolver_settings(forwarder: str, root: Path = Path("/")) -> str:
-    """The same from the files of the machine, which are below `root`.
+    """Return a container's resolv.conf, derived from the machine's file below `root`.
 
-    slirp4netns sees only /etc and /run. So it cannot forward if resolv.conf is a link to elsewhere, as in WSL.
+    slirp4netns sees only /etc and /run, so it cannot forward DNS if resolv.conf is a symlink to another place, as in
+    WSL.
     """
     try:
         file = (root / "etc/resolv.conf").resolve()
         is_seen = any(file.is_relative_to(root / top) for top in ("etc", "run"))
         return resolver_settings(file.read_text(encoding="utf-8", errors="replace"), forwarder if is_seen else "")
-    except (OSError, RuntimeError):  # the second for a loop of links, before Python 3.13
+    except (OSError, RuntimeError):  # before Python 3.13, a symlink loop raises RuntimeError
         return resolver_settings("", forwarder)

@@ -1,7 +1,7 @@
-"""Gives each container a network namespace, and joins it to networks.
+"""Gives each OCI container a network namespace and connects it to its networks.
 
-Namespaces are made ahead and removed afterwards, several at a time, so a container without networks waits for no
-program. None is used twice.
+Namespaces are created in advance and removed later, both in batches, so a container that joins no network does not wait
+for any external program. A namespace is never reused.
 """
 
 from __future__ import annotations
@@ -30,25 +30,27 @@ from pistage.value import Frozen
 
 log = logging.getLogger(__name__)
 
-#: Namespaces are made when fewer are spare, and so many at a time. An agent that has had few containers has fewer.
+#: The target number of spare namespaces, and the batch size for creating them. It is lower until the agent has run this
+#: many containers.
 _SPARES: Final = 8
-#: Ended containers wait this long, to share one call. As often, the way out is looked after while there are containers.
+#: The interval for removing the namespaces of stopped containers in one batch, and for checking outbound access while
+#: containers exist.
 _TEND_EVERY_S: Final = 2.0
 
 
 class ContainerEndpoint(Frozen):
-    """What a container's specification needs of its network."""
+    """The network settings that a container's OCI specification needs."""
 
-    namespace: str  # the path of its network namespace, under `Privileges.prefix`
+    namespace: str  # path of the network namespace, valid under `Privileges.prefix`
     address: str
-    files: Mapping[str, Path]  # to bind, writable, by their targets
-    sysctls: Mapping[str, str]  # as an engine sets them: any user may ping, and listen on any port
+    files: Mapping[str, Path]  # writable bind mounts, keyed by their path in the container
+    sysctls: Mapping[str, str]  # as in Docker: any user may ping and listen on any port
 
 
 class Networks:
-    """The networks of one agent. A network is only a name: it exists while it has members.
+    """Manages the container networks of one agent. A network is only a name, and exists while it has members.
 
-    `lacks` are sentences about what this machine cannot give.
+    `lacks` describes the network features that this machine cannot provide.
     """
 
     def __init__(self, settings: AgentConfig, directory: Path, privileges: Privileges) -> None:
@@ -59,16 +61,20 @@ class Networks:
         self._members = NetworkMembers(self._directory / "members")
         self._router: Router | None = None
         self._spares: deque[int] = deque()
-        self._ended: dict[int, int] = {}  # with the number of their networks
-        self._last_number = secrets.randbelow(2**24)  # not where the kernel may still be removing pairs
+        self._ended: dict[int, int] = {}  # namespace number of a stopped container -> its network count
+        self._last_number = secrets.randbelow(2**24)  # random, to avoid veth pairs that the kernel is still removing
         self._attached_count = 0
         self._is_adopted = False
         self._wanted = asyncio.Event()
-        self._waiting: list[asyncio.Future[None]] = []  # for a spare; no more than there are containers starting
+        # Waiters for a spare namespace, at most one per starting container.
+        self._waiting: list[asyncio.Future[None]] = []
         self._tending: asyncio.Task[None] | None = None
 
     async def open(self, background: asyncio.TaskGroup) -> None:
-        """Find what an earlier agent process left. PistageError `usage` if no container can have a network."""
+        """Recover the state from before an agent restart, and start the router if necessary.
+
+        Raise `PistageError` (`usage`) if container networking does not work on this machine.
+        """
         try:
             await self._adopt()
             self._is_adopted = True
@@ -85,9 +91,10 @@ class Networks:
     async def attach(
         self, container: str, *, attempt_id: str, hostname: str, networks: Sequence[tuple[str, Sequence[str]]] = ()
     ) -> ContainerEndpoint:
-        """The endpoint of a container, whose name is unique on the agent; the same one if it has one. ExecutionError.
+        """Return a container's endpoint, creating it if necessary. Raise `ExecutionError` on failure.
 
-        `networks` are names that are unique on the agent, each with the container's aliases there.
+        `networks` pairs each network's name with the container's aliases in it. Container and network names must be
+        unique on the agent.
         """
         aliases: dict[str, list[str]] = {}
         for network, own in networks:
@@ -109,30 +116,33 @@ class Networks:
         )
 
     def address_of(self, container: str) -> str:
-        """The address of a container; "" if it has none."""
+        """Return a container's IP address, or "" if it has none."""
         member = self._members.get(container)
         return member.address if member else ""
 
     def detach(self, container: str) -> None:
-        """The container has ended: its names go at once, the rest in the background. May be called again."""
+        """Detach a stopped container. Repeated calls are harmless.
+
+        Its host names are removed at once, and its namespace in the background.
+        """
         if (member := self._members.get(container)) is not None:
             self._members.remove(member)
             self._ended[member.number] = len(member.tables)
 
     def detach_attempt(self, attempt_id: str) -> None:
-        """The same for all containers of an attempt."""
+        """Detach all containers of an attempt."""
         for member in self._members:
             if member.attempt_id == attempt_id:
                 self.detach(member.container)
 
     def sweep(self, attempts: Collection[str]) -> None:
-        """The same for all containers but those of these attempts."""
+        """Detach all containers except those of `attempts`."""
         for member in self._members:
             if member.attempt_id not in attempts:
                 self.detach(member.container)
 
     async def close(self) -> None:
-        """End the router, unless containers are attached: then it stays for the next agent process."""
+        """Stop the router, unless containers are attached. In that case it remains for the restarted agent."""
         if self._tending is not None:
             self._tending.cancel()
             await asyncio.wait([self._tending])
@@ -147,14 +157,14 @@ class Networks:
         if router is None:
             return
         if not self._members:
-            await router.stop()  # the settings may have changed
+            await router.stop()  # start a new router, because the settings may have changed
             return
         kept = {member.number for member in self._members}
         self._router, self._ended = router, {number: count for number, count in found.items() if number not in kept}
         await self._set_way_out(router)
 
     async def _ready(self) -> Router:
-        """The router, with a spare namespace. Take it before the next `await`."""
+        """Return the router once a spare namespace exists. The caller must take it before its next `await`."""
         while self._router is None or not self._spares or not self._is_whole(self._router):
             if self._tending is None or self._tending.done():
                 raise ToolError("the agent is stopping")
@@ -189,9 +199,10 @@ class Networks:
         return member
 
     async def _tend(self) -> None:
-        """Keep the router, the way out and spares, and remove what has ended. Sleeps while there are no containers.
+        """Maintain the router, outbound access and spare namespaces, and clean up after stopped containers.
 
-        All of that happens here, so that an attempt that is cancelled leaves nothing half made.
+        Doing all this in one background task ensures that a canceled attempt leaves nothing half created. The task
+        sleeps while there are no containers.
         """
         clock = asyncio.get_running_loop().time
         removed_at = clock()
@@ -229,7 +240,7 @@ class Networks:
         return router.is_alive and (router.has_way_out or bool(self.lacks) or not self._settings.oci_outbound)
 
     async def _mended(self) -> Router:
-        """The router, started anew if somebody has killed it or its way out."""
+        """Return the router, after restarting it or slirp4netns if either was killed."""
         if self._router is None or not self._router.is_alive:
             if self._router is not None:
                 log.warning("the router for containers has stopped: running containers have lost their network")
@@ -277,7 +288,7 @@ class Networks:
         ended = dict(self._ended)
         try:
             await router.remove(ended)
-        except ToolError as error:  # what was half made is half missing
+        except ToolError as error:  # expected for namespaces that were only partly created
             log.debug("networks of ended containers: %s", error)
         for number in ended:
             self._ended.pop(number, None)

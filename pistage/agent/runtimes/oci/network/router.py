@@ -1,10 +1,12 @@
-"""The router: one network namespace of the agent, to which each container has a veth pair, and whose routes say who
-reaches whom. The machine's own interfaces, routes and firewall stay as they are.
+"""The router: a network namespace of the agent whose routes decide which containers can reach each other.
 
-A container is a number: its place in the subnet, its namespace and the router's end of its pair. A network is a routing
-table with the addresses of its members, which the packets of each member look up. All other packets take the way out,
-where the subnet is unreachable. So are link-local addresses: slirp4netns would be taken for the machine there, also by
-a cloud's metadata service that keeps containers out by a limit of hops.
+Each container is connected to it by a veth pair. The machine's own interfaces, routes and firewall are not changed.
+
+A container is identified by a number, which is its offset in the subnet and names its namespace and the router's end of
+its veth pair. A network is a routing table with its members' addresses, which is consulted for each member's packets.
+All other packets use the outbound table ("way out" in identifiers), in which the subnet is unreachable. Link-local
+addresses are unreachable too, because slirp4netns connects as the machine itself. That would bypass the hop limit with
+which a cloud's metadata service blocks containers.
 """
 
 from __future__ import annotations
@@ -22,13 +24,14 @@ from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.tools import ToolError, call_tool, find_tool
 from pistage.background import run_in_thread
 
-#: Places in the subnet. slirp4netns chooses the first two.
+#: Address offsets in the subnet. slirp4netns determines the first two.
 _WAY_OUT, RESOLVER, _ROUTER, FIRST_NUMBER = 2, 3, 100, 256
-#: The table of the way out. Those of networks are higher.
+#: The id of the outbound routing table. The tables of networks have higher ids.
 TABLE_OUT: Final = 1000
-#: The largest that slirp4netns takes: its cost is by the packet.
+#: The largest MTU that slirp4netns accepts. Its overhead is per packet.
 _MTU: Final = 65_520
-#: A new namespace inherits the machine's settings, so each one that matters is set. `rp_filter` drops forged senders.
+#: A new namespace inherits the machine's sysctls, so every relevant one is set. `rp_filter` drops packets with spoofed
+#: source addresses.
 _SETUP: Final = """
 mount -t tmpfs -o mode=755 pistage /run
 mkdir /run/netns
@@ -53,8 +56,9 @@ route add unreachable {subnet} table {out}
 route add unreachable 169.254.0.0/16 table {out}
 END
 """
-#: It ends with the router, whose standard output it watches. It has a root directory of its own, and few system calls.
-#: To get that root it unmounts all else, which would reach the machine through shared mounts: so none is shared.
+#: slirp4netns exits with the router, whose stdout it watches. It is sandboxed with its own root directory and a seccomp
+#: filter. To set up that root it unmounts everything else, which would propagate to the machine through shared mounts,
+#: so none is shared.
 _SLIRP: Final = """
 ulimit -n "$(ulimit -Hn)"
 exec unshare --mount --propagation slave \
@@ -89,7 +93,7 @@ END
 
 
 class Router:
-    """The namespace and its way out, both kept by holders. Its methods raise ToolError."""
+    """Controls the router namespace and slirp4netns, which both outlive the agent. Methods raise `ToolError`."""
 
     def __init__(self, holder: Holder, subnet: IPv4Network, privileges: Privileges) -> None:
         self.subnet = subnet
@@ -102,19 +106,19 @@ class Router:
 
     @classmethod
     def find(cls, directory: Path, privileges: Privileges) -> Router | None:
-        """The router that an earlier agent process started, with the subnet that it had then."""
+        """Return the router from before an agent restart, with its original subnet, or None."""
         if (holder := Holder.find(directory / "router.pid")) is None:
             return None
         with contextlib.suppress(OSError, ValueError):
             owner = privileges.holder.pid if privileges.holder else "self"
             if Path(f"/proc/{holder.pid}/ns/user").samefile(f"/proc/{owner}/ns/user"):
                 return cls(holder, IPv4Network((directory / "subnet").read_text(encoding="ascii")), privileges)
-        holder.stop()  # no new container could enter its namespaces
+        holder.stop()  # new containers could not enter its namespaces
         return None
 
     @classmethod
     async def start(cls, directory: Path, subnet: IPv4Network, privileges: Privileges) -> Router:
-        """A new router, without a way out."""
+        """Start a new router, without outbound access."""
         file, setup = directory / "router.pid", _SETUP.format(router=subnet[_ROUTER], subnet=subnet, out=TABLE_OUT)
         argv = [*privileges.prefix, "unshare", "--net", "--mount", "--propagation", "slave", *holding(file, setup)]
         holder = await run_in_thread(Holder.start, file, argv)
@@ -130,11 +134,14 @@ class Router:
         return self._slirp is not None and self._slirp.is_alive
 
     def namespace_of(self, number: int) -> str:
-        """The path of a container's network namespace."""
+        """Return the path of a container's network namespace."""
         return f"/proc/{self._holder.pid}/root/run/netns/{number}"
 
     async def open_way_out(self) -> None:
-        """Start slirp4netns unless it runs. It makes the connections of containers as a program of the machine."""
+        """Enable outbound access by starting slirp4netns, unless it is running.
+
+        It opens the containers' outbound connections as an ordinary process on the machine.
+        """
         if not self.has_way_out:
             if find_tool("slirp4netns") is None:
                 raise ToolError("slirp4netns is not installed")
@@ -145,17 +152,17 @@ class Router:
         await self._shell(_TAP.format(mtu=_MTU, resolver=at[RESOLVER], way_out=at[_WAY_OUT], out=TABLE_OUT))
 
     async def close_way_out(self) -> None:
-        """End slirp4netns, if it runs."""
+        """Disable outbound access by stopping slirp4netns, if it is running."""
         if self._slirp is not None:
             await run_in_thread(self._slirp.stop)
 
     async def stop(self) -> None:
-        """End the router, and with it every namespace in which no container runs."""
+        """Stop the router, which also destroys every namespace in which no container runs."""
         await self.close_way_out()
         await run_in_thread(self._holder.stop)
 
     async def make(self, numbers: Sequence[int]) -> None:
-        """Make the namespaces of containers, each with its address and the way out."""
+        """Create network namespaces for containers, each with its address and a default route."""
         no_ipv6 = "link set eth0 addrgenmode none" if _has_ipv6() else ""
         outer = "".join(_OUTER.format(number=n, address=self.subnet[n], mtu=_MTU) for n in numbers)
         router = self.subnet[_ROUTER]
@@ -165,17 +172,20 @@ class Router:
         await self._shell(f"ip -batch - <<END\n{outer}END\n{inner}")
 
     async def join(self, number: int, tables: Collection[int]) -> None:
-        """Let a container and the members of these networks reach each other."""
+        """Add a container to the networks with these routing tables, so that it and their members can connect."""
         lines = [f"route replace {self.subnet[number]}/32 dev v{number} table {table}" for table in tables]
         await self._ip([*lines, *(f"rule add priority 100 iif v{number} lookup {table}" for table in tables)])
 
     async def remove(self, joined: Mapping[int, int]) -> None:
-        """Remove containers, each with the number of its networks. The kernel removes pairs and routes afterwards."""
+        """Remove containers, given a mapping from each container's number to its network count.
+
+        The kernel removes their veth pairs and routes asynchronously.
+        """
         lines = [f"rule delete iif v{number}" for number, count in joined.items() for _ in range(count)]
         await self._ip([*lines, *(f"netns delete {number}" for number in joined)], "-force")
 
     async def containers(self) -> dict[int, int]:
-        """The containers that it has, each with the number of its networks."""
+        """Return the number of each container that the router has, mapped to its network count."""
         rules = json.loads(await call_tool([*self._inside, "ip", "-json", "rule", "show"]))
         counts = Counter(rule.get("iif") for rule in rules)
         names = await call_tool([*self._inside, "ls", "/run/netns"])

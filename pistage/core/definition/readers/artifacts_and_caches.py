@@ -1,4 +1,4 @@
-"""Reads which files of a task are kept and which it begins with: `artifacts`, `files`, `reports` and `cache`."""
+"""Readers for the keys that upload and download files: `artifacts` (and checkpoints), `files`, `reports` and `cache`."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, Sourc
 from pistage.value import Frozen
 
 FOREVER: Final = "forever"
-#: Keys whose texts may be late. `cache` has a `key`, too.
+#: Keys whose values may be runtime expressions. `key` is the key of a `cache`.
 _LATE: Final = ("paths", "exclude", "files", "key")
 _SOURCE: Final = "write it as TASK.ARTIFACT, for example dist/: build.dist"
 
 
 class Missing(StrEnum):
-    """What becomes of a task if no file is found for an artifact."""
+    """The policy for an artifact that matches no file: fail the task or ignore it."""
 
     FAIL = "fail"
     IGNORE = "ignore"
@@ -74,7 +74,7 @@ CACHE: Final = level_of(
     KeySpec("key", "The name of the cache.", schemas.word()),
     KeySpec("files", "Files whose contents select the cache, such as package-lock.json.", _ANYWHERE),
 )
-#: Keys beside `paths` that tell an artifact of another tool, which has no name there, from two that are called so.
+#: Keys that, together with `paths`, indicate another tool's unnamed artifact rather than artifacts with these names.
 _OF_ONE_ARTIFACT: Final = (ARTIFACT.keys | {"expire_in", "name", "untracked", "expose_as"}) - {"paths"}
 
 
@@ -83,7 +83,7 @@ def artifact_schema() -> Schema:
 
 
 class KeptFiles(Frozen):
-    """What a group says of files, as its task has it; patterns that are known late stand in it as templates."""
+    """The parsed `artifacts`, `files` and `reports` of a task. Runtime patterns appear as their templates."""
 
     artifacts: tuple[Artifact, ...] = ()
     files: tuple[FilesFrom, ...] = ()
@@ -92,14 +92,14 @@ class KeptFiles(Frozen):
 
 
 def names_of_artifacts(node: Node | None) -> frozenset[str]:
-    """The names that a group declares in its `artifacts`."""
+    """Return the names that a task declares in `artifacts`."""
     return frozenset(map(with_plain_spaces, node.entries)) if isinstance(node, MapNode) else frozenset()
 
 
 def workspace_with_files(
     asked: Workspace | None, keys: Mapping[str, Node | None], report: DocumentReport
 ) -> Workspace | None:
-    """The `workspace` of a group with these keys, whose files are in the one that all of its containers share."""
+    """Return the `workspace` of a task, which must be shared if any of the file-related `keys` is set."""
     present = [key for key, node in keys.items() if node is not None]
     if present and asked is Workspace.OWN:
         node = keys[present[0]]
@@ -110,7 +110,7 @@ def workspace_with_files(
 
 
 def lasting_field(report: DocumentReport, node: Node | None, label: str) -> float | None:
-    """A duration in seconds without a limit, or `forever`."""
+    """Read a duration with no maximum, or `forever`, and return it in seconds."""
 
     def parse(text: str) -> float | None:
         seconds = limits.KEEP_FOREVER_S if text == FOREVER else seconds_of(text)
@@ -120,9 +120,9 @@ def lasting_field(report: DocumentReport, node: Node | None, label: str) -> floa
 
 
 class FilesReader(Frozen, kw_only=False):
-    """Reads the keys about files at one place, whose patterns may have late values.
+    """Reads the artifact, report and cache keys of a task or step. Their patterns may be runtime expressions.
 
-    Without `has_templates`, as in pipeline JSON, all of its texts are rendered before.
+    If `has_templates` is false, as in pipeline JSON, the caller has already rendered all strings.
     """
 
     report: DocumentReport
@@ -133,14 +133,14 @@ class FilesReader(Frozen, kw_only=False):
     def of_group(
         self, artifacts: Node | None, files: Node | None, reports: Node | None, needed: Mapping[str, frozenset[str]]
     ) -> KeptFiles:
-        """What a group says. `needed` are the groups that it needs, with the names of their artifacts."""
+        """Read a task's `artifacts`, `files` and `reports`. `needed` maps its dependencies to their artifact names."""
         late: dict[str, LateValue] = {}
         kept = self._artifacts(artifacts, late)
         read = self._reports(reports, late)
         return KeptFiles(artifacts=kept, files=self._files(files, needed), reports=read, late=tuple(late.values()))
 
     def of_step(self, node: Node | None) -> Cache | None:
-        """The `cache` of a step, in which late texts are a LateString."""
+        """Read the `cache` of a step. Runtime expressions in it become LateString values."""
         cache = map_field(self.report, node, "cache", "a mapping with 'paths' and 'key'")
         if cache is None:
             return None
@@ -157,7 +157,7 @@ class FilesReader(Frozen, kw_only=False):
         files = self._patterns(cache.get("files"), "cache.files", may_be_anywhere=True)
         return Cache(paths=paths, key=key or "", files=files)
 
-    # --- the parts of a group ------------------------------------------------------------------------------------
+    # --- task keys ---
 
     def _artifacts(self, node: Node | None, late: dict[str, LateValue]) -> tuple[Artifact, ...]:
         mapping = map_field(self.report, node, "artifacts", "a mapping of names to paths")
@@ -250,7 +250,7 @@ class FilesReader(Frozen, kw_only=False):
         return "" if directory == "." else directory
 
     def _source(self, node: Node, needed: Mapping[str, frozenset[str]]) -> tuple[str, str] | None:
-        """The group and the artifact that `build.dist` names."""
+        """Parse a reference such as `build.dist` into a task name and an artifact name."""
         text = text_field(self.report, node, "an artifact in files")
         if text is None or not isinstance(node, ScalarNode):
             return None
@@ -269,7 +269,7 @@ class FilesReader(Frozen, kw_only=False):
             return group, artifact
         return None
 
-    # --- texts -----------------------------------------------------------------------------------------------------
+    # --- strings ---
 
     def _rendered(self, node: MapNode, late_keys: tuple[str, ...] = _LATE) -> MapNode:
         if not self.has_templates:
@@ -277,7 +277,7 @@ class FilesReader(Frozen, kw_only=False):
         return self.renderer.map(node, self.scope, self.report, dict.fromkeys(late_keys, Special.LATE))
 
     def _patterns(self, node: Node | None, label: str, *, may_be_anywhere: bool = False) -> tuple[str, ...]:
-        """A pattern or a list of them."""
+        """Read a path pattern or a list of patterns."""
         if isinstance(node, MapNode):
             wrong_kind(self.report, node, label, "a path or a list of paths", "write for example [dist/]")
         if node is None or is_null(node) or isinstance(node, MapNode):
@@ -300,7 +300,7 @@ class FilesReader(Frozen, kw_only=False):
 
 
 def problem_of_key(text: str) -> str | None:
-    """Why a text cannot be the key of a cache, None if it can."""
+    """Return the reason why `text` is not a valid cache key, or None if it is valid."""
     if not text.strip():
         return "is empty"
     if len(text) > limits.CACHE_KEY_CHARS_MAX:
@@ -309,7 +309,7 @@ def problem_of_key(text: str) -> str | None:
 
 
 def late_patterns(patterns: tuple[str, ...], at: str = "") -> dict[str, LateValue]:
-    """The late ones among the patterns, by their templates."""
+    """Return the patterns that are runtime expressions, keyed by their templates."""
     return {
         str(one): LateValue(kind=LateKind.PATTERN, at=at, name=str(one), text=one.late)
         for one in patterns
@@ -318,19 +318,19 @@ def late_patterns(patterns: tuple[str, ...], at: str = "") -> dict[str, LateValu
 
 
 def _entries_of(mapping: MapNode | None) -> Iterator[tuple[str, SourcePosition, Node]]:
-    """Each name in a mapping, its place, and what stands behind it."""
+    """Yield the name, key position and value of each entry of a mapping."""
     if mapping is not None:
         yield from ((name, mapping.keys[name], item) for name, item in mapping.entries.items())
 
 
 def _plain(patterns: tuple[str, ...], late: dict[str, LateValue]) -> tuple[str, ...]:
-    """The patterns as plain texts; the late ones are added to `late`."""
+    """Return the patterns as plain strings, and add those that are runtime expressions to `late`."""
     late |= late_patterns(patterns)
     return tuple(map(str, patterns))
 
 
 def _as_file_name(name: str) -> str:
-    """What names have in common that are one file where capitals do not count."""
+    """Normalize a name so that names that collide on a case-insensitive file system are equal."""
     return unicodedata.normalize("NFC", with_plain_spaces(name)).casefold()
 
 

@@ -1,4 +1,4 @@
-"""Reads `title`, and makes the caption of a run of it and of the parameters that were given."""
+"""Reader for `title`, which builds a run's caption from the title and the supplied parameters."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from pistage.core.values.structures import INSIDE
 
 
 def caption_field(report: DocumentReport, title: Node | None, scope: Scope, renderer: Renderer) -> Caption | None:
-    """The caption of a run whose root has this scope. The renderer refuses a title that is made of a secret."""
+    """Build the caption of a run from its root scope. The renderer rejects a title that contains a secret."""
     with report.of_former_note() as lenient:
         rendered = renderer.scalar(title, scope, lenient, Special.TEXT) if isinstance(title, ScalarNode) else title
         text = word_field(lenient, rendered, "title") or ""
@@ -33,11 +33,15 @@ def caption_field(report: DocumentReport, title: Node | None, scope: Scope, rend
 
 
 def given_to(tasks: Iterable[Task]) -> dict[str, object]:
-    """The parameters of their steps that were given to the run. Of secret ones, only names of stored secrets."""
+    """Recover the parameters supplied to a run from its steps.
+
+    A secret parameter is included only as a reference to a stored secret.
+    """
     given: dict[str, object] = {}
     for step in (step for task in tasks for step in task.steps()):
         secrets = {secret.variable: secret.name for secret in step.secrets}
-        secrets |= {name.partition(INSIDE)[0]: SECRET_GIVEN for name in secrets if INSIDE in name}  # left out
+        # Omit parameters that embed a secret.
+        secrets |= {name.partition(INSIDE)[0]: SECRET_GIVEN for name in secrets if INSIDE in name}
         for one in step.parameters:
             name = secrets.get(variable_of(one.name))
             if one.origin == GIVEN_TO_RUN and not (name or "").startswith(SECRET_GIVEN):
@@ -48,5 +52,5 @@ def given_to(tasks: Iterable[Task]) -> dict[str, object]:
 def _text(value: Value) -> str:
     try:
         return text_of(value, Fuel())
-    except TemplateError:  # too large for a step, but no step may need it
+    except TemplateError:  # too large to pass to a step, but possibly no step needs it
         return "…"

@@ -1,4 +1,4 @@
-"""Reads `concurrency`: how many runs of a group may run at one time."""
+"""Reader for `concurrency`, which limits how many runs of a concurrency group run at the same time."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ def concurrency_schema() -> Schema:
 
 
 def concurrency_field(report: DocumentReport, node: Node | None, name: str) -> Concurrency | None:
-    """A group, a number of runs, or a mapping with `group`, `limit` and `overflow`.
+    """Read `concurrency`: a group name, a number of runs, or a mapping with `group`, `limit` and `overflow`.
 
-    The group is called `name`, as the definition is, unless another name is written.
+    The group defaults to `name`, the name of the pipeline.
     """
     match node:
         case None:
@@ -54,7 +54,7 @@ def concurrency_field(report: DocumentReport, node: Node | None, name: str) -> C
 
 
 def _mapped(report: DocumentReport, node: MapNode, name: str) -> Concurrency:
-    """Values that are wrong or not known yet are replaced by defaults: there is no plan to use them in."""
+    """Read the mapping form of `concurrency`. Invalid or unknown values get defaults, since no plan will use them."""
     check_keys(report, node, CONCURRENCY)
     group = node.get("group")
     named = None if group is None else name_field(report, group, group, "concurrency.group")

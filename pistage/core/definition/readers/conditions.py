@@ -1,4 +1,4 @@
-"""Evaluates `when`: a word that the run heeds, or an expression that is decided while planning."""
+"""Evaluation of `when`: a keyword (`success`, `failure`, `always`) for the run, or a condition decided in planning."""
 
 from __future__ import annotations
 
@@ -20,25 +20,28 @@ from pistage.errors import closest_match
 from pistage.value import Frozen, replace
 
 _WORDS = frozenset(When)
-_DENIALS = frozenset({"no", "off", "n", "0", "null", "none"})  # texts that a person may have meant as false
+_DENIALS = frozenset({"no", "off", "n", "0", "null", "none"})  # strings that a user may have intended as false
 _EXPECTED = "success, failure, always or a condition"
 _HINT = "a condition names parameters that are known, as in .branch == 'main'"
 
 
 class ConditionResult(Frozen, kw_only=False):
-    """The result of a `when`: a word for the run to heed, or a reason to skip. Neither if it is absent or true."""
+    """The result of evaluating `when`: a keyword for the run to apply, a skip reason, or a runtime condition.
+
+    All are None if `when` is absent or true.
+    """
 
     when: When | None = None
     skip_reason: str | None = None
-    late: LateString | None = None  # a condition that is known only while the run goes on
+    late: LateString | None = None  # a condition that is evaluated during the run
 
 
-def evaluate_when(  # noqa: PLR0911  # one return a form of `when`
+def evaluate_when(  # noqa: PLR0911  # one return for each form of `when`
     node: Node | None, scope: Scope, renderer: Renderer, report: DocumentReport
 ) -> ConditionResult:
     """Evaluate a `when` in its scope."""
     if isinstance(node, ScalarNode) and node.kind is ScalarKind.TEXT:
-        node = replace(node, text=node.text.strip())  # a block of YAML ends with a newline
+        node = replace(node, text=node.text.strip())  # a YAML block scalar ends with a newline
         _check_its_meaning(node, scope, renderer, report)
     match node:
         case None:
@@ -91,7 +94,11 @@ def evaluate_effects(node: Node | None, scope: Scope, renderer: Renderer, report
 
 
 def _check_its_meaning(node: ScalarNode, scope: Scope, renderer: Renderer, report: DocumentReport) -> None:
-    """Report `{{ .branch }} == 'main'`, which is a text that is never empty, and the worst oddity of an expression."""
+    """Report conditions that probably do not mean what was intended.
+
+    `{{ .branch }} == 'main'` is a non-empty string and so always true. For an expression, only the most serious problem
+    is reported.
+    """
     if node.text.isidentifier():
         return
     from pistage.core.definition.templates.condition_warnings import oddities_of  # noqa: PLC0415 - Jinja2 takes long to import
@@ -114,7 +121,7 @@ def _suggestion(text: str) -> str:
 
 
 def _may_be_given_later(scope: Scope, renderer: Renderer) -> bool:
-    """Whether a parameter that is unknown here may still be given."""
+    """Return whether a parameter that is unknown now may still be supplied, as in lint of the root file."""
     return scope.is_root and not renderer.is_strict
 
 

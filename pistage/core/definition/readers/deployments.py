@@ -1,4 +1,4 @@
-"""Reads `deploys`."""
+"""Reader for `deploys`, the environment that a task deploys to."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pistage.core.values.nodes import Node, shortened
 
 
 def deploys_field(report: DocumentReport, node: Node | None) -> str | None:
-    """The environment in a rendered value of `deploys`."""
+    """Read the environment name from a rendered `deploys` value."""
     name = text_field(report, node, "deploys")
     if node is not None and isinstance(name, LateString):
         message = "the name of an environment cannot use matrix values or outputs: a matrix is one deployment"

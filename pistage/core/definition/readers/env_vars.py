@@ -1,4 +1,4 @@
-"""Reads environment variables; a document cannot set those that begin with PISTAGE_."""
+"""Reader for environment variables. A pipeline file cannot set those that start with PISTAGE_."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.units import VARIABLE, is_environment_name
 from pistage.core.values.nodes import Node, SourcePosition, is_null, shortened
 
-RESERVED = "PISTAGE_"  # set by Pistage alone, so that programs can trust them
+RESERVED = "PISTAGE_"  # only Pistage sets these, so that programs can trust them
 
 
 def variables_schema(value: Schema | None = None) -> Schema:
-    """Environment variables, except those that are reserved for Pistage."""
+    """Return the schema of a mapping of environment variables, excluding the names reserved for Pistage."""
     reserved = "".join(f"[{char}{char.lower()}]" if char.isalpha() else char for char in RESERVED)
     return schemas.map_of(schemas.absent_or(value or schemas.word()), names=f"(?!{reserved}){VARIABLE}")
 
 
 def environment_field(report: DocumentReport, node: Node | None, label: str) -> dict[str, str]:
-    """A mapping of variables to single values. Nulls are skipped."""
+    """Read a mapping of environment variables to scalar values. Null values are skipped."""
     hint = f"write {label}: {{NAME: value}}"
     mapping = map_field(report, node, label, "a mapping of variables to values", hint)
     if mapping is None:
@@ -35,7 +35,7 @@ def environment_field(report: DocumentReport, node: Node | None, label: str) -> 
 
 
 def is_variable(report: DocumentReport, at: SourcePosition, name: str) -> bool:
-    """Whether a document may set `name`; if not, the reason is reported."""
+    """Return whether a pipeline file may set the variable `name`. If not, report the reason."""
     if name.upper().startswith(RESERVED):
         report.error(
             at,

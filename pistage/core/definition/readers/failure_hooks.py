@@ -1,4 +1,4 @@
-"""Reads the key `on` of a step: what happens after a failure."""
+"""Reader for the `on` key of a step: retries, and hook scripts that run after a failure."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ ON: Final = level_of(
 
 
 class Reactions(Frozen):
-    """The key `on` of a step; None where a key is absent.
+    """The failure hooks from a step's `on` key. Absent keys are None.
 
-    `retries` happen in the same container, with the scripts `reentry` before each. The scripts `failed` run after the
-    last failure, and the step stays failed.
+    `retries` happen in the same container, and the `reentry` scripts run before each. The `failed` scripts run after
+    the last failure, and the step remains failed.
     """
 
     retries: int | None = None
@@ -33,7 +33,7 @@ class Reactions(Frozen):
     failed: tuple[str, ...] | None = None
 
     def over(self, far: Reactions) -> Reactions:
-        """These, with gaps filled from `far`."""
+        """Return these hooks, with absent ones taken from the outer hooks `far`."""
         return Reactions(
             retries=far.retries if self.retries is None else self.retries,
             reentry=far.reentry if self.reentry is None else self.reentry,
@@ -42,7 +42,7 @@ class Reactions(Frozen):
 
 
 def parse_reactions(node: MapNode, report: DocumentReport) -> Reactions:
-    """The reactions in a rendered `on`."""
+    """Read the failure hooks from a rendered `on`."""
     check_keys(report, node, ON)
     return Reactions(
         retries=count_field(report, node.get("retry"), "on.retry", limits.STEP_RETRY_MAX),
@@ -52,5 +52,5 @@ def parse_reactions(node: MapNode, report: DocumentReport) -> Reactions:
 
 
 def _scripts(texts: tuple[str, ...] | None) -> tuple[str, ...] | None:
-    """With newlines alone: a shell takes a carriage return at the end of a line for a part of the last word."""
+    """Normalize line endings, because a shell treats a trailing carriage return as part of the last word."""
     return None if texts is None else tuple(map(with_newlines, texts))

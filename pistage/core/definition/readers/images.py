@@ -1,11 +1,11 @@
-"""Decides which container a step runs in.
+"""Selection of the container image, or the existing container, in which a step runs.
 
-A step with an image starts a container: its own image, the one beside its `dep`, or the one of its action. A step
-without one runs in the container of the step before it, or, as the first step of an action, in the caller's. An image
-beside a `dep` replaces that of the first step in each group of the action, and no other.
+A step with an image starts a container. The image is its own, the one on its `dep` step, or that of its action. A step
+without an image runs in the previous step's container or, as the first step of an action, in the caller's. An image on
+a `dep` step replaces only the image of the first step in each task of the action.
 
-After a `dep`, the next step continues in the container of the last step of the action's group `main`, or of its only
-group. With several groups and no `main` it must say which one, with `from`.
+After a `dep`, the next step continues in the last container of the action's `main` task, or of its only task. If the
+action has several tasks and no `main`, the step must choose one with `from`.
 """
 
 from __future__ import annotations
@@ -24,32 +24,39 @@ from pistage.value import Frozen, field
 
 #: A character that no image reference contains, such as a typographic quote.
 _STRANGE = re.compile(r"[^A-Za-z0-9._/:@+\[\]-]")
-UNKNOWN = "?"  # the context of a step after an error; such a plan is never made
+UNKNOWN = "?"  # container id of a step after an error; such a plan is never used
 _CONTEXT_KEYS = ("resources", "shm_size", "pull", "volumes", "networks")
 
 
 class InheritedImages(Frozen):
-    """Images from outside for a first step: `replacement`, beside a `dep`, overrides its own, `fallback` does not."""
+    """The images that a task's first step inherits.
+
+    `replacement` comes from the `dep` step and overrides the step's own image. `fallback` applies only if the step has
+    none.
+    """
 
     replacement: str | None = None
     fallback: str | None = None
 
 
 class LeftContainer(Frozen):
-    """The container that the next step may continue in; None if it must choose one of several groups' (`choices`)."""
+    """The container left by the previous step, in which the next step can continue.
+
+    `context` is None if the next step must use `from` to choose among `choices`, the containers of an action's tasks.
+    """
 
     context: str | None
     choices: Mapping[str, LeftContainer] = field(default_factory=dict)
 
 
 def container_left_by(exits: Mapping[str, LeftContainer]) -> LeftContainer:
-    """The container after an action: that of its group `main`, or of its only group."""
+    """Return the container left by an action: that of its `main` task, or of its only task."""
     chosen = exits.get("main") or (next(iter(exits.values())) if len(exits) == 1 else None)
     return LeftContainer(context=chosen.context if chosen is not None else None, choices=exits)
 
 
 def inherited_context(previous: LeftContainer, node: MapNode, report: DocumentReport) -> str:
-    """The context of a step without an image: that of the step before it, or of the group that `from` names."""
+    """Return the container id for a step without an image: the previous step's, or that of the task in `from`."""
     wanted = node.get("from")
     if wanted is not None:
         return _chosen(previous, wanted, report)
@@ -92,7 +99,7 @@ def _chosen(previous: LeftContainer, wanted: Node, report: DocumentReport) -> st
 
 
 def check_inherits(node: MapNode, report: DocumentReport) -> None:
-    """Report settings of a container on a step that runs in the container of another."""
+    """Report container settings on a step that runs in another step's container."""
     for key in _CONTEXT_KEYS:
         if node.get(key) is not None:
             report.error(
@@ -104,7 +111,7 @@ def check_inherits(node: MapNode, report: DocumentReport) -> None:
 
 
 def image_field(report: DocumentReport, rendered: Node) -> str | None:
-    """The name of an image. One that cannot be made yet, or need not be, begins with '<'."""
+    """Read an image name. If it cannot be rendered yet, or its step is skipped, the result may be a `<…>` placeholder."""
     if isinstance(rendered, ScalarNode):
         if isinstance(rendered.text, LateString) or rendered.is_unknown:
             return rendered.text
@@ -118,12 +125,12 @@ def image_field(report: DocumentReport, rendered: Node) -> str | None:
 
 
 def can_be_image(text: str) -> bool:
-    """Whether an engine could be asked for an image of that name."""
+    """Return whether `text` is well-formed enough to pass to a container engine as an image name."""
     return 0 < len(text) <= 500 and text.isprintable() and not any(map(str.isspace, text)) and text[0] not in "-/"
 
 
 def check_images_in_use(task: Task, report: DocumentReport, at: SourcePosition) -> None:
-    """Report a step that would run in the container of a skipped one, whose image could not be made."""
+    """Report a step that would run in the container of a skipped step whose image could not be rendered."""
     unmade = {one.id: one.image for one in task.contexts if one.image.startswith("<")}
     for step in task.steps() if unmade else ():
         if step.skip_reason is None and step.context in unmade:
@@ -132,7 +139,7 @@ def check_images_in_use(task: Task, report: DocumentReport, at: SourcePosition) 
 
 
 def check_image(text: str, report: DocumentReport, at: SourcePosition) -> None:
-    """Report a text that cannot be the name of an image."""
+    """Report `text` if it is not a valid image name."""
     if not can_be_image(text):
         report.error(
             at, "bad-image", f"'{shortened(text)}' cannot be the name of an image", "write it as registry/name:tag"

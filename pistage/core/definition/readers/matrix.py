@@ -1,4 +1,4 @@
-"""The matrix of a group: lists of values by name, and the legs that are made of them once the values are known."""
+"""Reader for a task's `matrix`, and expansion of its lists into matrix jobs ("legs" in identifiers)."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ from pistage.value import Frozen
 _INCLUDE, _EXCLUDE, _MAY_FAIL = "include", "exclude", "may_fail"
 _MAY_FAIL_SPELLINGS: Final = (_MAY_FAIL, "mayFail")
 _LISTS_MAX: Final = 10
-_NAMES_MAX: Final = 20  # with those that only `include` has
+_NAMES_MAX: Final = 20  # includes names that appear only in `include`
 _LABEL_CHARS_MAX: Final = 100
 _OF_MAPPINGS: Final = "write [a, b], or [{os: a, cc: b}] with letters, digits and '_' in the keys"
 
 
 def matrix_schema() -> Schema:
-    """Lists by name, one leg or more. A list may come from a template."""
+    """Return the schema of `matrix`: named lists that yield at least one job. A list may be a template."""
     value = schemas.any_of(schemas.word(), schemas.map_of(schemas.word()))
     values = schemas.map_of(value)
     leg = values | {"properties": dict.fromkeys(_MAY_FAIL_SPELLINGS, schemas.absent_or(schemas.boolean()))}
@@ -63,7 +63,7 @@ def matrix_schema() -> Schema:
 
 
 def names_in_matrix(node: Node | None) -> frozenset[str]:
-    """The names that `.matrix` has in a group with this matrix."""
+    """Return the names available under `.matrix` in a task with this matrix."""
     if not isinstance(node, MapNode):
         return frozenset()
     included = node.get(_INCLUDE)
@@ -73,21 +73,24 @@ def names_in_matrix(node: Node | None) -> frozenset[str]:
 
 
 def versions_in_matrix(node: Node | None) -> dict[str, str]:
-    """For each list that has one, a value such as 3.10 or 3.12: as a number it is less than 3.9."""
+    """Return, for each list that has one, a version such as 3.10 or 3.12, which compares as less than 3.9."""
     lists = node.entries if isinstance(node, MapNode) else {}
     texts = ((name, one.text) for name, items in lists.items() for one in below(items) if isinstance(one, ScalarNode))
     return {name: text for name, text in texts if re.fullmatch(r"[1-9]\d*\.[1-9]\d", text)}
 
 
 class MatrixReader(Frozen, kw_only=False):
-    """Reads a `matrix`, whose values may come from parameters, and its lists from outputs of other groups."""
+    """Reads a `matrix`. Its values may come from parameters, and its lists from the outputs of other tasks."""
 
     report: DocumentReport
     renderer: Renderer
     scope: Scope
 
     def read(self, node: Node | None) -> tuple[Matrix | None, tuple[LateValue, ...]]:
-        """The matrix, and those of its lists that are known late. None if there is none, or after an error."""
+        """Return the matrix and its lists that are runtime expressions.
+
+        The matrix is None if `node` is absent or is not a mapping.
+        """
         mapping = map_field(self.report, node, "matrix", "a mapping of names to lists")
         if mapping is None:
             return None, ()
@@ -98,7 +101,7 @@ class MatrixReader(Frozen, kw_only=False):
                 continue
             value, is_known = self._value(item)
             if not is_known:
-                lists[name] = "[]"  # of a parameter that lint does not know, or after an error
+                lists[name] = "[]"  # depends on a parameter that is unknown in lint, or had an error
             elif isinstance(value, LateString):
                 late.append(LateValue(kind=LateKind.MATRIX, name=name, text=value.late))
                 lists[name] = str(value)
@@ -125,7 +128,7 @@ class MatrixReader(Frozen, kw_only=False):
         return ("", False) if self.scope.is_skipped and has_template(node) else (value, is_known)
 
     def _check_excluded(self, matrix: MapNode) -> None:
-        """Report a value of `exclude` that its list, as it is written, does not have."""
+        """Warn about a value in `exclude` that does not occur in its literal list."""
         excluded = matrix.get(_EXCLUDE)
         rows = [row for row in excluded.items if isinstance(row, MapNode)] if isinstance(excluded, ListNode) else []
         written = {name: _texts_in(one.items) for name, one in matrix.entries.items() if isinstance(one, ListNode)}
@@ -138,7 +141,8 @@ class MatrixReader(Frozen, kw_only=False):
 
     def _is_name(self, at: SourcePosition, name: str) -> bool:
         is_name = is_environment_name(name) and name.isidentifier() and len(name) <= limits.NAME_CHARS_MAX
-        if is_name and name not in _MAY_FAIL_SPELLINGS:  # which says of a leg in `include` what it says of a group
+        # `may_fail` is reserved: in `include`, it marks a job as allowed to fail.
+        if is_name and name not in _MAY_FAIL_SPELLINGS:
             return True
         message = f"'{shortened(name)}' cannot be a name in a matrix"
         self.report.error(at, "bad-name", message, "begin with a letter, continue with letters, digits and '_'")
@@ -153,7 +157,7 @@ class MatrixReader(Frozen, kw_only=False):
         return False
 
     def _rows(self, node: Node | None, key: str, names: frozenset[str]) -> list[Mapping[str, Value]]:
-        """The mappings of `include`, each a leg of its own, or of `exclude`."""
+        """Read the items of `include` or `exclude`, which are mappings of names to values."""
         label = f"matrix.{key}"
         rows: list[Mapping[str, Value]] = []
         for item in list_field(self.report, node, label, "a list of mappings"):
@@ -182,56 +186,57 @@ class MatrixReader(Frozen, kw_only=False):
 
 
 def _texts_in(nodes: Sequence[Node]) -> frozenset[str]:
-    """The texts of these nodes; none unless all are texts or numbers that no parameter changes."""
+    """Return the strings of `nodes`, or an empty set unless all are strings or numbers without templates."""
     plain = [one for one in nodes if isinstance(one, ScalarNode) and one.kind is not ScalarKind.BOOLEAN]
     is_fixed = len(plain) == len(nodes) and not any(is_template(one.text) for one in plain)
     return frozenset(one.text for one in plain if is_fixed)
 
 
 def fits_matrix(name: str, items: Sequence[Value]) -> bool:
-    """Whether a late value can be the list of that name, or `include` or `exclude`."""
+    """Return whether the result of a runtime expression is valid as the list `name`, or as `include` or `exclude`."""
     if name in (_INCLUDE, _EXCLUDE):
         return all(isinstance(row, Mapping) and all(map(_is_value, row.values())) for row in items)
     return all(map(_is_value, items))
 
 
 def _is_value(value: object) -> bool:
-    """Whether a value can be that of a leg. The keys of a mapping become parts of the names of variables."""
+    """Return whether `value` is a valid matrix value. The keys of a mapping become parts of variable names."""
     if isinstance(value, Mapping):
         return bool(value) and all(NAME.fullmatch(name) and is_single(one) for name, one in value.items())
     return is_single(value)
 
 
 def is_single(value: object) -> bool:
-    """Whether a value is a string, a number or a boolean."""
+    """Return whether `value` is a string, a number or a boolean."""
     return value is not None and (isinstance(value, str) or not isinstance(value, Sequence | Mapping))
 
 
-# --- legs ---------------------------------------------------------------------------------------------------------
+# --- matrix jobs ---
 
 
 class LegValues(Frozen):
-    """One leg: its values by name, and whether the matrix says of it alone that it may fail."""
+    """The values of one matrix job by name, and whether `include` allows this job to fail."""
 
     values: Mapping[str, Value]
     may_fail: bool = False
 
     @property
     def label(self) -> str:
-        """A short name: the values, in their order."""
+        """Return a short label for the job: its values in order, separated by commas."""
         values = (one for v in self.values.values() for one in (v.values() if isinstance(v, Mapping) else [v]))
         texts = ["".join(char if char.isprintable() else " " for char in _text(one)) for one in values]
-        while len(texts) > 1 and not texts[-1]:  # a value that only other legs have
+        while len(texts) > 1 and not texts[-1]:  # drop values that only other jobs have
             texts.pop()
         label = ",".join(texts)
         return label if len(label) <= _LABEL_CHARS_MAX else f"{label[: _LABEL_CHARS_MAX - 1]}…"
 
 
 def legs_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tuple[list[LegValues], int]:
-    """The legs in order, each combination once, and how many there would be. Too many are not made.
+    """Expand a matrix into its jobs, in order and without duplicates, and return them with their count.
 
-    All have the same names: what only an item of `include` has is an empty text in the others. An item with the values
-    of a combination gives its additional ones to the legs of that combination that have no others by these names.
+    If there would be too many, the list is empty. All jobs have the same names: a name that only an `include` item has
+    is an empty string in the other jobs. An `include` item that matches a combination adds its extra values to the jobs
+    of that combination that have no conflicting values.
     """
     written = (*matrix.lists, (_INCLUDE, matrix.include), (_EXCLUDE, matrix.exclude))
     lists: dict[str, Any] = {name: late[name] if name in late else loads(text) for name, text in written}
@@ -242,7 +247,7 @@ def legs_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tuple[list[L
     excluded = [texts_of(row) for row in left_out]
     names = dict.fromkeys((*lists, *(name for row in rows for name in row if name != _MAY_FAIL)))
     kept = (one for one in _combined(lists) if not _is_among(one, excluded))
-    of_combination = {_key(one): [(one, dict[str, str]())] for one in kept}  # with the texts of its additional values
+    of_combination = {_key(one): [(one, dict[str, str]())] for one in kept}  # each job with its extra values as strings
     found = [one for ((one, _),) in of_combination.values()]
     for row in rows:
         values = {name: row.get(name, "") for name in lists or names}
@@ -260,7 +265,7 @@ def legs_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tuple[list[L
 
 
 def problem_of_labels(labels: Sequence[str], legs: Sequence[LegValues]) -> str | None:
-    """Why these are not all labels of the legs; None if they are."""
+    """Return an error message if one of `labels` is not the label of a matrix job, otherwise None."""
     known = [leg.label for leg in legs] if labels else []
     wrong = next((label for label in labels if label not in known), None)
     some = "; ".join(known[:20]) + "; …" * (len(known) > 20)
@@ -271,7 +276,7 @@ def _agrees(leg: Mapping[str, str], row: Mapping[str, str]) -> bool:
     return all(leg.get(name, "") in {"", text} for name, text in row.items())
 
 
-COMBINATIONS_MAX: Final = 100 * limits.LEGS_MAX  # before `exclude` takes most of them away
+COMBINATIONS_MAX: Final = 100 * limits.LEGS_MAX  # limit before `exclude` is applied
 
 
 def _combined(lists: Mapping[str, Sequence[Value]]) -> Iterator[dict[str, Value]]:

@@ -1,4 +1,4 @@
-"""Reads `notify`: which receivers get a notice when a run of the definition ends, or waits for an approval."""
+"""Reader for `notify`: the notification channels to inform when a run finishes or waits for an approval."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode
 from pistage.core.values.scalars import ScalarKind
 from pistage.value import replace
 
-#: Keys that only receivers set with `pistage notice add` may have: whoever can see a run can read its document.
+#: Keys allowed only for channels added with `pistage notification add`: anyone who can see a run can read its file.
 _OF_RECEIVERS = ("secret", "headers")
 _EXPECTED = "the name of a notification channel, a URL, a mapping with 'to' or 'url', or a list of them"
 
@@ -57,7 +57,7 @@ def notify_schema() -> Schema:
 
 
 def notify_field(report: DocumentReport, node: Node | None) -> tuple[Notify, ...]:
-    """The receivers, in the order of the document. Templates in here are not rendered with the parameters."""
+    """Read the notification targets, in file order. Their templates are not rendered with the run's parameters."""
     if node is None:
         return ()
     items = node.items if isinstance(node, ListNode) else (node,)

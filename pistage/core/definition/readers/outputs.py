@@ -1,6 +1,6 @@
-"""Outputs: values that the steps of a group leave for later groups, each in a file of its name.
+"""Task outputs: values that steps write to files in `$PISTAGE_OUTPUTS` for later tasks to read.
 
-They are declared as inputs are. The agent checks the files by the declaration that the plan has.
+Outputs are declared like inputs. The agent validates the files against the declaration in the plan.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from pistage.value import Frozen
 
 
 def outputs_field(report: DocumentReport, node: Node | None) -> tuple[Output, ...]:
-    """The outputs that a group declares: a list of names, or a mapping of names to declarations as of inputs."""
+    """Read a task's `outputs`: a list of names, or a mapping of names to declarations like those of inputs."""
     if node is None:
         return ()
     if isinstance(node, ListNode):
@@ -64,18 +64,18 @@ def _is_name(report: DocumentReport, at: SourcePosition, name: str) -> bool:
     return False
 
 
-# --- the values -------------------------------------------------------------------------------------------------
+# --- output values ---
 
 
 class OutputValues(Frozen):
-    """The values that the steps of a task left, as JSON by name, and what is wrong with others."""
+    """The valid output values of a task as a JSON object, and the errors for the invalid ones."""
 
     text: str
     problems: tuple[str, ...]
 
 
 def values_in(outputs: Sequence[Output], files: Mapping[str, bytes]) -> OutputValues:
-    """The values in the files of a task's outputs. An output without a file has its default."""
+    """Parse and validate the contents of a task's output files. An output without a file takes its default."""
     values: dict[str, Value] = {}
     problems = []
     for one in outputs:
@@ -94,7 +94,7 @@ def values_in(outputs: Sequence[Output], files: Mapping[str, bytes]) -> OutputVa
 
 
 def with_defaults(outputs: Sequence[Output], text: str) -> dict[str, Value]:
-    """The values in JSON that a task left, and the defaults of its other outputs."""
+    """Parse the JSON output values of a task, and add the defaults of the missing outputs."""
     defaults = {one.name: default for one in outputs if (default := input_of(one).default) is not None}
     return {**defaults, **loads(text)}
 
@@ -112,7 +112,7 @@ def _value(output: Output, data: bytes | None) -> Value:
 
 
 def _given(domain: Domain, text: str) -> object:
-    """What a file says: the text without its last newline; for a list a JSON list, or an item on each line."""
+    """Parse the content of an output file. A list is either JSON or has one item per line."""
     if domain.type is not InputType.LIST:
         return text
     if text.lstrip().startswith("["):
@@ -126,7 +126,7 @@ def _given(domain: Domain, text: str) -> object:
 
 
 def input_of(output: Output) -> Input:
-    """The declaration in the plan, which was checked when that was made."""
+    """Parse an output's declaration from the plan, which was already validated during planning."""
     report = LintReport(is_stored=True).for_document()
     node = read_json(f'{{"{output.name}": {output.declared}}}')
     assert isinstance(node, MapNode), "it was made of a mapping"

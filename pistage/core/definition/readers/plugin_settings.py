@@ -1,6 +1,7 @@
-"""The `settings` of a step, as variables for images that were made as plugins of Drone or Woodpecker.
+"""Conversion of a step's `settings` to environment variables for Drone and Woodpecker plugin images.
 
-Names are in capitals behind PLUGIN_. A list of single values is joined by commas; mappings and other lists are JSON.
+Names are converted to upper case and prefixed with PLUGIN_. A list of scalars is joined with commas. Mappings and other
+lists become JSON.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ PREFIX: Final = "PLUGIN_"
 
 
 class PluginSettings(Frozen, kw_only=False):
-    """Settings as variables. A late value is a LateString. `secrets` are each `from_secret` in them."""
+    """Plugin settings as environment variables.
+
+    A runtime expression is a LateString. `secrets` has an entry for each `from_secret` in the settings.
+    """
 
     env: Mapping[str, str]
     secrets: Mapping[str, StepSecret]
@@ -37,7 +41,7 @@ class PluginSettings(Frozen, kw_only=False):
 def plugin_settings(
     node: Node | None, report: DocumentReport, renderer: Renderer, scope: Scope, *, has_templates: bool = True
 ) -> PluginSettings:
-    """The variables for these settings. Nulls are skipped."""
+    """Convert a step's `settings` to environment variables. Null values are skipped."""
     mapping = map_field(report, node, "settings", "a mapping of names to values")
     names: dict[str, str] = {}
     found: dict[str, str] = {}
@@ -70,7 +74,10 @@ def plugin_settings(
 
 
 def _without_secrets(node: Node, place: str, named: dict[str, Node]) -> Node:
-    """The node with stars for each `{from_secret: NAME}`. `named` gets the names, by their variables and places."""
+    """Return the node with each `{from_secret: NAME}` masked.
+
+    The names are added to `named`, keyed by their variable and position within the value.
+    """
     match node:
         case MapNode() if FROM_SECRET in node.entries:
             named[place] = node.entries[FROM_SECRET]
@@ -94,13 +101,13 @@ def _secret(report: DocumentReport, variable: str, node: Node) -> dict[str, Step
 
 
 def _packed_value_of(node: Node) -> Value:
-    """The value of a node of pipeline JSON, in which late texts are rendered already."""
+    """Return the value of a pipeline JSON node whose runtime expressions are already rendered."""
     value: Value = value_of(node)
     return value if isinstance(node, ScalarNode) else late_structure(value) or value
 
 
 def _text(value: Value, fuel: Fuel, *, has_secrets: bool) -> str:
-    """The text of a setting. With secrets inside it is JSON, of which the agent makes the text."""
+    """Return a setting as a string. If it contains secrets, return JSON, from which the agent builds the string."""
     if has_secrets or isinstance(value, SecretText):
         return text_of(value, fuel)
     return as_setting(value) if isinstance(value, LateString) else setting_of(value, fuel)

@@ -1,4 +1,4 @@
-"""Reads `resources`: the cores, memory and GPUs of a container, and `shm_size`."""
+"""Readers for `resources` (the CPUs, memory and GPUs of a container) and `shm_size`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ RESOURCES: Final = level_of(
 
 
 def resources_field(report: DocumentReport, node: Node, label: str) -> tuple[int | None, int | None, int | None] | None:
-    """Thousandths of cores, bytes of memory, and GPUs; None for each that is absent."""
+    """Read `resources` as (millicores, bytes of memory, GPUs), with None for each absent value."""
     asked = map_field(report, node, label, "a mapping with 'cpus', 'memory' or 'gpus'")
     if asked is None:
         return None
@@ -36,7 +36,7 @@ def resources_field(report: DocumentReport, node: Node, label: str) -> tuple[int
 
 
 def shm_size_field(report: DocumentReport, node: Node | None, label: str) -> int | None:
-    """The bytes of /dev/shm."""
+    """Read the size of /dev/shm in bytes."""
 
     def bounded(text: str) -> int | None:
         return size if (size := bytes_of(text)) and size <= limits.SHM_BYTES_MAX else None

@@ -1,4 +1,4 @@
-"""Reads `retry`, a number or a mapping: how often a task is retried, after what, when, and with how much memory."""
+"""Reader for `retry`: how often a task is retried, after which failures, with what backoff and how much memory."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ RETRIED_WORDS = {
     "timeout": FailureClass.TIMEOUT,
 }
 _GROWTH_DEFAULT = 2.0
-#: The default of a file that events start: a second try would hide a test that fails now and then.
+#: The default for files triggered by repository events, where retrying a failure would hide flaky tests.
 WITHOUT_FAILURES: Final = Retry(
     limits={kind: most for kind, most in Retry().limits.items() if kind not in RETRIED_DEFAULT}
 )
@@ -58,11 +58,11 @@ class RetryAsked(Frozen, kw_only=False):
 
     task: Retry
     limit: int
-    memory_at: SourcePosition | None = None  # the place of `memory`, for findings once the containers are known
+    memory_at: SourcePosition | None = None  # position of `memory`, for diagnostics once the containers are known
 
     @property
     def in_place(self) -> tuple[FailureClass, ...]:
-        """The failures after which a step is retried."""
+        """Return the classes of failure after which a step is retried in its container."""
         return tuple(kind for kind in (*RETRIED_DEFAULT, FailureClass.TIMEOUT) if kind in self.task.limits)
 
 
@@ -160,7 +160,7 @@ def _float_of(text: str) -> float | None:
 
 
 def _memory(report: DocumentReport, node: Node | None) -> MemoryGrowth | None:
-    """`memory: 2` or `{factor: 2, max: 8Gi}`; None if absent or wrong."""
+    """Read `memory: 2` or `{factor: 2, max: 8Gi}`. Return None if it is absent or invalid."""
     if not isinstance(node, MapNode):
         alone = _factor(report, node, "retry.memory", ", or a mapping with 'factor' and 'max'")
         return None if alone is None else MemoryGrowth(factor=alone)
@@ -186,7 +186,7 @@ def _factor(report: DocumentReport, node: Node | None, label: str, alternative: 
 
 
 def _check_memory(report: DocumentReport, asked: RetryAsked, in_place: bool) -> None:
-    """Warn if `memory` can have no effect, whatever the containers are."""
+    """Warn if `retry.memory` cannot have any effect, regardless of the containers."""
     if asked.memory_at is None:
         return
     if in_place:

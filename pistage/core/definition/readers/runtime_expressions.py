@@ -1,6 +1,7 @@
-"""Evaluates late values, and does to them what planning does to values that are known.
+"""Evaluation of runtime expressions, with the same checks and conversions that planning applies to known values.
 
-That is noted in `given`, under names that no template can spell. Masters of earlier releases take the value as it is.
+The planner records the required conversion in `given`, under names that no template can refer to. Masters of earlier
+releases ignore these names and use the value unchanged.
 """
 
 from __future__ import annotations
@@ -23,21 +24,24 @@ from pistage.value import Mutable, field, replace
 _INPUT: Final = "$input"
 _SETTING: Final = "$setting"
 _WHEN: Final = "$when"
-FUEL_PER_CHAR: Final = 32  # of a text matched against a pattern: most run at 100 MB/s, the worst at 100 KB/s
+FUEL_PER_CHAR: Final = 32  # cost of pattern matching: most patterns run at 100 MB/s, the worst at 100 KB/s
 
 
 def as_input(text: LateString, label: str, declared: str) -> LateString:
-    """The late value as that of an input, whose declaration has this JSON: it is checked and converted."""
+    """Mark a runtime expression to be validated and converted as an input with the JSON declaration `declared`."""
     return _noted(text, _INPUT, [label, declared])
 
 
 def as_setting(text: LateString) -> LateString:
-    """The late value as that of a setting, whose text is made by `setting_of`."""
+    """Mark a runtime expression to be formatted as a plugin setting by `setting_of`."""
     return _noted(text, _SETTING, True)
 
 
 def as_when(text: LateString) -> LateString:
-    """The late value as a `when` in braces, where a known value could also be the word `failure` or `always`."""
+    """Mark a runtime expression as a templated `when`, which must not evaluate to `failure` or `always`.
+
+    Those keywords are valid only if they are known during planning.
+    """
     return _noted(text, _WHEN, True)
 
 
@@ -46,7 +50,10 @@ def _noted(text: LateString, name: str, note: Value) -> LateString:
 
 
 class LateEvaluation(Mutable, kw_only=False):
-    """Evaluates late values of one task. `values` has what `needs` stands for; one budget bounds all templates."""
+    """Evaluates the runtime expressions of one task.
+
+    `values` holds the value of `needs`. One fuel budget limits all templates together.
+    """
 
     values: Mapping[str, Value]
     fuel: Fuel = field(default_factory=Fuel)
@@ -54,11 +61,11 @@ class LateEvaluation(Mutable, kw_only=False):
     _domains: dict[str, Domain] = field(default_factory=dict)
 
     def text(self, late: LateText) -> str:
-        """The text; TemplateError if something in it has no value."""
+        """Evaluate an expression to a string. Raise TemplateError if it refers to something without a value."""
         return text_of(self.value(late), self.fuel)
 
     def value(self, late: LateText) -> Value:
-        """The value, which keeps its type if the template is a single expression."""
+        """Evaluate an expression. The result keeps its type if the template is a single expression."""
         given: dict[str, Any] = loads(late.given)
         inner = {name: self.value(one) for name, one in late.late.items()}
         if late.is_structure:
@@ -84,7 +91,7 @@ class LateEvaluation(Mutable, kw_only=False):
             self._domains[declared] = input_of(Output(name="value", declared=declared)).domain
         domain = self._domains[declared]
         if domain.type is InputType.STRING:
-            value = text_of(value, self.fuel)  # a list, such as the legs of a task, arrives as JSON
+            value = text_of(value, self.fuel)  # a list, such as a task's matrix jobs, is passed as JSON
         self.fuel.burn(FUEL_PER_CHAR * chars_in(value) if domain.is_matched else 0)
         made, faults = value_in(domain, value, label)
         if faults:

@@ -1,4 +1,4 @@
-"""Reads the schedules of a definition: `schedule`, or `crontab` in pipeline JSON."""
+"""Reader for the cron schedules of a pipeline file: `schedule`, or `crontab` in pipeline JSON."""
 
 from __future__ import annotations
 
@@ -44,13 +44,13 @@ from pistage.core.values.scalars import ScalarKind
 
 T = TypeVar("T")
 
-#: The code of a warning: a step in a crontab does not mean what it seems to.
+#: The code of the warning about a misleading step in a cron expression.
 ODD_STEP: Final = "odd-step"
-#: The code of a warning: another setting drops times that `catch_up: all` asks for.
+#: The code of the warning that another setting drops times that `catch_up: all` should run.
 DROPS_TIMES: Final = "drops-times"
 _SKIPS: Final = "skips a time if the previous run has not ended"
 _CANCELS: Final = "cancels the run of each missed time but the last"
-_YEAR_2200_MS: Final = 7_258_118_400_000  # where crontabs end
+_YEAR_2200_MS: Final = 7_258_118_400_000  # cron expressions do not fire after this
 _TIMES_SAMPLED: Final = 20
 _EXPECTED = "a crontab, a mapping with 'cron', or a list of them"
 
@@ -92,11 +92,10 @@ def schedules_schema() -> Schema:
 def schedules_field(
     report: DocumentReport, node: Node | None, name: str, *, has_group: bool, group: Concurrency | None = None
 ) -> Schedules:
-    """The schedules by name.
+    """Read the schedules of the pipeline `name`, keyed by schedule name.
 
-    Without a name, the first one is called like the definition, and each other one like the definition with a number.
-
-    Set `has_group` if the definition has a concurrency `group`, which then decides about overlapping runs.
+    An unnamed schedule takes the pipeline's name, followed by a number unless it is the first. Set `has_group` if the
+    pipeline has a concurrency `group`, which then controls overlapping runs.
     """
     if node is None:
         return {}
@@ -122,7 +121,10 @@ def schedules_field(
 
 
 def dropped_times(schedule: Schedule, group: Concurrency | None) -> tuple[str, str] | None:
-    """A message and a hint if a schedule with `catch_up: all` drops times. `group` is that of its definition."""
+    """Return a warning and a hint if a schedule with `catch_up: all` would drop times, otherwise None.
+
+    `group` is the pipeline's concurrency group.
+    """
     if schedule.catch_up is not CatchUp.ALL:
         return None
     if group is not None and group.overflow is not Overflow.QUEUE:
@@ -143,7 +145,7 @@ def dropped_times(schedule: Schedule, group: Concurrency | None) -> tuple[str, s
 
 
 def crontab_field(root: MapNode, report: DocumentReport) -> Schedule | None:
-    """The schedule in `crontab`. With `runOnce` it fires once; without a `crontab` there is no schedule."""
+    """Read the schedule in pipeline JSON's `crontab`, or return None. With `runOnce`, it fires only once."""
     is_once = boolean_field(report, root.get("runOnce"), "runOnce")
     return _timed(
         report,
@@ -223,7 +225,7 @@ def _mapped(report: DocumentReport, node: MapNode, has_group: bool) -> Schedule 
 def _timed(
     report: DocumentReport, cron: Node | None, timezone: Node | None, label: str, made: Callable[[str, str], Schedule]
 ) -> Schedule | None:
-    """Make a schedule of an expression and a time zone if both are valid."""
+    """Build a schedule with `made` if the cron expression and the time zone are both valid."""
     written = text_field(report, cron, label)
     zone = text_field(report, timezone, "timezone") or "UTC"
     is_zone = _is_read(report, timezone, "bad-timezone", zone_named, zone)
@@ -256,14 +258,14 @@ def _catch_up(report: DocumentReport, node: Node | None) -> tuple[CatchUp, int, 
         default_limit, default_ms = default_bounds(mode)
         bounds = (limit or default_limit, default_ms if window_ms is None else window_ms)
         if mode is CatchUp.ALL and bounds == default_bounds(CatchUp.NONE):
-            return mode, bounds[0], bounds[1] + 1  # else `Schedule.catch_up_bounds` would take them for defaults
+            return mode, bounds[0], bounds[1] + 1  # otherwise `Schedule.catch_up_bounds` would treat them as defaults
         return mode, *bounds
     mode = choice_field(report, node, "schedule.catch_up", CatchUp) or CatchUp.NONE
     return mode, *default_bounds(mode)
 
 
 def _shortest_gap_ms(schedule: Schedule) -> int:
-    """The shortest distance among the first times of a schedule; 0 if it has only one."""
+    """Return the shortest interval between the first times of a schedule, or 0 if it has only one time."""
     times = times_between(parse_cron(schedule.cron), zone_named("UTC"), 0, _YEAR_2200_MS, _TIMES_SAMPLED)
     return min((later - earlier for earlier, later in pairwise(times)), default=0)
 

@@ -1,7 +1,7 @@
-"""Reads `script` and the keys beside it, and makes a definition of a script on its own.
+"""Reader for `script` and its related keys, and generation of a pipeline file that runs a single script.
 
-Templates are not rendered in a script's code, arguments and input, which may hold any braces. Parameters reach a script
-as PISTAGE_PARAM_<NAME>.
+Templates are not rendered in a script's code, arguments and input, which may contain any braces. A script gets
+parameters as PISTAGE_PARAM_<NAME>.
 """
 
 from __future__ import annotations
@@ -30,22 +30,22 @@ from pistage.core.values.text import with_newlines
 from pistage.errors import closest_match
 
 _NAME = "script"
-_SHELLS = frozenset({"sh", "bash"})  # they take a carriage return at the end of a line for a part of the last word
+_SHELLS = frozenset({"sh", "bash"})  # these treat a trailing carriage return as part of the last word
 
-#: One package as its installer accepts it, but nothing that the installer would read as an option or a file.
+#: Matches one package specification, but nothing that the installer would read as an option or a file.
 _REQUIREMENTS: Mapping[Installer, re.Pattern[str]] = {
     Installer.PIP: re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*(?:\[[A-Za-z0-9._, -]*\])?(?:\s*[=<>!~][^@/\\]*)?"),
     Installer.NPM: re.compile(r"(?:@[a-z0-9~-][a-z0-9._~-]*/)?[a-z0-9~-][a-z0-9._~-]*(?:@[A-Za-z0-9.^~<>=*|+ -]+)?"),
 }
 _SAMPLES = {Installer.PIP: "requests==2.32.3", Installer.NPM: "zod@3.23.8"}
 
-#: Keys that are valid only beside `script`.
+#: Keys that are valid only together with `script`.
 BESIDE_SCRIPT: Final = frozenset({"args", "file", "language", "requirements", "stdin"})
 STDIN: Final = level_of("stdin", KeySpec("base64", "", schemas.text()))
 
 
 def check_script(node: MapNode, report: DocumentReport) -> bool:
-    """Whether keys of scripts stand beside a `script`; those that do not are reported."""
+    """Return whether a step's script keys are used correctly. Report a `script` list and keys that lack a `script`."""
     script = node.get("script")
     if isinstance(script, ListNode):
         wrong_kind(report, script, "script", "code for an interpreter", "write 'run' for a list of shell commands")
@@ -61,7 +61,7 @@ def check_script(node: MapNode, report: DocumentReport) -> bool:
 
 
 def program_of(node: MapNode, report: DocumentReport, known: Mapping[str, Language]) -> Program | None:
-    """The program of a step with `script`; None after an error. A language that is not `known` gets a warning."""
+    """Read the program of a `script` step, or return None after an error. Warn if its language is not in `known`."""
     text = text_field(report, node.get("script"), "script")
     if text is None:
         return None
@@ -87,7 +87,7 @@ def program_of(node: MapNode, report: DocumentReport, known: Mapping[str, Langua
 
 
 def title_of(node: MapNode) -> str | None:
-    """The title of a script without a name: its file."""
+    """Return the default name of a script step, which is its file name."""
     file = node.get("file")
     return shortened(file.text) if isinstance(file, ScalarNode) else None
 
@@ -145,7 +145,7 @@ def _args(report: DocumentReport, node: Node | None) -> tuple[str, ...]:
 
 
 def _stdin(report: DocumentReport, node: Node | None) -> str:
-    """Standard input, written as a text or as {base64: …}. The result is base64."""
+    """Read `stdin`, written as a string or as {base64: …}, and return it encoded as base64."""
     if node is None:
         return ""
     if isinstance(node, MapNode):
@@ -200,14 +200,14 @@ def _too_large(report: DocumentReport, node: Node, label: str, size: int, most: 
     report.error(node, "too-large", f"{label} has {size:,} bytes; at most {most:,} are taken", "keep data in files")
 
 
-# --- a script alone ----------------------------------------------------------------------------------------
+# --- pipeline files for a single script ---
 
 
 def script_document(script: str, keys: Mapping[str, Any]) -> str:
-    """The definition that runs a single script, with other `keys`. Templates in `env` are escaped.
+    """Generate a pipeline file that runs a single script, with the additional `keys`.
 
-    The definition is named after the script's file. Its `retry` is 0 unless `keys` say otherwise: a script that fails
-    is not repeated unasked.
+    Templates in `env` are escaped. The pipeline is named after the script's file. `retry` defaults to 0, so that a
+    failed script is not repeated unless the user requests it.
     """
     given = {key: value for key, value in keys.items() if value not in (None, [], {})}
     env = given.pop("env", None)
@@ -222,7 +222,7 @@ def script_document(script: str, keys: Mapping[str, Any]) -> str:
 
 
 def _text(value: Any) -> Any:
-    """A number as it was written, where Python's JSON would spell it differently."""
+    """Return a number in its original spelling, which Python's JSON encoder might change."""
     return value.text if isinstance(value, Number) else value
 
 
@@ -231,10 +231,10 @@ def _name_of(file: object) -> str:
     return name if name and problem_of_name(name) is None else _NAME
 
 
-#: Characters that a document may hold only as escapes.
+#: Characters that a pipeline file may contain only as escapes.
 _UNSEEN = re.compile("[\x7f-\x9f\ud800-\udfff\ufeff\ufffe\uffff]")
 
 
 def escaped(text: str) -> str:
-    """`text` with template braces escaped: it renders as `text`."""
+    """Escape the template braces in `text`, so that it renders as itself."""
     return re.sub(r"\{(?=[{%])", "{{ '{' }}", text) if is_template(text) else text

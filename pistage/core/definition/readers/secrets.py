@@ -1,4 +1,4 @@
-"""Reads `secrets`: variables of steps, each with the name of a secret. Documents never have the values."""
+"""Readers for `secrets` and `id_tokens` (OIDC identity tokens). A pipeline file names secrets but has no values."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from pistage.core.plans.plan import StepSecret
 from pistage.core.plans.secrets import ID_TOKEN, SECRET_NAME
 from pistage.core.values.nodes import MapNode, Node, ScalarNode, is_null, shortened
 
-#: For whom an identity token can be.
+#: The syntax of an identity token's audience.
 AUDIENCE: Final = r"[!-~]{1,200}"
 
 
 class SecretForm(StrEnum):
-    """How a step gets a secret: as the value of its variable, or as a file whose path the variable has."""
+    """How a secret is passed to a step: as the value of a variable, or in a file whose path is in the variable."""
 
     VARIABLE = "variable"
     FILE = "file"
@@ -49,7 +49,7 @@ def id_tokens_schema() -> Schema:
 
 
 def secrets_field(report: DocumentReport, node: Node | None) -> Mapping[str, StepSecret]:
-    """The secrets by their variables. Nulls are skipped."""
+    """Read `secrets`, keyed by environment variable. Null values are skipped."""
     hint = "write secrets: {TOKEN: upload-token}, with the variable first"
     mapping = map_field(report, node, "secrets", "a mapping of variables to names of secrets", hint)
     found: dict[str, StepSecret] = {}
@@ -62,7 +62,7 @@ def secrets_field(report: DocumentReport, node: Node | None) -> Mapping[str, Ste
 
 
 def id_tokens_field(report: DocumentReport, node: Node | None) -> Mapping[str, StepSecret]:
-    """The identity tokens by their variables. For a step they are secrets that the masters make."""
+    """Read `id_tokens`, keyed by environment variable. A step receives them as secrets that the masters generate."""
     mapping = map_field(report, node, "id_tokens", "a mapping of variables to {audience: …}")
     found: dict[str, StepSecret] = {}
     for variable, item in mapping.entries.items() if mapping is not None else ():
@@ -88,7 +88,7 @@ def id_tokens_field(report: DocumentReport, node: Node | None) -> Mapping[str, S
 
 
 def secret_field(report: DocumentReport, variable: str, item: Node) -> StepSecret | None:
-    """The secret for a variable: its name, or a mapping with that."""
+    """Read the secret for one variable, written as a name or as a mapping with `name`."""
     form, named = SecretForm.VARIABLE, item
     if isinstance(item, MapNode):
         check_keys(report, item, SECRET)
@@ -102,7 +102,7 @@ def secret_field(report: DocumentReport, variable: str, item: Node) -> StepSecre
     if name is None or (isinstance(named, ScalarNode) and named.is_unknown):
         return None
     if not re.fullmatch(SECRET_NAME, name):
-        message = "this cannot be the name of a secret"  # never quoted: it may be the secret itself
+        message = "this cannot be the name of a secret"  # never quote the value: it may be the secret itself
         report.error(named, "bad-secret", message, "write the name under which `pistage secret set NAME` keeps it")
         return None
     return StepSecret(variable=variable, name=name, is_file=form is SecretForm.FILE)

@@ -1,4 +1,4 @@
-"""Reads `services`, the sidecars of a task, in a list or a mapping by name."""
+"""Reader for `services`, the sidecar containers of a task, written as a list or as a mapping by name."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _NAME = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
 _PORT = re.compile(r"(?:([0-9]{1,5}):)?([0-9]{1,5})(?:/tcp)?")
 _PORT_MAX: Final = 65_535
 _LINKS_MAX: Final = 50
-_LAST_CHECK_S: Final = 10.0  # the first check follows one interval, and must end within the time limit
+_LAST_CHECK_S: Final = 10.0  # the first check runs after one interval and must finish within the time limit
 _LINK = re.compile(r"(\.|\./[^:]*):([^:]+)(?::ro)?")
 
 HEALTH: Final = level_of(
@@ -74,7 +74,7 @@ def services_schema() -> Schema:
 
 
 def services_field(report: DocumentReport, node: Node | None) -> tuple[Service, ...]:
-    """The services in `node`, each name once."""
+    """Read the services in `node`, and report duplicate names."""
     if isinstance(node, MapNode):
         found = [_service(report, item, node.keys[name], name) for name, item in node.entries.items()]
     else:
@@ -177,7 +177,7 @@ def _volumes(report: DocumentReport, node: Node | None) -> tuple[tuple[Mount, ..
             report.error(item, "bad-volume", message, "write for example ./seed:/seed; it is always read-only")
         elif is_path(report, item, found[2], "a volume's path"):
             target = posixpath.normpath(found[2])
-            # The link replaces what is at its target, which must not be the contents of another volume.
+            # The link replaces the contents of its target, so the target must not overlap another volume.
             others = [mount.target for mount in mounts] + [link.target for link in links]
             if target == "/" or any(posixpath.commonpath([one, target]) in {one, target} for one in others):
                 message = f"{shortened(target)} is '/', or overlaps with the target of another volume"
@@ -212,7 +212,7 @@ def _health(report: DocumentReport, node: Node | None) -> HealthCheck | None:
 
 
 def _check(command: str, interval_s: float | None, retries: int | None) -> HealthCheck:
-    """Without `retries` there are more checks than fit into the time limit, so that alone counts."""
+    """Build a health check. By default, `retries` is so high that only the time limit ends the wait."""
     interval_s = interval_s or HealthCheck(command=command).interval_s
     interval_s = min(interval_s, limits.SERVICE_READY_TIMEOUT_S - _LAST_CHECK_S)
     if retries is None:

@@ -1,4 +1,4 @@
-"""Reads `shell` and `compat`. They hold for the `run` steps of their own file, never for those of an action."""
+"""Readers for `shell` and `compat`, which apply to the `run` steps of their own file and never to called actions."""
 
 from __future__ import annotations
 
@@ -10,32 +10,32 @@ from pistage.core.plans.plan import Compat
 from pistage.core.values.nodes import MapNode, Node, ScalarNode
 from pistage.value import Frozen
 
-#: The options of a shell that is named alone. Values in `run` are quoted and checked for these languages only.
+#: The default options of each shell. Values in `run` are quoted and checked only for these shells.
 _OPTIONS: Final = {"bash": ("-eo", "pipefail"), "zsh": ("-eo", "pipefail")} | dict.fromkeys(
     ("sh", "ash", "dash", "ksh"), ("-e",)
 )
 
 
 class ShellAsked(Frozen):
-    """What one place says; empty where a key is absent."""
+    """The `shell` and `compat` keys at one level of a pipeline file. Absent keys are empty."""
 
     shell: tuple[str, ...] = ()
     compat: Compat | None = None
 
     def over(self, far: ShellAsked) -> ShellAsked:
-        """These keys, with gaps filled from `far`."""
+        """Return these keys, with absent ones taken from the outer level `far`."""
         return ShellAsked(shell=self.shell or far.shell, compat=self.compat or far.compat)
 
 
 def shell_asked_in(node: MapNode, report: DocumentReport) -> ShellAsked:
-    """The keys of a definition, a task or a step."""
+    """Read `shell` and `compat` from a file, a task or a step."""
     with report.of_former_note() as lenient:
         compat = choice_field(lenient, node.get("compat"), "compat", Compat)
     return ShellAsked(shell=_shell_field(report, node.get("shell")), compat=compat)
 
 
 def is_shell(program: str) -> bool:
-    """Whether `shell` can name the program."""
+    """Return whether `program` is a shell that the `shell` key supports."""
     return program.rpartition("/")[2] in _OPTIONS
 
 

@@ -1,6 +1,6 @@
-"""Reads volumes and networks: those that a document declares, and those that steps mount and join.
+"""Readers for `volumes` and `networks`: their declarations in a pipeline file, and their use by steps.
 
-Both are made for each run under names of its own and removed after it; `external: true` uses one that exists.
+Both are created for each run under unique names and removed afterward. `external: true` uses an existing one.
 """
 
 from __future__ import annotations
@@ -68,13 +68,13 @@ def network_schema() -> Schema:
 
 
 def declared_schema(label: str, used: Schema) -> Schema:
-    """Volumes or networks of a run: a mapping by name, or a list of declarations and uses."""
+    """Return the schema of top-level `volumes` or `networks`: a mapping by name, or a list of declarations and uses."""
     listed = schemas.list_of(schemas.any_of(schemas.text(), schemas.mapping(DECLARED[label], "name"), used))
     return schemas.any_of(listed, schemas.map_of(schemas.absent_or(schemas.mapping(DECLARED[label]))))
 
 
 def declared_volumes(report: DocumentReport, node: Node | None) -> dict[str, Volume]:
-    """The volumes that a definition declares, in a list or a mapping by name. Items that mount one are skipped."""
+    """Read the declared volumes from a list or a mapping by name. Items that mount a volume are skipped."""
     declared = _declared(report, node, "volumes")
     return {
         name: Volume(name=name, driver=driver or "local", is_external=is_external)
@@ -83,7 +83,7 @@ def declared_volumes(report: DocumentReport, node: Node | None) -> dict[str, Vol
 
 
 def declared_networks(report: DocumentReport, node: Node | None) -> dict[str, Network]:
-    """The networks that a definition declares: a list, or a mapping by name."""
+    """Read the declared networks from a list or a mapping by name."""
     declared = _declared(report, node, "networks")
     return {
         name: Network(name=name, driver=driver or "bridge", is_external=is_external)
@@ -92,7 +92,7 @@ def declared_networks(report: DocumentReport, node: Node | None) -> dict[str, Ne
 
 
 def _declared(report: DocumentReport, node: Node | None, label: str) -> dict[str, tuple[str | None, bool]]:
-    """Name -> driver and whether it is external."""
+    """Map each declared name to its driver and whether it is external."""
     found: dict[str, tuple[str | None, bool]] = {}
     for name, at, item in _declarations(report, node, label):
         if not is_name(report, at, name, label):
@@ -106,7 +106,7 @@ def _declared(report: DocumentReport, node: Node | None, label: str) -> dict[str
 def _declarations(
     report: DocumentReport, node: Node | None, label: str
 ) -> Iterator[tuple[str, SourcePosition, Node | None]]:
-    """Each name, its place, and its settings if there are any."""
+    """Yield the name, position and settings (or None) of each declaration."""
     if isinstance(node, MapNode):
         yield from ((name, node.keys[name], item) for name, item in node.entries.items())
         return
@@ -144,7 +144,7 @@ def _is_mount_or_attachment(item: MapNode) -> bool:
 
 
 def is_name(report: DocumentReport, at: SourcePosition, name: str, label: str) -> bool:
-    """Whether `name` can be the name of a volume or a network; if not, the reason is reported."""
+    """Return whether `name` is a valid volume or network name. If not, report the reason."""
     if _NAME.fullmatch(name):
         return True
     report.error(at, "bad-name", f"'{shortened(name)}' cannot be a name in {label}", f"a name has {_NAME_RULE}")
@@ -152,13 +152,13 @@ def is_name(report: DocumentReport, at: SourcePosition, name: str, label: str) -
 
 
 def queue_field(report: DocumentReport, node: Node, label: str) -> str | None:
-    """The name of a queue, which has the form of a volume's."""
+    """Read a queue name, which follows the same rules as a volume name."""
     name = name_field(report, node, node, label)
     return name if name is not None and is_name(report, node, name, label) else None
 
 
 def mounts_field(report: DocumentReport, node: Node | None, *, declares: bool = False) -> tuple[Mount, ...]:
-    """The volumes and host directories that a step mounts. With `declares`, declarations are allowed and skipped."""
+    """Read the volumes and host directories that a step mounts. With `declares`, declarations are skipped."""
     if declares and isinstance(node, MapNode):
         return ()
     found: dict[str, Mount] = {}
@@ -232,13 +232,13 @@ def _mount(report: DocumentReport, at: SourcePosition, source: str, target: str,
 
 
 def directory_field(report: DocumentReport, node: Node | None, label: str) -> str | None:
-    """An absolute path inside a container."""
+    """Read an absolute path inside a container."""
     text = text_field(report, node, label)
     return text if text is not None and node is not None and is_path(report, node, text, label) else None
 
 
 def workdir_field(report: DocumentReport, node: Node | None, label: str) -> str | None:
-    """A path inside a container. A relative one begins at /workspace."""
+    """Read a working directory inside a container. A relative path is resolved against /workspace."""
     if isinstance(node, ScalarNode) and node.text[:1] not in {"", "/", "~", "$"}:
         parts = (part for part in node.text.split("/") if part not in {"", "."})
         node = replace(node, text="/".join(("/workspace", *parts)))
@@ -246,7 +246,7 @@ def workdir_field(report: DocumentReport, node: Node | None, label: str) -> str 
 
 
 def is_path(report: DocumentReport, at: SourcePosition, path: str, label: str) -> bool:
-    """Whether `path` is absolute, without `..` and printable; if not, the reason is reported."""
+    """Return whether `path` is absolute, printable and free of `..`. If not, report the reason."""
     if not path.startswith("/") or path.startswith("//"):
         report.error(at, "bad-path", f"{label} must be absolute, not '{shortened(path)}'", "begin it with one '/'")
     elif ".." in path.split("/"):
@@ -261,7 +261,7 @@ def is_path(report: DocumentReport, at: SourcePosition, path: str, label: str) -
 
 
 def attachments_field(report: DocumentReport, node: Node | None, *, declares: bool = False) -> tuple[Attachment, ...]:
-    """The networks that a step joins: names, or mappings of name and aliases."""
+    """Read the networks that a step joins, written as names or as mappings with a name and aliases."""
     if declares and isinstance(node, MapNode):
         return ()
     found: dict[str, Attachment] = {}

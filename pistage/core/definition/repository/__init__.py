@@ -1,1 +1,8 @@
-"""What only a file of a repository has: the events that start it, `paths`, `checkout`, and other files as actions."""
+"""Features that only a repository's pipeline files have.
+
+`events` reads the `on` triggers, `filters` matches refs and changed paths, and `filter_warnings` flags filters that
+cannot match. `checkouts` and `reuse` read the keys of those names, and `files` resolves a `dep` on another file of the
+commit.
+
+See docs/internals/decisions/0025-repositories.md.
+"""

@@ -1,4 +1,4 @@
-"""Reads `checkout`: what a task's workspace has of the run's commit when its first step begins."""
+"""Reader for `checkout`, which controls how the run's commit is fetched into a task's workspace."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def checkout_schema() -> Schema:
 
 
 def checkout_field(report: DocumentReport, node: Node | None, far: Checkout | None) -> Checkout | None:
-    """The checkout that `node` asks for, with its gaps filled from `far`; None for none."""
+    """Read `checkout`, taking absent options from the outer setting `far`. Return None for no checkout."""
     if node is None:
         return far
     made = far or Checkout()

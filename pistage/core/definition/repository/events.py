@@ -1,4 +1,4 @@
-"""Reads `on` of a file, and tells whether an event of its repository fits it."""
+"""Reader for a pipeline file's `on` triggers (push, tag, pull request, manual), and matching of events against them."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ _SKIP: Final = re.compile(
 )
 _EXAMPLE: Final = "write for example on: {push: main, tag: 'v*', pull_request: true}"
 BY_HAND: Final = "write manual: true, and start it with pistage repo run; its inputs belong in 'inputs', beside 'on'"
-#: What other tools have in `on`, and what to write for it.
+#: Keys that other tools use in `on`, each with a hint on the Pistage equivalent.
 _FOREIGN: Final[Mapping[str, str]] = {
     name: hint
     for names, hint in (
@@ -62,13 +62,13 @@ _IGNORING: Final = ("paths-ignore", "paths_ignore")
 
 
 class Events(Frozen):
-    """The key `on` of a file: a filter for each kind of event that starts it, and one for the changed files."""
+    """The parsed `on` of a file: a ref filter for each kind of event that triggers it, and a changed-files filter."""
 
     filters: Mapping[GitEvent, NameFilter]
     paths: NameFilter | None = None
 
     def reason_to_skip(self, commit: Commit) -> str | None:
-        """Why the event makes no run of the file; None if it makes one."""
+        """Return the reason why the commit's event does not trigger the file, or None if it does."""
         git = commit.git
         if git.event in _KINDS:
             if git.event not in self.filters:
@@ -79,10 +79,13 @@ class Events(Frozen):
 
 
 def skip_asked_in(git: GitFacts) -> str | None:
-    """The words by which the message of a commit asks for no runs. They count for pushes and pull requests alone."""
+    """Return the marker, such as `[skip ci]`, with which a commit message suppresses runs, or None.
+
+    Markers apply only to pushes and pull requests.
+    """
     may_skip = (
         git.event in {GitEvent.PUSH, GitEvent.PULL_REQUEST} and not git.queue_branch
-    )  # a queue would wait for ever
+    )  # a merge queue would wait forever
     found = _SKIP.search(git.message) if may_skip else None
     return None if found is None else found[0]
 
@@ -94,7 +97,7 @@ def events_schema(*, is_of_step_too: bool = False) -> Schema:
 
 
 def parts_of_on(root: MapNode) -> tuple[Node | None, Node | None]:
-    """What the `on` at the top of a document says of events, and what it says of the step that the document is."""
+    """Split the top-level `on` into its repository events and, for a single-step file, the step's failure hooks."""
     node = root.get("on")
     if root.get("uses") is not None or tasks_key_of(root) == "tasks" or not isinstance(node, MapNode):
         return node, None
@@ -105,9 +108,9 @@ def parts_of_on(root: MapNode) -> tuple[Node | None, Node | None]:
 
 
 def events_field(report: DocumentReport, node: Node | None) -> Events | None:
-    """The events in `on`; None if it is absent or names none.
+    """Read the events in `on`. Return None if it is absent or names no event.
 
-    Its mistakes are slips, since a stored definition may have an `on` that earlier releases ignored.
+    Mistakes are reported with `slip`, since a stored file may have an `on` that earlier releases ignored.
     """
     if node is None:
         return None
@@ -144,7 +147,7 @@ def _only(node: MapNode, keys: frozenset[str] | set[str]) -> MapNode:
 
 
 def _as_mapping(node: Node) -> MapNode:
-    """`on: push` and `on: [push, tag]` are mappings whose keys have no values."""
+    """Convert `on: push` and `on: [push, tag]` to mappings with null values."""
     if isinstance(node, MapNode):
         return node
     items = node.items if isinstance(node, ListNode) else (node,)
@@ -173,7 +176,7 @@ def _filter_of(report: DocumentReport, kind: GitEvent, on: MapNode) -> NameFilte
 
 
 def _instead_of(kind: GitEvent, node: MapNode) -> Iterator[str]:
-    """The keys of `on` for an event with the filters of GitHub Actions."""
+    """Yield the `on` entries that are equivalent to an event with GitHub Actions filters."""
     branches, tags, paths = (_listed(node, name) for name in ("branches", "tags", "paths"))
     if kind is GitEvent.TAG:
         yield f"tag: {tags or 'true'}"
@@ -186,7 +189,7 @@ def _instead_of(kind: GitEvent, node: MapNode) -> Iterator[str]:
 
 
 def _listed(node: MapNode, name: str) -> str:
-    """The list for the keys NAME and NAME-ignore; "" if there is neither."""
+    """Format the keys NAME and NAME-ignore as one pattern list. Return "" if both are absent."""
     texts = [
         f"'{sign}{shortened(one.text)}'"
         for key, sign in ((name, ""), (f"{name}-ignore", "!"), (f"{name}_ignore", "!"))

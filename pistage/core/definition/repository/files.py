@@ -1,4 +1,4 @@
-"""The names of a repository's files: in `dep`, and as the names of definitions and runs."""
+"""Naming of a repository's pipeline files: their paths in `dep`, and the names of their pipelines and runs."""
 
 from __future__ import annotations
 
@@ -14,34 +14,34 @@ _RELATIVE: Final = ("./", "../")
 
 
 def names_a_file(dep: str) -> bool:
-    """Whether a `dep` in a repository names a file, and no action."""
+    """Return whether a `dep` in a repository names a file rather than an action."""
     return dep.startswith(_RELATIVE)
 
 
 def one_spelling(dep: str, file: str) -> str:
-    """The `dep` of a file that stands in `file`, as a file directly in `DIRECTORY` would write it."""
+    """Normalize a `dep` that is relative to `file`, so that it is relative to `DIRECTORY`."""
     path = posixpath.normpath(posixpath.join(posixpath.dirname(file), dep))
     return dep_for(path)
 
 
 def dep_for(path: str) -> str:
-    """The `dep` for a path from the root of the repository."""
+    """Convert a path relative to the repository's root to a `dep` relative to `DIRECTORY`."""
     inside = path.removeprefix(f"{DIRECTORY}/")
     return f"../{path}" if inside == path else f"./{inside}"
 
 
 def path_of(dep: str) -> str:
-    """The reverse of `dep_for`."""
+    """Convert a normalized `dep` to a path relative to the repository's root. This is the inverse of `dep_for`."""
     return posixpath.normpath(posixpath.join(DIRECTORY, dep))
 
 
 def name_by_file(file: str) -> str | None:
-    """The name of a definition that has none; None if the name of its file cannot be one."""
+    """Derive a pipeline's default name from its file name. Return None if that is not a valid name."""
     stem = posixpath.splitext(posixpath.basename(file))[0]
     return None if problem_of_name(stem) else with_plain_spaces(stem)
 
 
 def run_name(git: GitFacts, name: str) -> str:
-    """What the runs of a definition in a repository or a working tree are called."""
+    """Return the name for runs of a pipeline, prefixed with its repository or working tree."""
     home = git.repository or git.tree
     return f"{home}/{name}"[: limits.NAME_CHARS_MAX].rstrip() if home else name

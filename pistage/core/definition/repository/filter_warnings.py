@@ -1,4 +1,4 @@
-"""Warns of an `on` or a `paths` that is valid but can hardly ever match, so that its file or task would never run."""
+"""Warnings about `on` and `paths` filters that are valid but almost never match, so that nothing would run."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from pistage.core.values.scalars import ScalarKind
 
 NEVER_MATCHES: Final = "never-matches"
 
-#: An expression for patterns, what is wrong with them, and a hint. In that, `{1}` is the first group of the
-#: expression, `{key}` the key in `on`, and `{parts}` the pattern split into a list.
+#: A regular expression for suspicious patterns, the problem, and a hint. In the last two, `{1}` is the first captured
+#: group, `{key}` the key in `on`, and `{parts}` the pattern split into a list.
 _Rule = tuple[str, str, str]
 
 _NOT: Final = "!"
 _CLASS: Final = re.compile(r"\[!?\]?[^\]/]*\]")
 _SEPARATORS: Final = re.compile(r"[,;\s]+")
-_RARE: Final = "\ue000"  # a character that no pattern names
+_RARE: Final = "\ue000"  # a character that no pattern contains
 _VARIABLE: Final[_Rule] = (r".*\$[\w{(].*", "has a variable, which is not expanded", "write the name itself")
 _OF_NAMES: Final[Sequence[_Rule]] = (
     (r".*[,;].*", "is read as one name", "write a list: {parts}"),
@@ -85,7 +85,7 @@ _RULES: Final[dict[str, Sequence[_Rule]]] = {
 
 
 def check_events(report: DocumentReport, node: Node | None, events: Events | None) -> None:
-    """Warn of what keeps the `events`, read from `node`, from matching as they seem to."""
+    """Warn about filters in `events`, which were read from `node`, that would not match as intended."""
     if events is None or not isinstance(node, MapNode):
         return
     filters = {str(kind): one for kind, one in events.filters.items()} | {"paths": events.paths}
@@ -102,7 +102,7 @@ def check_events(report: DocumentReport, node: Node | None, events: Events | Non
 
 
 def check_paths(report: DocumentReport, node: Node | None, paths: NameFilter | None) -> NameFilter | None:
-    """Warn of odd patterns in the `paths` of a task, which were read from `node`. Returns `paths`."""
+    """Warn about suspicious patterns in a task's `paths`, which were read from `node`, and return `paths`."""
     if node is not None and paths is not None:
         _check_patterns(report, node, paths, "paths", "paths")
     return paths
@@ -111,7 +111,8 @@ def check_paths(report: DocumentReport, node: Node | None, paths: NameFilter | N
 def _check_patterns(report: DocumentReport, node: Node, names: NameFilter, key: str, label: str) -> None:
     for item, pattern in _written(node, names):
         text = pattern.removeprefix(_NOT)
-        plain = _CLASS.sub(lambda found: re.sub(r"[,;\s$()]", "_", found[0]), text)  # a class makes these literal
+        # These are literal inside a character class.
+        plain = _CLASS.sub(lambda found: re.sub(r"[,;\s$()]", "_", found[0]), text)
         for expression, message, hint in _RULES[key]:
             if found := re.fullmatch(expression, plain):
                 parts = [one for one in _SEPARATORS.split(item.text) if one not in {"", "-"}]
@@ -121,7 +122,10 @@ def _check_patterns(report: DocumentReport, node: Node, names: NameFilter, key: 
 
 
 def _check_exclusions(report: DocumentReport, node: Node, names: NameFilter, key: str) -> None:
-    """Warn of each pattern whose matches a later `!` takes away again. A list that begins with `!` begins with `**`."""
+    """Warn about each pattern whose matches are all excluded by a later `!` pattern.
+
+    A list that starts with `!` implicitly starts with `**`.
+    """
     later: list[tuple[str, re.Pattern[str]]] = []
     is_alive = False
     written = _written(node, names)
@@ -143,7 +147,10 @@ def _check_exclusions(report: DocumentReport, node: Node, names: NameFilter, key
 
 
 def _samples_of(pattern: str) -> Iterator[str]:
-    """Short, long and deep names that match a pattern. If a list excludes all of them, it is taken to exclude all."""
+    """Yield short, long and deep sample names that match a pattern.
+
+    A list that excludes all samples is assumed to exclude every match.
+    """
     rules = {one: expression_of(one, is_whole=True) for one in _CLASS.findall(pattern)}
     members = {
         one: [char for char in printable + one if rule.fullmatch(char)] or [_RARE] for one, rule in rules.items()
@@ -156,7 +163,7 @@ def _samples_of(pattern: str) -> Iterator[str]:
 
 
 def _with_members(pattern: str, members: dict[str, list[str]], pick: int) -> str:
-    """The pattern with a member in place of each class: for `pick` from 0 to 3, from its first to its last."""
+    """Replace each character class in a pattern with a member. `pick` ranges from 0 (first) to 3 (last)."""
     return _CLASS.sub(lambda found: members[found[0]][(len(members[found[0]]) - 1) * pick // 3], pattern)
 
 

@@ -1,4 +1,4 @@
-"""Filters of branches, tags and changed files: lists of patterns, of which the last one that fits decides."""
+"""Glob filters for branches, tags and changed files. In a list of patterns, the last match decides."""
 
 from __future__ import annotations
 
@@ -22,24 +22,28 @@ from pistage.value import Frozen
 
 _NOT_IN_NAMES: Final = re.compile(r"[\x00-\x20\x7f~^:\\]|\.\.|//|^/|/$")  # see git-check-ref-format(1)
 _OF_EXPRESSIONS: Final = re.compile(r"^\^|\$$|\]\+|\\|\|")
-_MATCHING_MAX: Final = 200_000_000  # characters of patterns times those of paths, for one file: about a second at worst
-_COMPILING_CHARS: Final = 5_000  # a pattern takes as long to compile as to match against so many characters
-_PATH_CHARS: Final = 16  # the same for the call that matches one path
+# Pattern characters times path characters, per pipeline file: about a second at worst.
+_MATCHING_MAX: Final = 200_000_000
+_COMPILING_CHARS: Final = 5_000  # compiling a pattern costs as much as matching this many characters
+_PATH_CHARS: Final = 16  # overhead of matching one path, in characters
 
 
 class NameFilter(Frozen, kw_only=False):
-    """Patterns, of which those that begin with `!` exclude. A list that begins so begins with everything."""
+    """A list of glob patterns for refs or paths, in which a leading `!` excludes.
+
+    A list whose first pattern is an exclusion starts by including everything.
+    """
 
     patterns: tuple[str, ...] = ("**",)
 
     def takes(self, name: str) -> bool:
-        """Whether a branch or a tag passes."""
+        """Return whether a branch or tag name passes the filter."""
         return expression_of_list(self.patterns, is_whole=True).fullmatch(name) is not None
 
     def takes_a_file_of(self, paths: Sequence[str]) -> bool:
-        """Whether one of the files passes. A directory stands for all that is in it.
+        """Return whether any of the changed `paths` passes the filter. A directory pattern matches all its contents.
 
-        A path that ends in a slash is a submodule: any file in it may have changed.
+        A path that ends in a slash is a submodule, in which any file may have changed.
         """
         if reached_submodules(self.patterns, [path[:-1] for path in paths if path.endswith("/")]):
             return True
@@ -51,7 +55,7 @@ class NameFilter(Frozen, kw_only=False):
 
 
 class ChangedFiles:
-    """The files that an event changes. Every filter fits if they are not known, or too many to be matched."""
+    """The files changed by an event. Every filter matches if the files are unknown or too expensive to match."""
 
     def __init__(self, commit: Commit | None) -> None:
         has_changes = commit is not None and commit.git.event not in {GitEvent.TAG, GitEvent.SCHEDULE}
@@ -60,7 +64,7 @@ class ChangedFiles:
         self._left = _MATCHING_MAX
 
     def reason_to_skip(self, paths: NameFilter | None) -> str | None:
-        """Why something with these `paths` does not run; None if it runs."""
+        """Return the reason to skip a task or file with the filter `paths`, or None if it should run."""
         if paths is None or self._paths is None:
             return None
         self._left -= self._chars * sum(map(len, paths.patterns))
@@ -73,12 +77,12 @@ def patterns_schema() -> Schema:
 
 
 def paths_field(report: DocumentReport, node: Node | None, label: str = "paths") -> NameFilter | None:
-    """A filter of changed files; None if it is absent or wrong."""
+    """Read a filter for changed files. Return None if it is absent or invalid."""
     return None if node is None else _filter(report, node, label, _path_pattern)
 
 
 def refs_field(report: DocumentReport, node: Node, label: str) -> NameFilter | None:
-    """A filter of branches or tags; None if it is wrong."""
+    """Read a filter for branches or tags. Return None if it is invalid."""
     return _filter(report, node, label, _ref_pattern)
 
 
@@ -106,7 +110,7 @@ def _pattern(report: DocumentReport, node: Node, label: str, clean: Callable[[st
 
 
 def _with_known_signs(text: str) -> str:
-    """The pattern with `**/*.md` for `**.md`. PathPatternError for what only other kinds of patterns have."""
+    """Normalize `**.md` to `**/*.md`. Raise PathPatternError for syntax from other pattern languages."""
     if not 0 < len(text) <= limits.FILTER_PATTERN_CHARS_MAX:
         most = limits.FILTER_PATTERN_CHARS_MAX
         raise PathPatternError("is empty or too long", f"a pattern has 1 to {most} characters")

@@ -1,4 +1,4 @@
-"""Reads `reuse`, and checks the task that has it."""
+"""Reader for `reuse` (result reuse), and validation that the task's result can be reused."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def reuse_schema() -> Schema:
 def with_reuse(
     task: Task, node: Node | None, report: DocumentReport, *, actions_with_effects: Sequence[str] = ()
 ) -> Task:
-    """The task with the `reuse` in `node`. What a result could not replace is an error."""
+    """Return the task with the `reuse` from `node`. Report an error if a stored result cannot replace running it."""
     if node is None or (reuse := _reuse_field(report, node)) is None:
         return task
     name = shortened(task.name, 40)
@@ -59,7 +59,7 @@ def with_reuse(
 
 
 def _check_files(task: Task, reuse: Reuse, at: Node, report: DocumentReport) -> None:
-    """Warn of `paths` that cannot cover what the task reads."""
+    """Warn if `reuse.paths` has no effect or omits a file that the task's cache depends on."""
     if task.checkout is None:
         message = "reuse.paths has no effect without a checkout: no change of a file makes this task run"
         report.warn(at, "no-effect", message, "write reuse: true, or keep the file in .pistage/ of a repository")

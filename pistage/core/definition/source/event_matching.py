@@ -1,4 +1,4 @@
-"""Tells whether an event makes a run of a file, before the file is planned."""
+"""Checks of whether a repository event triggers a pipeline file, made before the file is planned."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pistage.value import replace
 
 
 def has_schedule(content: bytes) -> bool:
-    """Whether a file can be read, and has the key `schedule`."""
+    """Return whether a file can be parsed and has the key `schedule`."""
     with suppress(StopError):
         document = read_document(content, LintReport(homes=HOMES))
         return document is not None and document.root.get("schedule") is not None
@@ -29,14 +29,14 @@ def may_have_lost_events(content: bytes) -> bool:
 
 
 def is_asked_for(commit: Commit) -> bool:
-    """Whether the event would make a run of `commit.git.file`, if its message did not say `[skip ci]`."""
+    """Return whether the event would trigger `commit.git.file`, ignoring any `[skip ci]` in the commit message."""
     return reason_for_no_run(replace(commit, git=replace(commit.git, message=""))) is None
 
 
 def reason_for_no_run(commit: Commit) -> str | None:
-    """Why the event makes no run of `commit.git.file`.
+    """Return the reason why the event does not trigger `commit.git.file`, or None if it does.
 
-    None if it makes one. So does a file of which that cannot be told, since its run fails and says why.
+    A file too broken to decide counts as triggered, so that its run fails and reports the error.
     """
     if words := skip_asked_in(commit.git):
         return f"the message has {words}"

@@ -1,4 +1,4 @@
-"""Finds the actions that a document uses. Each is looked up once, parsed, and pinned by the hash of its text."""
+"""Resolution of the actions that a pipeline file calls. Each is looked up once, parsed, and pinned by its hash."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from pistage.value import Frozen, Mutable, field
 
 
 class ActionText(Frozen):
-    """The document of a registered or predefined action, and its version, which is 0 for a predefined one."""
+    """The source and version of a registered or predefined action. The version of a predefined action is 0."""
 
     name: str
     text: str
     version: int
-    sha256: str = ""  # of the text; computed if empty
+    sha256: str = ""  # hash of `text`; computed if empty
     is_predefined: bool = False
 
 
@@ -38,22 +38,22 @@ Actions = Callable[[str], ActionText | None]
 
 
 class Catalogue(Frozen, kw_only=False):
-    """A look-up of actions that also lists their names, so that a misspelt name gets a suggestion."""
+    """An action lookup that can also list action names, so that a misspelled name gets a suggestion."""
 
     look_up: Actions
     names: Callable[[], Iterable[str]]
-    advice: str = ""  # for a name that it does not have
+    advice: str = ""  # hint for an unknown name
 
     def __call__(self, name: str) -> ActionText | None:
         return self.look_up(name)
 
 
 def meant_action(actions: Actions | None, name: str) -> str | None:
-    """The action that `name` is probably a misspelling of; None if there is none or the look-up lists no names."""
+    """Return the action that `name` is probably a misspelling of, or None. Only a `Catalogue` gives suggestions."""
     return closest_match(name, actions.names()) if isinstance(actions, Catalogue) else None
 
 
-_COMPARED_MAX = 10  # missing actions that get a suggestion: each is compared with all names
+_COMPARED_MAX = 10  # maximum number of missing actions that get a suggestion; each is compared with all names
 _PISTAGES = ("uses", "run", "script")
 _PIPELINE = ("pipelineTasks", "pipeline")
 _RUNS = ("command", "entrypoint", "dep", "settings")
@@ -62,7 +62,7 @@ _WORK = _GROUPS | {"run", "dep"}
 
 
 def dialect_of(root: MapNode, report: DocumentReport) -> str | None:
-    """`pistages` or `pipeline`, recognised by the document's keys; None after an error."""
+    """Detect the file's dialect from its keys: `pistages` or `pipeline` (pipeline JSON). Return None after an error."""
     if tasks_key_of(root) == "tasks":
         return "pistages"
     if root.entries.keys() >= {"tasks", "uses"}:
@@ -89,7 +89,7 @@ def dialect_of(root: MapNode, report: DocumentReport) -> str | None:
 
 
 def _note_no_dialect(root: MapNode, report: DocumentReport) -> None:
-    """Report that the document has no work in it, with the key that other tools have for that, if it is there."""
+    """Report that the file defines nothing to run, pointing to a misspelled key or another tool's key if present."""
     if (loud := next((key for key in root.keys if key.lower() in {"tasks", *_PISTAGES}), None)) is not None:
         hint = f"did you mean '{loud.lower()}'?"
         report.error(root.keys[loud], "no-dialect", f"'{loud}' is not recognized in a pipeline file", hint)
@@ -112,15 +112,15 @@ def _note_no_dialect(root: MapNode, report: DocumentReport) -> None:
 
 
 class Library(Mutable, kw_only=False):
-    """The actions of one plan. With `is_strict` false, as in lint, a missing action is only a warning."""
+    """Loads and caches the actions used by one plan. Without `is_strict`, as in lint, a missing action is a warning."""
 
     actions: Actions | None
     lint_report: LintReport
     is_strict: bool
     root_name: str = ""
     languages: Mapping[str, Language] = field(default_factory=lambda: DEFAULTS)
-    default_image: str = ""  # for steps that get no image from anywhere else
-    is_of_repository: bool = False  # the root is a file of one; lint may know that without a `commit`
+    default_image: str = ""  # for steps that get no other image
+    is_of_repository: bool = False  # the root file belongs to a repository; lint can know this without a `commit`
     commit: Commit | None = None
     pins: dict[str, Pin] = field(default_factory=dict)
     missing: dict[str, None] = field(default_factory=dict)
@@ -128,13 +128,16 @@ class Library(Mutable, kw_only=False):
     parse: TreeReader = read_tree
 
     def is_file(self, dep: str) -> bool:
-        """Whether a `dep` names a file of the commit. That is never pinned, so it gets no secret of an action."""
+        """Return whether a `dep` names a file of the commit. Files are never pinned, so they get no action's secrets."""
         return self.is_of_repository and names_a_file(dep)
 
     def definition_of(self, dep: ScalarNode, report: DocumentReport, chain: tuple[str, ...]) -> Definition | None:
-        """The action that `dep` names; None after a finding. `chain` are the actions that led here, outermost first."""
+        """Return the parsed action that `dep` names, or None after reporting a diagnostic.
+
+        `chain` lists the calling actions, outermost first.
+        """
         name = dep.text
-        if self.is_file(name) and report.is_of_action:  # the file would run with the secrets of the action
+        if self.is_file(name) and report.is_of_action:  # the file would run with the action's secrets
             message = f"a registered action cannot use the file '{shortened(name)}' of its caller"
             report.error(dep, "file-in-action", message, "register that as an action, too")
             return None

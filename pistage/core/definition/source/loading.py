@@ -1,4 +1,4 @@
-"""Reads the text of a definition into a tree of nodes, and reports the repairs that were needed."""
+"""Loading of a pipeline file's YAML or JSON into a tree of nodes, with warnings about any repairs."""
 
 from __future__ import annotations
 
@@ -15,15 +15,16 @@ from pistage.core.values.text import NoTextError, decode_text, with_newlines
 from pistage.core.values.yaml.reader import YamlText, read_all_yaml
 from pistage.value import Frozen
 
-#: `read_tree`, or something that keeps its results.
+#: `read_tree`, or a caching wrapper around it.
 TreeReader = Callable[[str], YamlText]
 _READ_BY_OTHERS = frozenset({"tag", "merge-key", "repeated-key", "several-documents"})
 
 
 class Document(Frozen, kw_only=False):
-    """A document that could be read. `normalised` is its text after repairs, None if it needed none.
+    """A successfully parsed pipeline file.
 
-    Only a file of another tool has `others`, its further documents.
+    `normalised` is its source after repairs, or None if it needed none. `others` holds any further YAML documents,
+    which only files of other tools can have.
     """
 
     root: MapNode
@@ -40,9 +41,9 @@ def read_document(
     may_be_foreign: bool = False,
     parse: TreeReader = read_tree,
 ) -> Document | None:
-    """Read a document. Repairs are reported as warnings; None means that it cannot be read, which is an error.
+    """Parse a pipeline file, and report repairs as warnings. Report an error and return None if it cannot be parsed.
 
-    With `may_be_foreign` a pipeline of another tool is returned in spite of errors in YAML that only that tool reads.
+    With `may_be_foreign`, another tool's pipeline is returned even if it uses YAML features that Pistage rejects.
     """
     report = lint_report.for_document(action)
     try:

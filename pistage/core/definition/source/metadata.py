@@ -1,4 +1,4 @@
-"""Reads single facts from a document without planning it: its inputs, their JSON Schema, name, notices, schedule."""
+"""Extraction of metadata from a pipeline file without planning it: inputs, description, name, `notify` and schedule."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ _COMMENT = re.compile(r"\A(?:# ?[^\n]+\n)+")
 
 
 def declared_inputs(text: str | bytes) -> Inputs | None:
-    """The inputs that a document declares, None where it declares none; PistageError `invalid` if they are wrong."""
+    """Return the inputs that a file declares, or None. Raise PistageError `invalid` if the declaration is invalid."""
     return _read(text)[1]
 
 
 def inputs_schema(text: str | bytes) -> dict[str, object]:
-    """The JSON Schema (2020-12) of a document's inputs; PistageError `invalid` if they are declared wrongly."""
+    """Return the JSON Schema (2020-12) of a file's inputs. Raise PistageError `invalid` if they are invalid."""
     root, inputs = _read(text)
     ignored = LintReport().for_document()
     name, description = (word_field(ignored, root.get(key), key) or "" for key in ("name", "description"))
@@ -40,7 +40,7 @@ def inputs_schema(text: str | bytes) -> dict[str, object]:
 
 
 def form_schema(text: str | bytes) -> dict[str, object]:
-    """The schema of `inputs_schema`, for a form: without declared inputs, it has the parameters that `with` names."""
+    """Return `inputs_schema` extended for a form. If no inputs are declared, it lists the parameters in `with`."""
     schema = inputs_schema(text)
     if said := about(text if isinstance(text, str) else text.decode(errors="replace")):
         schema["description"] = said
@@ -56,7 +56,7 @@ def form_schema(text: str | bytes) -> dict[str, object]:
 
 
 def about(text: str) -> str:
-    """What a document says of itself: its `description`, else the first sentence of the comment that it begins with."""
+    """Return a file's `description`, or else the first sentence of its leading comment."""
     if "description" in text and (document := read_document(text, LintReport(is_stored=True))) is not None:
         said = word_field(LintReport().for_document(), document.root.get("description"), "description")
         if said:
@@ -66,7 +66,7 @@ def about(text: str) -> str:
 
 
 def name_and_notify(text: str | bytes) -> tuple[str | None, tuple[Notify, ...]]:
-    """The name of a document and its `notify`, as far as they can be read if the document has errors."""
+    """Return a file's name and `notify`, as far as they can be read despite any errors."""
     ignored = LintReport(homes=HOMES)
     document = read_document(text, ignored)
     if document is None:
@@ -77,11 +77,14 @@ def name_and_notify(text: str | bytes) -> tuple[str | None, tuple[Notify, ...]]:
         report = ignored.for_document()
         name = name_field(report, document.root.get("name"), document.root)
         notify = notify_field(report, document.root.get("notify"))
-    return name, without_events(notify)  # its run fails, and a cluster that is being upgraded must accept it
+    return name, without_events(notify)  # the failed run must be acceptable to a cluster in mid-upgrade
 
 
 def parse_schedule(said: Mapping[str, Any]) -> Schedule:
-    """A schedule given by a program, in the form of `schedule`; PistageError `invalid` has every finding."""
+    """Parse a schedule sent by an API client, in the format of the `schedule` key.
+
+    Raise PistageError `invalid` with all diagnostics.
+    """
     lint_report = LintReport(homes=HOMES)
     document = read_document(dumps({"schedule": said}), lint_report)
     found: Schedules = {}
@@ -90,22 +93,22 @@ def parse_schedule(said: Mapping[str, Any]) -> Schedule:
         found = schedules_field(report, document.root.get("schedule"), "schedule", has_group=False)
     if lint_report.errors or not found:
         raise lint_report.refusal()
-    for warning in lint_report.warnings:  # for a program, a key without meaning is an error, too
-        if warning.code in {ODD_STEP, DROPS_TIMES}:  # not errors: the answer has them as warnings
+    for warning in lint_report.warnings:  # for API clients, an unknown key is also an error
+        if warning.code in {ODD_STEP, DROPS_TIMES}:  # the response includes these as warnings
             continue
         raise PistageError(Code.INVALID, f"{warning.path}: {warning.message}", hint=warning.hint)
     return next(iter(found.values()))
 
 
 def _read(text: str | bytes) -> tuple[MapNode, Inputs | None]:
-    lint_report = LintReport(is_stored=True, homes=HOMES)  # `lint` and `make_plan` tell of slips
+    lint_report = LintReport(is_stored=True, homes=HOMES)  # `lint` and `make_plan` report probable mistakes
     document = read_document(text, lint_report)
     if document is None:
         raise lint_report.refusal()
     root = document.root
     with_ = root.get("with")
     inputs = None
-    with suppress(StopError):  # there are enough errors to report
+    with suppress(StopError):  # the error limit was reached
         report = lint_report.for_document()
         inputs = inputs_field(report, root.get("inputs"), with_ if isinstance(with_, MapNode) else None, has_time=True)
     if lint_report.errors:
@@ -114,7 +117,7 @@ def _read(text: str | bytes) -> tuple[MapNode, Inputs | None]:
 
 
 def _default(node: Node) -> dict[str, object]:
-    """The default of a parameter, unless it is null, a template, or no single value."""
+    """Return the schema's `default` entry for a parameter. It is empty for null, a template or a non-scalar."""
     if not isinstance(node, ScalarNode) or is_null(node) or is_template(node.text):
         return {}
     value = value_of(node)

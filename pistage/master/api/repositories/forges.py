@@ -1,4 +1,4 @@
-"""Routes to add, list and remove forges."""
+"""API routes that add, list and remove Git providers ("forges" in identifiers)."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _EXPECTED: Final = '{"kind": "gitea", "url": "https://git.example.org", "token":
 
 
 class ForgeHandlers(ClientHandlers, kw_only=False):
-    """Handlers under /api/v1/forges."""
+    """The routes under /api/v1/forges, which manage a project's Git providers."""
 
     secrets: SecretStore
     remotes: Remotes
@@ -88,7 +88,10 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
 
 @asynccontextmanager
 async def asking_forge() -> AsyncIterator[None]:
-    """A forge that does not answer is a `conflict`: clients would take `unavailable` for an election, and try on."""
+    """Report an unreachable Git provider as `conflict` instead of `unavailable`.
+
+    Clients would mistake `unavailable` for a leader election, and keep retrying.
+    """
     try:
         yield
     except PistageError as error:
@@ -98,7 +101,7 @@ async def asking_forge() -> AsyncIterator[None]:
 
 
 def not_shared() -> PistageError:
-    """The error for credentials that some master could not open."""
+    """Build the error for credentials that some master might be unable to decrypt."""
     return PistageError(
         Code.UNAVAILABLE,
         "not every master is known to have the first key of cluster_key_file, which encrypts credentials",
@@ -107,7 +110,7 @@ def not_shared() -> PistageError:
 
 
 def warnings_about(url: str) -> list[str]:
-    """For an address that is sent credentials."""
+    """Return a warning if credentials sent to `url` would cross the network without TLS."""
     parts = urlsplit(url)
     is_open = parts.scheme == "http" and not is_loopback(parts.hostname or "")
     return [f"{url} has no TLS: anyone on the network can read the credentials"] if is_open else []

@@ -1,4 +1,4 @@
-"""Makes, tries and removes the hook of a repository at its forge."""
+"""Creates, tests and removes a repository's webhook at its Git provider."""
 
 from __future__ import annotations
 
@@ -22,7 +22,11 @@ _TRUST_HINT: Final = (
 
 
 class ForgeHook(Frozen):
-    """The hook of a repository at `url`. One with `former_id`, or at one of `former_urls`, is the same hook."""
+    """The webhook through which a Git provider notifies the masters of changes to a repository.
+
+    An existing webhook that has the id `former_id` or one of `former_urls` is treated as an earlier version of this
+    one.
+    """
 
     repository: ForgeRepository
     url: str
@@ -34,7 +38,7 @@ class ForgeHook(Frozen):
     def of(
         repository: ForgeRepository, masters: Masters, public_url: str, project: str, name: str, *, former_id: str
     ) -> ForgeHook:
-        """Its address begins with `public_url`, else with that of this master."""
+        """Describe a repository's webhook. Its URL is based on `public_url` if set, otherwise on this master's URL."""
         path, own = http.in_project(HOOK_PATH + name, project), masters.peers.hello().url
         bases = {public_url, own, *map(masters.url_of, masters.replica.membership.voters)}
         return ForgeHook(
@@ -46,7 +50,10 @@ class ForgeHook(Frozen):
         )
 
     async def make(self, secret: str) -> tuple[str, AddedHook]:
-        """Replace the hook; returns its id, "" if the forge refuses. Not every forge can change all of one."""
+        """Create the webhook, and return its id and status. The id is "" if the provider rejects the request.
+
+        An existing webhook is deleted first, because not every provider can update all of its fields.
+        """
         shown = AddedHook(url=self.url, is_public_url=self.is_public_url, has_arrived=False, problem="", hint="")
         try:
             await self.remove()
@@ -61,13 +68,13 @@ class ForgeHook(Frozen):
             return "", shown | {"is_made": False, "problem": error.message, "hint": hint}
 
     async def remove(self) -> None:
-        """Remove the hook, and what a request that was broken off has left."""
+        """Remove the webhook, and any duplicates that an interrupted request left behind."""
         for hook_id, url in (await self.repository.fetch_hooks()).items():
             if hook_id == self.former_id or url in self.former_urls:
                 await self.repository.remove_hook(hook_id)
 
     async def try_delivery(self, hook_id: str, arrived: asyncio.Event) -> AddedHook:
-        """Have the forge send a delivery, which sets `arrived`."""
+        """Request a test delivery from the provider, wait for it to set `arrived`, and return the result."""
         try:
             async with asyncio.timeout(_DELIVERY_WAIT_S):
                 await self.repository.send_test(hook_id)

@@ -1,4 +1,4 @@
-"""The route that lists the pipelines of a repository at a ref, and the commit that a request for a ref means."""
+"""The API route that lists a repository's pipelines at a ref, and the resolution of refs for manual runs."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from pistage.value import replace
 
 
 class RepositoryPipelineHandlers(ClientHandlers, kw_only=False):
-    """The handler of /api/v1/repositories/{name}/pipelines."""
+    """The route /api/v1/repositories/{name}/pipelines, which lists the pipeline files of a commit."""
 
     watcher: Watcher
 
@@ -69,7 +69,7 @@ class RepositoryPipelineHandlers(ClientHandlers, kw_only=False):
 async def fetch_commit(
     replica: Replica, watcher: Watcher, project: str, name: str, at: RefBody, *, is_viewer: bool = False
 ) -> tuple[str, Commit]:
-    """The id of a repository, and the commit that a manual run would have. Call it on the leader."""
+    """Return the repository's id and the commit that a manual run of `at` would use. Call this only on the leader."""
     if at.branch and at.tag:
         raise PistageError(Code.INVALID, "expected a branch or a tag, got both")
     if replica.command_version < versions.MANUAL_RUNS_SINCE:
@@ -95,6 +95,7 @@ def _pipelines_of(commit: Commit) -> Iterator[RepositoryPipeline]:
             "file": file,
             "is_manual": reason_for_no_run(of_file) is None,
             "definition": with_masked_passwords(submission_of(of_file).text),
-            "schema": schema if schema.get("additionalProperties") is False else {},  # `with` cannot be given
+            # Undeclared inputs cannot be passed in `with`.
+            "schema": schema if schema.get("additionalProperties") is False else {},
             "problem": problem,
         }

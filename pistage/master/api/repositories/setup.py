@@ -1,6 +1,7 @@
-"""Routes to add and remove repositories.
+"""API routes that add, update and remove repositories.
 
-A repository is polled unless a delivery of its hook has arrived. So it works at once, wherever the masters are.
+A repository is polled unless a test delivery of its webhook arrives. It therefore works immediately, even if the Git
+provider cannot reach the masters.
 """
 
 from __future__ import annotations
@@ -53,10 +54,10 @@ from pistage.value import Frozen, Mutable, replace
 
 _EXPECTED: Final = '{"forge": name, "path": "shop/prices"} or {"url": "https://example.org/tools.git"}'
 _POLL_S: Final = 30.0
-# Clients wait 45 s for an answer.
-_FORGE_S = 12.0  # for the forge to tell of the repository, and again to make its hook
-_ANSWER_S = 40.0  # for all; a repository that is not read by then is read on
-_REMOVAL_S = 5.0  # for the forge to remove a hook
+# Clients wait 45 s for a response.
+_FORGE_S = 12.0  # timeout for fetching the repository's metadata, and again for creating its webhook
+_ANSWER_S = 40.0  # timeout of the whole request; an unfinished read continues in the background
+_REMOVAL_S = 5.0  # timeout for removing a webhook
 
 
 class _Addition(Frozen):
@@ -65,16 +66,23 @@ class _Addition(Frozen):
     owner: str
     sent: RepositoryBody
     known: StoredRepository | None
-    forge_id: str = ""  # of the repository at the address that is given
+    forge_id: str = ""  # the provider's id for the repository at the requested URL
 
     def is_other_at(self, url: str) -> bool:
-        """Whether that is not the known one. The ids of different servers say nothing about each other."""
+        """Return whether the repository at `url` is a different one than the stored repository.
+
+        Ids from different servers are not comparable, so the result is then False.
+        """
         if self.known is None or not is_same_server(url, self.known.settings.url):
             return False
         return self.known.forge_id not in {"", self.forge_id}
 
     def is_move_to(self, settings: Repository) -> bool:
-        """PistageError `conflict` for another address, unless that is asked for or the former one is lost."""
+        """Return whether `settings` change the URL of the stored repository.
+
+        Raises PistageError `conflict` for a new URL, unless a move was requested or the repository is gone from its old
+        URL.
+        """
         if self.known is not None and not (self.sent.move or self.known.is_lost):
             refuse_other_address(self.name, self.known.settings, settings)
         return self.known is not None and self.known.settings.url != settings.url
@@ -84,7 +92,7 @@ class _Addition(Frozen):
         return ForkRule(self.sent.forks or (self.known.settings.forks if self.known else ForkRule.APPROVE))
 
     def with_marks(self, settings: Repository) -> Repository:
-        """The settings with the untrusted branches and authors that were sent, else with the known ones."""
+        """Return `settings` with the untrusted branches and authors from the request, or the stored ones if omitted."""
         branches, authors = self.sent.untrusted_branches, self.sent.untrusted_authors
         known = self.known.settings if self.known else settings
         return replace(
@@ -95,7 +103,7 @@ class _Addition(Frozen):
 
 
 class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
-    """The handlers under /api/v1/repositories that change something."""
+    """The routes under /api/v1/repositories that add, update and remove repositories."""
 
     settings: MasterConfig
     replica: Replica
@@ -132,7 +140,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             self.callers.require(request, Permission.OPERATOR)
         until = asyncio.get_running_loop().time() + _ANSWER_S
         if (known := await self._load(project, name)) is not None and not sent.move:
-            await self.watcher.refresh(known.id)  # whether it is lost
+            await self.watcher.refresh(known.id)  # checks whether it is gone from its old URL
         async with self._alone_with(project, name) as known:
             addition = _Addition(
                 project=project, name=name, owner=self.callers.owner_of(request), sent=sent, known=known
@@ -160,7 +168,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
 
     @asynccontextmanager
     async def _alone_with(self, project: str, name: str) -> AsyncIterator[StoredRepository | None]:
-        """One request at a time changes a repository: two would make two hooks."""
+        """Lock a repository against concurrent changes, and yield it. Two requests would otherwise create two webhooks."""
         lock = self._changing.setdefault((project, name), asyncio.Lock())
         async with lock:
             yield await self._load(project, name)
@@ -176,7 +184,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             url=checked_url(sent.url), poll_s=sent.poll_s or _POLL_S, forks=addition.forks, authority=sent.authority
         )
         login = RepositoryCredentials(username=sent.username, password=sent.password)
-        # Without a login it needs no cluster key.
+        # A repository without a login needs no cluster key.
         is_sealed = bool(sent.password) or (known is not None and self.secrets.has_key)
         await self._store(addition, settings, login if is_sealed else None)
         warnings = warnings_about(settings.url) if sent.password else []
@@ -211,7 +219,10 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         return {"hook": None, "warnings": warnings + ([] if known is None else await self._remove_hook(known))}
 
     async def _give_up(self, known: StoredRepository, *, is_asked_for: bool, is_elsewhere: bool) -> list[str]:
-        """Make way for another repository, which inherits nothing. Returns warnings."""
+        """Delete the stored repository so that a different one can take its name without inheriting anything.
+
+        Returns warnings. Raises PistageError unless the caller requested the move.
+        """
         if not is_asked_for:
             raise replaced_error(known)
         warnings = await self._remove_hook(known) if is_elsewhere and not known.is_lost else []
@@ -224,7 +235,8 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
     async def _add_with_hook(
         self, addition: _Addition, settings: Repository, at_forge: ForgeRepository, *, can_test: bool
     ) -> AddedHook:
-        same = None if addition.is_move_to(settings) else addition.known  # elsewhere its id is that of another hook
+        # At a new URL, the old id means another webhook.
+        same = None if addition.is_move_to(settings) else addition.known
         hook = self._hook_of(at_forge, addition.project, addition.name, same)
         secret = secrets.token_urlsafe(32)
         async with _asking(at_forge):
@@ -240,7 +252,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         return shown
 
     async def _store(self, addition: _Addition, settings: Repository, credentials: RepositoryCredentials | None) -> str:
-        """Propose the repository, which keeps its credentials unless it gets new ones. Returns its id."""
+        """Save the repository through Raft, and return its id. If `credentials` is None, the stored ones are retained."""
         settings = addition.with_marks(settings)
         command = PutRepository(
             id=wire.new_id(), project=addition.project, owner=addition.owner, name=addition.name, repository=settings
@@ -257,7 +269,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             return str((await self.replica.propose(replace(command, sealed=sealed, new_key=new_key))).value["id"])
 
     async def _remove_hook(self, repository: StoredRepository) -> list[str]:
-        """Returns a warning if the hook may be left."""
+        """Remove the repository's webhook from its Git provider. Returns a warning if that failed."""
         try:
             if repository.settings.hook_id and (at_forge := await self.remotes.at_forge(repository)) is not None:
                 async with asyncio.timeout(_REMOVAL_S):
@@ -272,7 +284,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         return ForgeHook.of(at_forge, self.masters, self.settings.public_url, project, name, former_id=former_id)
 
     async def _about_checkouts(self, repository: StoredRepository, until: float) -> list[str]:
-        """A warning if a strict project would refuse agents the login for it."""
+        """Return a warning if the project is strict and would deny agents the credentials to check out this repository."""
         async with self.replica.reader.single() as snapshot:
             if not await strictness_queries.is_strict(snapshot, repository.project):
                 return []
@@ -280,13 +292,13 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             async with asyncio.timeout_at(until):
                 await AgentRemotes(self.remotes).remote_of(repository, is_strict=True)
         except TimeoutError:
-            pass  # its first checkout tells
+            pass  # the first checkout will reveal any problem
         except PistageError as refusal:
             return [f"checkouts will fail: {refusal.message}"]
         return []
 
     async def _read(self, repository: StoredRepository, until: float) -> AddedRepository:
-        """Look at a repository, and lint the files of its default branch."""
+        """Poll a repository, and lint the pipeline files on its default branch."""
         try:
             async with asyncio.timeout_at(until):
                 commit = await self.watcher.look_now(repository.id)

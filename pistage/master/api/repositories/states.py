@@ -1,4 +1,4 @@
-"""Routes that show repositories: how their heads fare, and what became of their deliveries."""
+"""API routes that show repositories: the state of their refs, and the outcome of their events."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from pistage.master.state.queries.repositories import head_queries
 from pistage.master.web import csrf, http
 from pistage.master.web.permissions import Permission
 
-_LAST: Final = (1 << 63) - 1  # no time and no number of the state is greater
+_LAST: Final = (1 << 63) - 1  # greater than any stored time or number
 _HEAD_CURSOR: Final = re.compile(r"(?P<at>[0-9]{1,18})-(?P<ref>refs/.+)", re.DOTALL)
 
 
 class RepositoryStateHandlers(ClientHandlers, kw_only=False):
-    """The handlers that read under /api/v1/repositories."""
+    """The read-only routes under /api/v1/repositories."""
 
     @Route(
         "GET",

@@ -1,4 +1,4 @@
-"""Routes of actions (register, accept, list, show, delete), and of definitions that are only checked (lint, plan)."""
+"""API routes for registered actions, and for linting and planning a pipeline file without running it."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ from pistage.value import field
 
 
 class ActionHandlers(ClientHandlers, kw_only=False):
-    """Handlers of /api/v1/actions, /api/v1/lint, /api/v1/plan and /api/v1/schema."""
+    """The routes under /api/v1/actions, and /api/v1/lint, /api/v1/plan and /api/v1/schema."""
 
     given_values: GivenValues
     planner: Planner
-    _about: dict[str, str] = field(default_factory=dict)  # by SHA-256
+    _about: dict[str, str] = field(default_factory=dict)  # action descriptions, by SHA-256 of the text
 
     @Route(
         "PUT",
@@ -155,7 +155,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
         return http.answer({"items": ordered, "next": None, "applied_index": applied_index})
 
     async def _describe(self, snapshot: Snapshot, project: str, rows: Sequence[Row]) -> None:
-        """Read what these actions say of themselves. A text never changes, so it is read once."""
+        """Load and cache the descriptions of the actions in `rows`. A version's text never changes, so it is read once."""
         for row in rows:
             if row["sha256"] not in self._about:
                 action = await action_queries.action(snapshot, project, row["name"], row["version"])
@@ -303,7 +303,10 @@ class ActionHandlers(ClientHandlers, kw_only=False):
 
 @cache
 def _predefined_about() -> dict[str, str]:
-    """What the predefined actions say of themselves, by SHA-256. Reading them takes longer than a master's start."""
+    """Return the descriptions of the predefined actions, by SHA-256.
+
+    They are loaded on first use, because parsing them takes longer than starting a master.
+    """
     return {_sha256(text): about(text) for text in predefined_actions().values()}
 
 

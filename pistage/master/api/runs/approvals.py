@@ -1,4 +1,4 @@
-"""Routes of approvals: list those that wait, approve and reject."""
+"""API routes for manual approvals: listing the pending ones, approving and rejecting."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _CURSOR: Final = re.compile(r"([0-9a-z]{26})-([0-9]{1,9})")
 
 
 class ApprovalHandlers(ClientHandlers, kw_only=False):
-    """Handlers of /api/v1/approvals, and of the decision on one."""
+    """The routes that list pending approvals and record decisions on them."""
 
     directory: Directory
     why_waiting: runs.WhyWaiting
@@ -72,7 +72,7 @@ class ApprovalHandlers(ClientHandlers, kw_only=False):
         is_strict = project in self.directory.projects and self.directory.projects[project].is_strict
         account = as_approver(self.directory.accounts.get(name), is_strict=is_strict, at=self.replica.now_ms())
         who = approver_of(name, account, project, self._role_of(request, project))
-        # On a thread, since patterns are compiled.
+        # Use a thread, because this compiles patterns.
         items = await asyncio.to_thread(_listed, rows, heads, who, demands, has_people=has_people)
         cursor = f"{rows[-1]['run_id']}-{rows[-1]['position']}" if len(found) > limit else None
         return http.answer({"items": items, "next": cursor, "applied_index": applied_index})
@@ -167,7 +167,10 @@ def _listed(
 
 
 def _people_at_forge(run: RunHead) -> tuple[str | None, str | None]:
-    """Who opened the pull request of a run, and who pushed its commit. Its `owner` is only who added the repository."""
+    """Return the Git provider logins of a run's pull request author and of its pusher.
+
+    The run's `owner` is neither of them; it is the user who added the repository.
+    """
     git = run["git"]
     pull = git["pull_request"] if git else None
     is_pushed = not pull and run["started_by"]["kind"] == Starter.REPOSITORY
@@ -175,7 +178,7 @@ def _people_at_forge(run: RunHead) -> tuple[str | None, str | None]:
 
 
 def _inputs_in(sent: ApprovalBody, task: Task | None) -> dict[str, str]:
-    """The checked inputs of a decision. `task` is None for a leg."""
+    """Validate and return the inputs of an approval decision. `task` is None if the request names a matrix job."""
     if task is None:
         raise PistageError(Code.CONFLICT, f"{sent.task!r} is a leg", hint="one approval is for all: name its matrix")
     if task.approval is None:
@@ -185,6 +188,7 @@ def _inputs_in(sent: ApprovalBody, task: Task | None) -> dict[str, str]:
         if sent.parameters:
             raise PistageError(Code.INVALID, "a rejection takes no inputs", hint="say why in the comment")
         return {}
-    share = limits.PARAMETERS_SPREAD_BYTES_MAX // 2 // max(1, sum(1 for _ in task.steps()))  # of an assignment
+    # Each step's share of the assignment size limit.
+    share = limits.PARAMETERS_SPREAD_BYTES_MAX // 2 // max(1, sum(1 for _ in task.steps()))
     bytes_max = min(limits.APPROVAL_INPUTS_BYTES_MAX, share)
     return checked_inputs(declared_inputs(task.approval.inputs), sent.parameters, bytes_max)

@@ -1,4 +1,4 @@
-"""The route of a run's events: a list, or a stream of server-sent events."""
+"""The API route for a run's events, as a list or as a stream of server-sent events."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _EVENTS_AT_ONCE = 256
 
 
 class EventHandlers(ClientHandlers, kw_only=False):
-    """The handler of /api/v1/runs/{id}/events."""
+    """The route /api/v1/runs/{id}/events, which lists or streams the events of a run."""
 
     run_signals: Signals
 

@@ -1,4 +1,4 @@
-"""The route that resumes a held task, or lets it fail."""
+"""The API route that resumes a task that is paused on failure (a "hold"), or lets it fail."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _EXPECTED: Final = '{"task": name, "step": id, "fail": false}'
 
 
 class HoldHandlers(ClientHandlers, kw_only=False):
-    """The handler of /api/v1/runs/{id}/resume."""
+    """The route /api/v1/runs/{id}/resume, which ends the pause of failed steps."""
 
     why_waiting: runs.WhyWaiting
 

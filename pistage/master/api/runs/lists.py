@@ -1,4 +1,4 @@
-"""Lists of runs: which of them, in pages, and the last runs of pipelines."""
+"""Builds run lists: parses the filters of a request, paginates runs, and loads the recent runs of pipelines."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _COMMIT: Final = re.compile(r"[0-9a-fA-F]{4,64}")
 
 
 def run_filter_in(request: web.Request, project: str) -> RunFilter:
-    """The filter of a request. PistageError `usage` for a state, a starter or a time that there is not."""
+    """Parse the run filters of a request. Raises PistageError `usage` for an invalid state, trigger kind or time."""
     query = request.query
     return RunFilter(
         project=project,
@@ -60,7 +60,7 @@ def _git_filter_in(request: web.Request) -> GitFilter | None:
 
 
 def _some_of(request: web.Request, key: str, known: Sequence[str]) -> tuple[str, ...]:
-    """The values of a key that may come several times, or once with commas."""
+    """Return the values of a query parameter that may be repeated or comma-separated. Each must be in `known`."""
     given = [one for text in request.query.getall(key, []) for one in text.split(",")]
     for one in given:
         if one not in known:
@@ -69,7 +69,7 @@ def _some_of(request: web.Request, key: str, known: Sequence[str]) -> tuple[str,
 
 
 async def list_runs(snapshot: Snapshot, wanted: RunFilter, *, limit: int, cursor: str | None) -> Page:
-    """A page of runs, the newest first."""
+    """Return a page of runs, newest first."""
     rows = await run_list_queries.newest_runs(snapshot, wanted, limit + 1, cursor)
     return {
         "items": [views.run_head(row) for row in rows[:limit]],
@@ -79,7 +79,7 @@ async def list_runs(snapshot: Snapshot, wanted: RunFilter, *, limit: int, cursor
 
 
 async def last_runs(snapshot: Snapshot, project: str, names: Sequence[str], count: int) -> list[PipelineRuns]:
-    """The last runs of each of these pipelines, the newest first, with what a bar of their duration needs."""
+    """Return the last `count` runs of each named pipeline, newest first, with the times needed for a duration chart."""
     by_name = await run_list_queries.last_runs(snapshot, project, names, count)
     return [{"name": name, "runs": _timed(runs)} for name, runs in by_name.items()]
 

@@ -1,4 +1,4 @@
-"""Routes of retention: how long output and runs are kept, pinned runs, and the removal of a run."""
+"""API routes for the retention of logs and runs: retention settings, pinning runs, and deleting a run."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _EXPECTED = '{"age_s": seconds or null, "bytes_max": bytes or null, "runs_max": 
 
 
 class RetentionHandlers(ClientHandlers, kw_only=False):
-    """Handlers under /api/v1/retention, and of pins."""
+    """The routes under /api/v1/retention, and the routes that pin, unpin and delete runs."""
 
     retention: OutputRetention
     cleanup: Cleanup

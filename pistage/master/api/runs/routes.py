@@ -1,4 +1,4 @@
-"""Routes of runs: submit, retry, list, show, plan, cancel, set priority."""
+"""API routes for runs: submitting, retrying, listing, showing and cancelling them, and changing their priority."""
 
 from __future__ import annotations
 
@@ -70,7 +70,10 @@ _LAST_RUNS, _LAST_RUNS_MAX = 20, 100
 
 
 class _RunRequest(Frozen):
-    """A request to make runs. `key` is its Idempotency-Key within the project and owner, `sha256` that of its body."""
+    """A request that creates runs.
+
+    `key` is its Idempotency-Key, scoped to the project and owner. `sha256` is the digest of its body.
+    """
 
     project: str
     owner: str
@@ -80,7 +83,7 @@ class _RunRequest(Frozen):
 
 
 class RunHandlers(Mutable, kw_only=False):
-    """Handlers under /api/v1/runs."""
+    """The routes under /api/v1/runs, and the routes that start a run from a script, schedule or repository."""
 
     replica: Replica
     masters: Masters
@@ -204,7 +207,10 @@ class RunHandlers(Mutable, kw_only=False):
         schedule: str = "",
         repository_id: str = "",
     ) -> web.Response:
-        """Make a run. `by` is the request if its body is a definition, which may set up triggers instead."""
+        """Plan and create a run, and build the response.
+
+        Pass the request as `by` if its body is a pipeline file, which may set up triggers instead of running.
+        """
         if (earlier := await self._earlier_runs(sent)) is not None:
             return await self._answer_run(earlier[0][0], [], status=200)
         self.refuse_unless_space()
@@ -323,13 +329,13 @@ class RunHandlers(Mutable, kw_only=False):
             owner=owner,
             body=body,
             key=None if key is None else f"{project}/{owner}/{key}",
-            # `kind` tells routes apart: the same body sent to another route is another request.
+            # `kind` distinguishes routes: the same body sent to another route is a different request.
             sha256=hashlib.sha256(kind + body).hexdigest(),
         )
 
     async def _earlier_runs(self, sent: _RunRequest) -> list[tuple[str, int]] | None:
-        # A repeat gets the first answer even if its action is gone or the disk is full. If two arrive at the same time,
-        # the state machine makes only one run.
+        # A retried request gets the original response, even if its action is gone or the disk is full. If two arrive at
+        # once, the state machine creates only one run.
         if sent.key is None:
             return None
         digests = [sent.sha256]
@@ -339,7 +345,11 @@ class RunHandlers(Mutable, kw_only=False):
             return await run_queries.earlier_request(snapshot, sent.key, digests, wire.now_ms())
 
     def _digest_of(self, sent: _RunRequest, secrets: Mapping[str, str], source: str) -> str:
-        """The digest by which a repeat is known. Who knows all but a secret could guess that from a plain one."""
+        """Return the digest that identifies a retry of this request.
+
+        If the request contains a secret, the digest is keyed. Someone who knows the rest of the body could otherwise
+        guess the secret from it.
+        """
         has_secret = bool(secrets) or KEPT_PASSWORD in source
         return self.given_values.name(sent.sha256) if has_secret else sent.sha256
 
@@ -430,7 +440,7 @@ class RunHandlers(Mutable, kw_only=False):
             run_id = await self.callers.run_of(request, snapshot, task=task)
         at, owner = wire.now_ms(), self.callers.owner_of(request)
         reason = request.query.get("reason", "")[: limits.REASON_CHARS_MAX] or f"cancelled by {owner}"
-        # The first version of commands has no `is_final`: there, agents alone limit the time for cleanup.
+        # The first Raft command version has no `is_final`. With that version, only agents limit the cleanup time.
         is_final = http.is_set(request, "now") and self.replica.command_version > versions.FIRST
         await self.replica.propose(
             CancelRun(at=at, run_id=run_id, owner=owner, reason=reason, is_final=is_final)
@@ -467,7 +477,7 @@ class RunHandlers(Mutable, kw_only=False):
 
 
 def parse_retry(body: bytes) -> RetryBody:
-    """Parse the body of a retry. PistageError `invalid` says what was expected."""
+    """Parse the body of a retry request. Raises PistageError `invalid` if it is malformed."""
     sent = bodies.parse(body, RetryBody, expected=_EXPECTED_RETRY)
     if sent.failed and sent.start is not None:
         raise PistageError(
@@ -477,7 +487,10 @@ def parse_retry(body: bytes) -> RetryBody:
 
 
 async def tasks_to_keep(snapshot: Snapshot, run_id: str, sent: RetryBody) -> tuple[str, ...]:
-    """The tasks that the retry keeps. PistageError if the run has not ended, or if nothing is left to run again."""
+    """Return the tasks whose results the retry reuses.
+
+    Raises PistageError if the run has not finished, or if there is nothing to run again.
+    """
     ended = await run_queries.run_to_retry(snapshot, run_id)
     if not State(ended.state).is_terminal:
         raise PistageError(

@@ -1,4 +1,4 @@
-"""Scripts: turns a submitted script into a definition; and the languages that the configuration knows."""
+"""Converts a submitted script to a pipeline file, and lists the script languages that the master supports."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ _EXPECTED = '{"script": code} and beside it any of language, file, args, stdin, 
 
 
 def parse_script(body: bytes) -> Submission:
-    """The definition for the script in a body. PistageError `invalid` names the wrong key."""
+    """Convert the script in a request body to a submission. Raises PistageError `invalid`, naming the invalid key."""
     sent = bodies.parse(body, ScriptBody, expected=_EXPECTED)
     text = script_document(sent.script, sent.model_dump(exclude={"script"}, exclude_none=True))
     return Submission(text=text, bytes_max=limits.SCRIPT_DOCUMENT_BYTES_MAX)
 
 
 def script_finding_view(finding: Finding) -> FindingAnswer:
-    """A finding in JSON without line and column: the client never saw the definition that was made from its script."""
+    """Convert a diagnostic to JSON without line and column, because the client never sees the generated pipeline file."""
     return finding_view(finding) | {"line": None, "column": None}
 
 
 def without_lines(error: PistageError) -> PistageError:
-    """The same error, without lines and columns in its findings. Its message names the key of the first one."""
+    """Return a copy of `error` whose diagnostics have no line and column. Its message names the first invalid key."""
     found = error.details.get("findings")
     if not isinstance(found, list) or not found:
         return error
@@ -42,7 +42,7 @@ def without_lines(error: PistageError) -> PistageError:
 
 
 def languages_of(settings: MasterConfig) -> Mapping[str, Language]:
-    """The languages that this master knows: the built-in ones and those of its configuration."""
+    """Return the script languages that this master supports: the built-in ones and those in its configuration."""
     configured = {
         name: merged(name, image=one.image, command=one.command, endings=one.endings, installer=one.installer)
         for name, one in settings.languages.items()

@@ -1,4 +1,4 @@
-"""Routes of shells: ask for one, its WebSocket on any master, and that of its agent."""
+"""API routes for debug shells: requesting a shell, and the WebSockets of the client and the agent."""
 
 from __future__ import annotations
 
@@ -42,12 +42,14 @@ from pistage.value import Mutable
 from pistage.wire.shells import AGENT_SHELLS_PATH, MESSAGE_BYTES_MAX, ShellAnswer, ShellFrame, ShellOrder, error_frame
 
 _EXPECTED: Final = '{"task": name, "step": id or name, "command": [words], "terminal": {"rows", "columns", "name"}}'
-_REFUSAL_S: Final = 10.0  # for a client to read it. Other last words may wait behind output, for a pager
+# Time for a client to read a rejection. Other final frames get longer, because they may queue behind output that a
+# pager has not read.
+_REFUSAL_S: Final = 10.0
 _NAMED_MAX: Final = 10
 
 
 class ShellHandlers(Mutable, kw_only=False):
-    """Handlers under /api/v1/runs/{id}/shells, and of the agents' ends of shells."""
+    """The routes under /api/v1/runs/{id}/shells, and the route on which an agent connects its end of a shell."""
 
     replica: Replica
     masters: Masters
@@ -95,7 +97,7 @@ class ShellHandlers(Mutable, kw_only=False):
         return http.answer(about, status=201)
 
     async def _attempt(self, snapshot: Snapshot, run_id: str, task: str) -> Row:
-        """The attempt of a task, if its agent can open a shell now."""
+        """Return the running attempt of a task. Raises PistageError if there is none or its agent cannot open a shell."""
         await run_queries.refuse_unless_task(snapshot, run_id, task)
         attempt = await shell_queries.running_attempt(snapshot, run_id, task)
         if attempt is None:
@@ -115,7 +117,10 @@ class ShellHandlers(Mutable, kw_only=False):
         return attempt
 
     async def _mark(self, shell: AskedShell, attempt: Row) -> None:
-        """Mark the run, and check again: a task that has begun meanwhile may have got its secrets before the mark."""
+        """Mark the run as debugged, then check again that the shell is allowed.
+
+        A task that started in the meantime may have received its secrets before the run was marked.
+        """
         await self.replica.propose(
             MarkDebugged(
                 run_id=shell.run_id,
@@ -151,7 +156,7 @@ class ShellHandlers(Mutable, kw_only=False):
         return socket
 
     async def _carry(self, request: web.Request, person: ShellLine) -> ShellFrame:
-        """Pass frames on to the agent, or to the leader; returns the last answer."""
+        """Relay frames between the client and the agent, through the leader if necessary. Returns the final frame."""
         if (url := await leader_proxy.leader_url(self.masters)) is None:
             async with self.replica.reader.snapshot() as snapshot:
                 run_id = await self.callers.run_of(request, snapshot)
@@ -197,7 +202,7 @@ async def _raise_once(withdrawn: asyncio.Event) -> None:
 
 
 def _chosen(attempt: Row, rows: Sequence[Row], wanted: str | None) -> Step:
-    """The step that is named by its id or its name; without that the only one that is held, or else runs."""
+    """Return the step whose id or name is `wanted`. By default, return the only paused step, or the only running one."""
     planned = {step.id: step for step in codec.from_json(Task, attempt["spec"]).steps()}
     steps: list[Step] = [planned[row["id"]] for row in rows if row["id"] in planned]
     if not steps:

@@ -1,4 +1,4 @@
-"""Routes of what is run, as it was given: the source of a run or a schedule, and the examples that are shipped."""
+"""API routes that return pipeline sources: the submitted source of a run or schedule, and the bundled examples."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from pistage.predefined import examples
 
 
 class SourceHandlers(ClientHandlers, kw_only=False):
-    """Handlers of /api/v1/examples and of the `source` of runs and schedules."""
+    """The route /api/v1/examples, and the `source` routes of runs and schedules."""
 
     planner: Planner
 
@@ -65,7 +65,7 @@ class SourceHandlers(ClientHandlers, kw_only=False):
         except PistageError as refusal:
             if refusal.code is not Code.NOT_FOUND:
                 raise
-        if plan.git is not None:  # its file is stored as it was committed
+        if plan.git is not None:  # a file from a repository is stored as committed, including passwords
             text = await asyncio.to_thread(with_masked_passwords, text)
         given = given_to(plan_for_display(plan).tasks)
         source = _source_view(text, action, plan.start_node, given) | {"untrusted": is_untrusted}

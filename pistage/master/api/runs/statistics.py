@@ -1,4 +1,4 @@
-"""Routes of statistics: how the last runs of pipelines went."""
+"""API routes for pipeline statistics: success rates, durations and flaky tests of recent runs."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _LAST, _LAST_MAX = 30, 100
 
 
 class StatisticsHandlers(ClientHandlers, kw_only=False):
-    """Handlers under /api/v1/statistics."""
+    """The routes under /api/v1/statistics, which summarize the recent runs of pipelines."""
 
     @Route(
         "GET",
@@ -51,7 +51,8 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
             found = []
             for name in names[:limit]:
                 branch = await queries.default_branch(snapshot, project, name)
-                if runs := await queries.last_runs(snapshot, project, name, branch, last):  # none if all were partial
+                # Empty if all runs were partial.
+                if runs := await queries.last_runs(snapshot, project, name, branch, last):
                     found.append((name, branch, runs))
             applied_index = await snapshot.applied_index()
 
@@ -106,7 +107,7 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
         return http.answer(await asyncio.to_thread(details))
 
     async def _schedules(self, request: web.Request, snapshot: Snapshot, names: Sequence[str]) -> Sequence[Row]:
-        """Those of these pipelines. Visitors of a public project see its runs alone."""
+        """Return the schedules of the named pipelines. Visitors of a public project see only runs, so they get none."""
         if self.callers.is_visitor(request):
             return ()
         return await queries.schedules_of(snapshot, self.callers.project_of(request), names)

@@ -1,4 +1,4 @@
-"""The route `why`: explains the state of each task, what it waits for, and how its earlier attempts ended."""
+"""The API route behind `pistage why`, which explains each task's state, what it waits for, and its earlier attempts."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 from pistage.value import Frozen
 
-_TASKS_MAX: Final = 100  # each lists every agent; ?task= shows any other
+_TASKS_MAX: Final = 100  # each task lists every agent; ?task= shows an omitted task
 
 
 class WhyHandlers(ClientHandlers, kw_only=False):
-    """Handlers under /api/v1/runs/{id}/why."""
+    """The route /api/v1/runs/{id}/why, which explains the state of a run's tasks."""
 
     dispatcher: Dispatcher
     sessions: Sessions
@@ -53,7 +53,7 @@ class WhyHandlers(ClientHandlers, kw_only=False):
             tasks = []
             for task in chosen[:_TASKS_MAX]:
                 tasks.append(self._task(task, facts, in_background.get(task["position"], [])))
-                await asyncio.sleep(0)  # each task looks at every agent: let other requests run in between
+                await asyncio.sleep(0)  # each task checks every agent, so yield to other requests
             await _name_runs(snapshot, tasks, head["project"])
         shown = Why(tasks=tasks, more=len(chosen) - len(tasks), applied_index=head["applied_index"])
         return http.answer({**runs.run_head(head), **shown, "warnings": runs.warnings_view(head)})
@@ -93,7 +93,7 @@ class WhyHandlers(ClientHandlers, kw_only=False):
 
 
 def _reason_of_leg(row: Row, facts: _RunFacts) -> str:
-    """Why a leg has not begun, or what a matrix waits for; "" for other tasks."""
+    """Return why a pending task has not started, if the cause is its matrix or a result reuse lookup; otherwise ""."""
     if row["state"] != State.PENDING:
         return ""
     if row["reuse_state"] == "due":
@@ -101,7 +101,7 @@ def _reason_of_leg(row: Row, facts: _RunFacts) -> str:
     if runs.is_waiting(facts.approvals.get(row["leg_of"])):
         return "waits for the approval of its matrix"
     if reason := next((task["reason"] for task in facts.tasks if task["position"] == row["leg_of"]), ""):
-        return f"its matrix {reason}"  # for its environment
+        return f"its matrix {reason}"  # the matrix waits for its environment
     if row["legs_at_once"] is not None:
         return f"waits for other matrix jobs: at most {row['legs_at_once']} run at one time"
     return f"{row['legs_open']} of its matrix jobs have not finished" if row["legs_open"] else ""
@@ -133,12 +133,12 @@ def _attempt(row: Row, retry: Mapping[str, Any]) -> ExplainedAttempt:
     return {
         **runs.attempt_head(row),
         "retried_at": rfc3339(retry.get("ready_at")),
-        "memory_bytes_then": retry.get("memory_bytes"),  # what the next one was given, where that was more
+        "memory_bytes_then": retry.get("memory_bytes"),  # the next attempt's memory, if it was increased
     }
 
 
 class _RunFacts(Frozen):
-    """What the state knows of a run: its tasks, their attempts, and the events that explain their ends."""
+    """The stored data of a run that explanations need: its tasks, attempts, approvals, retries and cancellations."""
 
     tasks: list[Row]
     states: dict[str, State]
@@ -167,7 +167,7 @@ async def _read_facts(snapshot: Snapshot, head: Row) -> _RunFacts:
             case "task_cancelling":
                 cancelled_tasks.setdefault(fields["task"], by | {"of": "task"})
             case "run_cancelling":
-                cancelled_run = cancelled_run or by | {"of": "run"}  # a second one only ends the cleanup
+                cancelled_run = cancelled_run or by | {"of": "run"}  # a second cancellation only ends the cleanup
     return _RunFacts(
         tasks=tasks,
         states={task["name"]: _state_of(task) for task in tasks},
@@ -182,7 +182,7 @@ async def _read_facts(snapshot: Snapshot, head: Row) -> _RunFacts:
 
 
 def _state_of(row: Row) -> State:
-    """The state that is shown: a matrix runs while it has open legs, and no reason to hold them back."""
+    """Return the state to display for a task. A matrix is `running` while it has unfinished jobs and is not blocked."""
     if row["unplaced_at"] is not None:
         return State.QUEUED
     is_split = row["legs_open"] and row["state"] == State.PENDING and not row["reason"]
@@ -190,13 +190,13 @@ def _state_of(row: Row) -> State:
 
 
 def _cancelled_with_run(row: Row, facts: _RunFacts) -> Cancellation | None:
-    """The cancellation of the whole run, if it explains the state of this task."""
+    """Return the cancellation of the whole run if it explains the state of this task, otherwise None."""
     state = State(row["state"])
     return facts.cancelled_run if state is State.CANCELLED or not state.is_terminal else None
 
 
 async def _name_runs(snapshot: Snapshot, tasks: list[ExplainedTask], project: str) -> None:
-    """Replace ids of the project's runs in the explanations by their name and number."""
+    """Replace the ids of the project's runs in the explanations with their names and numbers."""
     waiting = [task["waiting"] for task in tasks if task["waiting"] is not None]
     with_titles = await run_queries.run_titles(
         snapshot, (text for one in waiting for text in (*one["holds"], one["brief"])), project

@@ -1,4 +1,4 @@
-"""Routes of `after` rules: definitions that run after runs of other pipelines."""
+"""API routes for `after` rules (downstream triggers), which start a pipeline when a run of another one finishes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from pistage.master.web.permissions import Permission
 
 
 class AfterHandlers(ClientHandlers, kw_only=False):
-    """Handlers under /api/v1/afters."""
+    """The routes under /api/v1/afters, which list, show and delete `after` rules."""
 
     @Route(
         "GET",

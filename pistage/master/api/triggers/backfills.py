@@ -1,4 +1,4 @@
-"""Routes of the past times of schedules: start and cancel a backfill, and list the results by day."""
+"""API routes for schedule backfills: starting and cancelling one, and listing past occurrences by day."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ _DAYS, _DAYS_MAX = 91, 1_000
 
 
 class BackfillHandlers(ClientHandlers, kw_only=False):
-    """Handlers of /api/v1/schedules/{name}/backfill and /days."""
+    """The routes /api/v1/schedules/{name}/backfill and /api/v1/schedules/{name}/days."""
 
     planner: Planner
     watcher: Watcher | None = None
@@ -75,7 +75,7 @@ class BackfillHandlers(ClientHandlers, kw_only=False):
         else:
             record = _record_of(sent, row, schedule, owner, backfill_id)
         record, periods = await load_backfill(self.replica, record, schedule)
-        if periods:  # refuse now what could not run
+        if periods:  # reject the backfill up front if it cannot be planned
             submission = replace(submission, scheduled=past_time(self.replica, row["id"], periods[0]))
             plan_by_hand(self.replica, submission, (await self.planner.plan(submission, project))[0].plan)
         if sent.dry_run:
@@ -164,7 +164,10 @@ def _record_of(sent: BackfillBody, row: Row, schedule: Schedule, owner: str, bac
 
 
 def _page_of_days(timeline: Timeline, first: date, last: date, until: int) -> tuple[list[ScheduleDay], str | None]:
-    """Return the days from `last` back to `first`, or as many as a page can count, and the date before those."""
+    """Return the days from `last` back to `first`, and the cursor date for the next page.
+
+    The page ends early when it reaches the limit on occurrences.
+    """
     items: list[ScheduleDay] = []
     day, room = last, limits.BACKFILL_TIMES_MAX
     while day >= first:

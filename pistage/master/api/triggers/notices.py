@@ -1,4 +1,4 @@
-"""Routes of notices: their receivers, and the state of the notices of a run."""
+"""API routes for notification channels ("receivers"), and for the notifications ("notices") of a run."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ _EXPECTED: Final = (
 
 
 class NoticeHandlers(ClientHandlers, kw_only=False):
-    """Handlers under /api/v1/notices, and of the notices of a run."""
+    """The routes under /api/v1/notices, which manage channels, and the route that lists a run's notifications."""
 
     credentials: Credentials
     outbound_http: OutboundHttp
@@ -90,13 +90,17 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
         await self.credentials.put_receiver(command)
         async with self.replica.reader.snapshot() as snapshot:
             shown = await _view(snapshot, await notice_queries.receiver(snapshot, project, name))
-        if mistake := receiver.body and mistake_in_body(receiver.body):  # no error: it may be in a branch never taken
+        if mistake := receiver.body and mistake_in_body(receiver.body):  # only a warning: it may be in an unused branch
             finding = Finding(severity="warning", code="bad-body", message=f"the body {mistake}", path="body")
             shown["warnings"] = [finding_view(finding)]
         return http.answer(shown)
 
     async def _format_at(self, url: str, project: str, name: str) -> NoticeFormat:
-        """A script that sets a channel again must not change what its server gets."""
+        """Return the default message format for a channel's URL.
+
+        An existing channel that gets JSON at the same host keeps getting it, so that a script that sets the channel
+        again does not change the payload.
+        """
         async with self.replica.reader.snapshot() as snapshot:
             rows = [row for row in await notice_queries.receivers(snapshot, project) if row["name"] == name]
         old: Receiver | None = codec.from_json_or_none(Receiver, rows[0]["spec"]) if rows else None

@@ -1,4 +1,4 @@
-"""Describes what setting up the triggers of a definition changes about those that it has."""
+"""Describes how submitting a pipeline file would change its existing schedules and `after` rule."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _VALUE_CHARS_MAX: Final = 200
 
 
 class _Trigger(Frozen, kw_only=False):
-    """A schedule or an `after` rule, with its settings as people read them."""
+    """A schedule or an `after` rule, with its settings formatted for display."""
 
     owner: str
     source: str
@@ -40,7 +40,7 @@ class _Trigger(Frozen, kw_only=False):
 
 
 async def changes_by(replica: Replica, put: PutSchedules, put_after: PutAfter | None) -> list[TriggerChange] | None:
-    """What the commands would change. None if the definition has no triggers yet, so that nothing is replaced."""
+    """Return the changes that the Raft commands would make, or None if the pipeline has no triggers to replace."""
     async with replica.reader.snapshot() as snapshot:
         rows = {row["name"]: row for row in await schedule_queries.of_definition(snapshot, put.project, put.definition)}
         before = {("schedule", name): _stored_schedule(row) for name, row in rows.items()}
@@ -65,7 +65,7 @@ async def changes_by(replica: Replica, put: PutSchedules, put_after: PutAfter | 
 
 
 def _stored_schedule(row: Row) -> _Trigger:
-    schedule = codec.from_json_or_none(Schedule, row["spec"]) or Schedule(cron="")  # a damaged one can be replaced
+    schedule = codec.from_json_or_none(Schedule, row["spec"]) or Schedule(cron="")  # a damaged schedule can be replaced
     settings = _settings(schedule, row["action"], row["start_node"], bool(row["is_enabled"]))
     return _Trigger(row["owner"], row["source"], settings, schedule.parameters)
 
@@ -92,14 +92,15 @@ def _rule(rule: AfterRule, owner: str, source: str) -> _Trigger:
 
 
 def _differences(old: _Trigger | None, new: _Trigger | None, owner: str) -> Iterator[tuple[str, str]]:
-    if old is not None and old.owner != owner and not {old.owner, owner} <= {CLUSTER, LOCAL}:  # these two are alike
+    # These two owners are equivalent.
+    if old is not None and old.owner != owner and not {old.owner, owner} <= {CLUSTER, LOCAL}:
         yield "owner", f"{old.owner} -> {_UNSET if new is None else owner}"
     if old is None or new is None:
         only = old or new
         assert only is not None, "a trigger is stored or submitted"
         yield "added" if old is None else "removed", only.when
         return
-    if old.source != new.source:  # only counted, since the lines may hold a password
+    if old.source != new.source:  # show only counts, because the lines may contain a password
         lines, new_lines = Counter(old.source.splitlines()), Counter(new.source.splitlines())
         yield "definition", f"the text changes (lines: +{(new_lines - lines).total()} -{(lines - new_lines).total()})"
     for field, value in new.settings.items():
@@ -116,7 +117,10 @@ def _text_of(parameters: Mapping[str, Any], name: str) -> str:
 
 
 def _without_secrets(values: list[str]) -> Iterator[str]:
-    """A trigger stores only the names of secrets. But a value that such a name replaces may be that secret."""
+    """Yield a parameter's old and new values for display, hiding a literal value if the other refers to a secret.
+
+    Triggers store only the names of secrets, but a literal value that such a name replaces may be the secret itself.
+    """
     reference = f'{{"{FROM_SECRET}": '
     is_secret = any(reference in value for value in values)
     for value in values:

@@ -1,4 +1,4 @@
-"""Routes of schedules: set, list, pause, resume, show their fires."""
+"""API routes for cron schedules: setting, listing, pausing and resuming them, and listing past occurrences."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ _EXPECTED: Final = '{"action": name or "definition": text, "schedule": {"cron": 
 
 
 class ScheduleHandlers(ClientHandlers, kw_only=False):
-    """Handlers under /api/v1/schedules."""
+    """The routes under /api/v1/schedules, and the route that previews a cron expression."""
 
     given_values: GivenValues
     planner: Planner
@@ -131,7 +131,7 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
             names_secrets=True,
             keeps_parameters=True,
         )
-        planned, _ = await self.planner.plan(submission, project)  # refuse now what could not run at its time
+        planned, _ = await self.planner.plan(submission, project)  # reject a pipeline up front if it cannot be planned
         if planned.plan.concurrency is not None and "overlap" in sent.schedule:
             raise PistageError(
                 Code.INVALID,
@@ -186,7 +186,7 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
 
 
 def _odd_steps(schedule: Schedule) -> list[FindingAnswer]:
-    """Warnings about uneven steps in a crontab, as for the crontab of a document."""
+    """Return warnings about uneven steps in a cron expression, the same ones that a pipeline file would get."""
     remarks = remarks_on(parse_cron(schedule.cron))
     return [_warning(ODD_STEP, one.message, one.hint, path="schedule.cron") for one in remarks]
 

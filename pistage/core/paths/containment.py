@@ -1,18 +1,18 @@
-"""Which paths and links of stored files stay below the directory that they are written to."""
+"""Path traversal checks for artifacts and caches: paths and symbolic links must stay inside their directory."""
 
 from __future__ import annotations
 
 
 def is_clean(path: str) -> bool:
-    """Whether a relative path stays below the directory that it starts from, and is written in the shortest way."""
+    """Return whether `path` is a normalized relative path, without empty, `.` or `..` components or NUL bytes."""
     return "\0" not in path and all(part not in {"", ".", ".."} for part in path.split("/"))
 
 
 def stays_inside(path: str, target: str) -> bool:
-    """Whether a link at `path` leads to a place below the directory that the path starts from.
+    """Return whether a symbolic link at the relative `path` that points to `target` stays inside the base directory.
 
-    It may go up only at its beginning, through the directories of the path, which are no links. What it goes down
-    through afterwards may be links that stay inside, too.
+    `..` is allowed only at the start of `target`, where it climbs through the parents of `path`, which are real
+    directories. The components after that may themselves be links, which also stay inside.
     """
     above = path.count("/")
     parts = [part for part in target.split("/") if part not in {"", "."}]

@@ -1,4 +1,4 @@
-"""Lists of patterns in which `!` excludes, and the last pattern that matches decides."""
+"""Gitignore-style filter lists of glob patterns: `!` excludes, and the last matching pattern wins."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ NOT: Final = "!"
 
 
 def expression_of_list(patterns: Sequence[str], *, is_whole: bool = False) -> re.Pattern[str]:
-    """What passes the list; use its `fullmatch`. A list that begins with an exclusion begins with everything."""
+    """Compile a filter list to a regular expression, to be used with `fullmatch`.
+
+    A list that starts with an exclusion includes everything else.
+    """
     text = ".*" if patterns[0].startswith(NOT) else "(?!)"
     for one in patterns:
         own = expression_of(one.removeprefix(NOT), is_whole=is_whole).pattern
@@ -22,7 +25,7 @@ def expression_of_list(patterns: Sequence[str], *, is_whole: bool = False) -> re
 
 
 def reached_submodules(patterns: Sequence[str], submodules: Sequence[str]) -> list[str]:
-    """Those of the submodules in which a file may pass the list."""
+    """Return the submodules that may contain a file that matches the filter list."""
     if not submodules:
         return []
     passes = expression_of_list(patterns).fullmatch

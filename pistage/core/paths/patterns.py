@@ -1,7 +1,7 @@
-"""Patterns of files in a definition: which are valid, and the one form in which a plan has them.
+"""Validation and normalization of the file glob patterns in a pipeline file.
 
-`*` and `?` stand for parts of a name, `[ab]` for a character, and `**` for any number of directories. A directory
-stands for all that is in it.
+`*` and `?` match parts of a name, `[ab]` matches one character, and `**` matches any number of directories. A directory
+matches everything in it.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from pistage.core import limits
 
 
 class PathPatternError(ValueError):
-    """A text is no pattern. The message says what it does, the hint what to write."""
+    """An invalid file pattern. The message describes the problem, and `hint` suggests what to write instead."""
 
     def __init__(self, message: str, hint: str) -> None:
         super().__init__(message)
@@ -18,9 +18,10 @@ class PathPatternError(ValueError):
 
 
 def clean_pattern(text: str, *, may_be_anywhere: bool = False) -> str:
-    """The pattern without `.`, empty parts and a `/` at its end; "." is the directory itself. Else PathPatternError.
+    """Normalize a file pattern, or raise `PathPatternError` if it is invalid.
 
-    With `may_be_anywhere` it can also be absolute, or begin with `~/`, the home of the user.
+    `.` components, empty components and a trailing `/` are removed; "." means the directory itself. With
+    `may_be_anywhere`, the pattern may also be absolute or start with `~/`, the user's home directory.
     """
     if len(text) > limits.PATTERN_CHARS_MAX or any(char < " " or char == "\x7f" for char in text):
         raise PathPatternError("is too long or holds a control character", "write a plain path")

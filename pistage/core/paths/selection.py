@@ -1,7 +1,7 @@
-"""Patterns: which files of a directory are meant.
+"""Glob matching: selects the files of a directory tree by include and exclude patterns.
 
-`*` stands for any characters of a name, `?` for one, `[abc]` for one of these, and `**` for any number of directories.
-What is below a directory that fits is meant, too. Names that begin with a dot are like others.
+`*` matches any characters within a name, `?` one character, `[abc]` one of the listed characters, and `**` any number
+of directories. Everything below a matching directory matches too. Names that start with a dot are not special.
 """
 
 from __future__ import annotations
@@ -18,50 +18,59 @@ _ANY: Final = "**"
 
 
 class Selection:
-    """The files that fit one of `patterns` and none of `exclude`. Paths and patterns are relative to the same place."""
+    """The set of files that match one of the globs in `patterns` and none in `exclude`.
+
+    Paths and patterns are relative to the same directory.
+    """
 
     def __init__(self, patterns: Iterable[str], exclude: Iterable[str] = ()) -> None:
         clean = [_clean(pattern) for pattern in patterns]
         unwanted = [_clean(pattern) for pattern in exclude]
-        #: What each pattern names before its first wildcard.
+        #: The literal prefix of each pattern, up to its first wildcard.
         self.starts: Sequence[str] = tuple(map(root_of, clean))
-        #: The directories and files that need to be looked at, with all that is below them.
+        #: The directories and files that must be scanned, recursively, to find all matches.
         self.roots: Sequence[str] = _outermost(self.starts)
         self._wanted = _expression(_text(pattern) for pattern in clean)
         self._unwanted = _expression(_text(pattern) for pattern in unwanted)
         self._way = _expression((part for pattern in clean for part in _ways(pattern)), is_whole=True)
 
     def takes(self, path: str) -> bool:
-        """Whether a file or directory is meant."""
+        """Return whether the file or directory `path` is selected."""
         return self._wanted.fullmatch(path) is not None and self._unwanted.fullmatch(path) is None
 
     def enters(self, directory: str) -> bool:
-        """Whether something below the directory may be meant."""
+        """Return whether `directory` may contain a selected file, and so must be scanned."""
         if self._unwanted.fullmatch(directory) is not None:
             return False
         return self._wanted.fullmatch(directory) is not None or self._way.fullmatch(directory) is not None
 
 
 def fits_whole(patterns: Iterable[str], name: str) -> bool:
-    """Whether a name with slashes, such as that of a branch, fits a pattern. What is below one that fits does not."""
+    """Return whether a slash-separated name, such as a branch name, matches one of the patterns in full.
+
+    Unlike for files, a match of a parent directory does not count.
+    """
     texts = (_text(pattern) for pattern in patterns if pattern)
     return bool(name) and _expression(texts, is_whole=True).fullmatch(name) is not None
 
 
 def expression_of(pattern: str, *, is_whole: bool) -> re.Pattern[str]:
-    """What fits a clean pattern or, unless `is_whole`, is below something that does. Use its `fullmatch`."""
+    """Compile a normalized glob to a regular expression, to be used with `fullmatch`.
+
+    Unless `is_whole` is set, it also matches everything below a matching directory.
+    """
     return _expression([_text(pattern)], is_whole=is_whole)
 
 
 def root_of(pattern: str) -> str:
-    """The path above everything that fits the pattern, or the one that it names."""
+    """Return the leading components of `pattern` that have no wildcard. Every match is at or below this path."""
     parts = pattern.split("/")
     fixed = next((at for at, part in enumerate(parts) if _SPECIAL.search(part)), len(parts))
     return "/".join(parts[:fixed])
 
 
 def leaves(pattern: str) -> bool:
-    """Whether a pattern leads out of the place that it starts from."""
+    """Return whether `pattern` is absolute or escapes its base directory through `..`."""
     return pattern.startswith("/") or posixpath.normpath(pattern).split("/")[0] == ".."
 
 
@@ -79,13 +88,13 @@ def _outermost(paths: Iterable[str]) -> tuple[str, ...]:
 
 
 def _expression(texts: Iterable[str], *, is_whole: bool = False) -> re.Pattern[str]:
-    """What fits one of the texts or, unless `is_whole`, is below something that does."""
+    """Compile the union of regular expressions. Unless `is_whole` is set, also match the paths below a match."""
     known = dict.fromkeys(texts)
     return re.compile(f"(?:{'|'.join(known)})" + ("" if is_whole else "(?:/.*)?") if known else r"(?!)", re.DOTALL)
 
 
 def _text(pattern: str) -> str:
-    """A pattern as a regular expression."""
+    """Translate a glob to a regular expression."""
     if not pattern:
         return ".+"
     names = pattern.split("/")
@@ -100,7 +109,7 @@ def _text(pattern: str) -> str:
 
 
 def _ways(pattern: str) -> Iterable[str]:
-    """The directories on the way to what fits a pattern, as regular expressions."""
+    """Yield regular expressions for the parent directories of the paths that match `pattern`."""
     parts = pattern.split("/")
     yield ""
     for count in range(1, len(parts)):
@@ -111,7 +120,7 @@ def _ways(pattern: str) -> Iterable[str]:
 
 
 def _name(part: str) -> str:
-    """One name of a pattern as a regular expression."""
+    """Translate one path component of a glob to a regular expression."""
     pieces, at = [""], 0
     while at < len(part):
         if (found := _CLASS.match(part, at)) is not None and found[2]:
@@ -127,10 +136,10 @@ def _name(part: str) -> str:
 
 
 def _apart(pieces: Sequence[str], between: str) -> str:
-    """The pieces with anything that fits `between` them.
+    """Join regular expressions with the wildcard `between`, avoiding catastrophic backtracking.
 
-    Each but the last is only looked for at the first place where it fits: no later one could be better, and to try them
-    all would take for ever.
+    Each part except the last is matched only at its earliest position. A later position could not be better, and trying
+    them all would take exponential time.
     """
     first, *others = pieces
     if not others:
@@ -139,7 +148,7 @@ def _apart(pieces: Sequence[str], between: str) -> str:
 
 
 def _one_of(members: str, *, is_other: bool) -> str:
-    """A character among these and their ranges or, if it `is_other`, any but these. A range that runs back is empty."""
+    """Translate a glob character class to a regular expression, negated if `is_other`. A reversed range is empty."""
     ranges = [(found[1] or found[3], found[2] or found[3]) for found in _MEMBER.finditer(members)]
     text = "".join(f"{re.escape(first)}-{re.escape(last)}" for first, last in ranges if first <= last)
     return f"(?!/)[{'^' if is_other else ''}{text}]" if text else "[^/]" if is_other else "(?!)"

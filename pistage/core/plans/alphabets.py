@@ -1,9 +1,8 @@
-"""The allowed alphabet of each string that a plan passes to a container engine.
+"""Injection protection: the allowed characters of each string that a plan passes to a container engine.
 
 An engine may parse a string again. Podman, for example, joins the fields of a mount with commas and splits the result,
 so a comma in a target would add mount options. Planning reports such a string, and every agent checks it again.
-
-Commands, scripts and the values of variables have no alphabet: they are separate JSON strings that only the container
+Commands, scripts and the values of variables are not restricted: they are separate JSON strings that only the container
 reads.
 """
 

@@ -1,4 +1,4 @@
-"""What a plan says of the approval that a task waits for."""
+"""The approval requirement of a task, as stored in a plan."""
 
 from __future__ import annotations
 
@@ -7,14 +7,15 @@ from pistage.value import Frozen
 
 
 class Approval(Frozen):
-    """One of the people `by` must agree before the task is queued; without any, a runner of the project.
+    """A manual approval that a task needs before it is queued.
 
-    `inputs` is the JSON of what they are asked for, declared as the inputs of a definition are.
+    One of the approvers in `by` must agree; if `by` is empty, any member with the runner role may. `inputs` is the JSON
+    declaration of the values that the approver enters, in the same format as a pipeline's inputs.
     """
 
     by: tuple[str, ...] = ()
-    allows_self: bool = False  # who started the run may give it
+    allows_self: bool = False  # the user who started the run may approve
     message: str = ""
     timeout_s: float = limits.APPROVAL_TIMEOUT_DEFAULT_S
     inputs: str = "{}"
-    is_of_fork: bool = False  # it is for the commit of a fork: its task has no steps, and all others need it
+    is_of_fork: bool = False  # approves a fork's commit; the task has no steps, and all other tasks depend on it

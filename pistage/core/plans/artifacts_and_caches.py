@@ -1,4 +1,4 @@
-"""Which files of a task are kept, for later tasks, later runs and people, and which ones it begins with."""
+"""The parts of a plan that describe artifacts, checkpoints, caches and test reports."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pistage.value import Frozen
 
 
 class KeepWhen(StrEnum):
-    """After which end of its task an artifact is stored."""
+    """The task results for which an artifact is uploaded."""
 
     SUCCESS = "success"
     FAILURE = "failure"
@@ -16,10 +16,11 @@ class KeepWhen(StrEnum):
 
 
 class Artifact(Frozen):
-    """Files that a task leaves under a name. `paths` and `exclude` are patterns below the workspace.
+    """A named set of files that a task uploads. `paths` and `exclude` are globs relative to the workspace.
 
-    With `every_s` it is also stored while steps run. With `is_resumed` the next attempt of the task, and its retry in
-    another run, begin with the files. `keep_s` outlasts the retention of the run; None follows it.
+    With `every_s`, the artifact is a checkpoint that is also uploaded while steps run. With `is_resumed`, the task's
+    next attempt, and its retry in another run, start with these files. `keep_s` retains the artifact beyond the run's
+    retention period; None follows that period.
     """
 
     name: str
@@ -29,13 +30,13 @@ class Artifact(Frozen):
     keep_s: float | None = None
     every_s: float | None = None
     is_resumed: bool = False
-    may_be_missing: bool = False  # else the task fails if no file matches
+    may_be_missing: bool = False  # otherwise the task fails if no file matches
 
 
 class FilesFrom(Frozen):
-    """The `artifact` of another `task` goes to `directory`, below the workspace, before the first step.
+    """An artifact of another task that is downloaded to `directory` in the workspace before the first step.
 
-    Of a matrix each leg has a directory of its own there, named by its values.
+    If `task` is a matrix, each matrix job gets a subdirectory that is named after its values.
     """
 
     directory: str
@@ -44,11 +45,11 @@ class FilesFrom(Frozen):
 
 
 class Cache(Frozen):
-    """Files of a step's container that later runs of the pipeline begin with.
+    """A cache: files in a step's container that are restored in later runs of the pipeline.
 
-    `paths` are patterns, absolute or below the step's working directory. They are put back before the step and stored
-    after it, under `key` and the hash of the `files`, which are patterns in the same way. Without the same hash the
-    newest of the same key is put back.
+    `paths` and `files` are globs, either absolute or relative to the step's working directory. `paths` are restored
+    before the step and saved after it, under `key` and the hash of `files`. If no cache has that hash, the newest one
+    with the same key is restored.
     """
 
     paths: tuple[str, ...]
@@ -57,7 +58,7 @@ class Cache(Frozen):
 
 
 class ReportPaths(Frozen):
-    """Patterns below the workspace for reports of tests (JUnit XML) and of coverage."""
+    """Globs, relative to the workspace, for a task's test reports (JUnit XML) and coverage reports."""
 
     junit: tuple[str, ...] = ()
     coverage: tuple[str, ...] = ()

@@ -1,4 +1,4 @@
-"""The caption of a run: its title and the parameters that it was given, short enough for lists and messages."""
+"""The caption of a run: its title and supplied parameters, shortened for lists and notifications."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from pistage.value import Frozen, field
 
 
 class Caption(Frozen):
-    """What tells a run from others of its pipeline. Each text is one line. Secret parameters are not even counted."""
+    """The title and parameters that distinguish a run from other runs of its pipeline.
+
+    Each string is a single line. Secret parameters are omitted, even from the count in `parameters_left_out`.
+    """
 
     title: str = ""
     parameters: Mapping[str, str] = field(default_factory=dict)
@@ -18,7 +21,7 @@ class Caption(Frozen):
 
 
 def caption_of(title: str, parameters: Mapping[str, str]) -> Caption | None:
-    """The caption, cut to its limits; None if it would be empty."""
+    """Build a caption that is truncated to the size limits, or return None if it would be empty."""
     names = sorted(parameters)[: limits.CAPTION_PARAMETERS_MAX]
     caption = Caption(
         title=short_line(title, limits.TITLE_CHARS_MAX),

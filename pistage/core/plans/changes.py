@@ -1,4 +1,4 @@
-"""Changes of plans: other mounts, no credentials, no caches, more memory."""
+"""Transformations of plans and tasks, such as adding mounts, redacting credentials or raising memory limits."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from pistage.value import replace
 
 
 def with_mounts(plan: Plan, mounts: Sequence[Mount]) -> Plan:
-    """The plan with `mounts` in the containers of all steps; PistageError `invalid` if a target is already used."""
+    """Return the plan with `mounts` added to the containers of all steps.
+
+    Raise an `invalid` error if a mount target is already in use.
+    """
 
     def mounted(context: Context) -> Context:
         taken = {mount.target for mount in context.mounts}
@@ -35,7 +38,10 @@ def with_mounts(plan: Plan, mounts: Sequence[Mount]) -> Plan:
 
 
 def with_exposed_secrets(plan: Plan, why: str = "") -> Plan:
-    """The plan, which gets no secret for being the text of a registered action. `why` is for the refusal."""
+    """Return the plan with all secret uses marked as exposed, so that secrets bound to an action are denied.
+
+    `why` is the reason to give when a secret is denied.
+    """
 
     def exposed(secret: StepSecret) -> StepSecret:
         return replace(secret, is_exposed=True, shared=secret.shared or why)
@@ -44,23 +50,26 @@ def with_exposed_secrets(plan: Plan, why: str = "") -> Plan:
 
 
 def with_hold(plan: Plan, hold_s: int) -> Plan:
-    """The plan, whose steps are held for `hold_s` when they fail."""
+    """Return the plan with failed steps set to pause for `hold_s` seconds for debugging."""
     return replace(plan, tasks=tuple(replace(task, hold_s=hold_s) for task in plan.tasks)) if hold_s else plan
 
 
 def with_fresh_results(plan: Plan) -> Plan:
-    """The plan, whose tasks run even if they have a result to reuse."""
+    """Return the plan with its tasks set to run even if they have a reusable result."""
     tasks = (replace(one, reuse=one.reuse and replace(one.reuse, is_fresh=True)) for one in plan.tasks)
     return replace(plan, tasks=tuple(tasks))
 
 
 def without_reuse(plan: Plan) -> Plan:
-    """The plan for masters that keep no results: its tasks run as if they had no `reuse`."""
+    """Return the plan with `reuse` removed from all tasks, for masters that do not support result reuse."""
     return replace(plan, tasks=tuple(replace(one, reuse=None) for one in plan.tasks))
 
 
 def with_shared_mounts_read_only(task: Task, volumes: Sequence[Volume]) -> Task:
-    """The task of an untrusted run, which only reads what outlasts it: external `volumes`, directories of the host."""
+    """Return the task with its external volumes and bind mounts made read-only.
+
+    This is for untrusted runs, which must not modify anything that outlives them.
+    """
     external = {volume.name for volume in volumes if volume.is_external}
 
     def guarded(mount: Mount) -> Mount:
@@ -70,22 +79,23 @@ def with_shared_mounts_read_only(task: Task, volumes: Sequence[Volume]) -> Task:
 
 
 def with_each_mount(task: Task, change: Callable[[Mount], Mount]) -> Task:
-    """The task with every mount of its steps and services changed."""
+    """Return the task with `change` applied to every mount of its steps and services."""
     contexts = (replace(one, mounts=tuple(map(change, one.mounts))) for one in task.contexts)
     services = (replace(one, mounts=tuple(map(change, one.mounts))) for one in task.services)
     return replace(task, contexts=tuple(contexts), services=tuple(services))
 
 
 def as_approved(task: Task, variables: Mapping[str, str]) -> Task:
-    """The task as its agent gets it: without the approval, whose `variables` every step has."""
+    """Return an approved task as it is sent to its agent: without the approval, and with `variables` in every step."""
     body = with_steps(task.body, lambda step: replace(step, env={**step.env, **variables}))
     return replace(task, approval=None, body=body)
 
 
 def with_date_exported(task: Task, time: ScheduledTime) -> Task:
-    """The task with scripts that set the variables of the date, in their first line so that line numbers stay right.
+    """Return the task with scripts that export the logical date variables themselves.
 
-    Agents of earlier releases do not know these variables, and drop names with PISTAGE_ from `env`.
+    Agents of earlier releases do not set these variables, and drop names that start with PISTAGE_ from `env`. The
+    exports go on the first line of each script, so that line numbers stay correct.
     """
     return with_exports(task, time.variables)
 
@@ -100,14 +110,17 @@ def with_exports(task: Task, variables: Mapping[str, str]) -> Task:
 
 
 def without_date(plan: Plan) -> Plan:
-    """The plan for masters that know no logical dates. If it names their variables, its scripts set them."""
+    """Return the plan without its logical date, for masters that do not support it.
+
+    If the plan uses the date variables, its scripts export them instead.
+    """
     if plan.scheduled is not None and names_schedule(plan):
         plan = replace(plan, tasks=tuple(with_date_exported(task, plan.scheduled) for task in plan.tasks))
     return replace(plan, scheduled=None)
 
 
 def _exposed(secret: StepSecret) -> StepSecret:
-    """The secret, not kept to the text that names it: what is mounted may be a program."""
+    """Mark a secret use as exposed and detach it from its action, since a user's mount could replace a program."""
     return replace(secret, action="", is_exposed=True)
 
 
@@ -120,21 +133,22 @@ def _with_secrets(task: Task, change: Callable[[StepSecret], StepSecret]) -> Tas
 
 
 def with_steps(block: Block, change: Callable[[Step], Step]) -> Block:
-    """The block with every step below it changed."""
+    """Return the block with `change` applied to every step in it, recursively."""
     children = tuple(change(one) if isinstance(one, Step) else with_steps(one, change) for one in block.children)
     return replace(block, children=children)
 
 
 def without_caches(plan: Plan) -> Plan:
-    """The plan, whose steps neither begin with a cache nor store one."""
+    """Return the plan with caches removed, so that its steps neither restore nor save one."""
     tasks = (replace(task, body=with_steps(task.body, lambda step: replace(step, cache=None))) for task in plan.tasks)
     return replace(plan, tasks=tuple(tasks))
 
 
 def redacted(plan: Plan) -> Plan:
-    """The plan for people: credentials of registries are replaced by stars, URLs of notices shortened to the host.
+    """Return a copy of the plan that is safe to show to users.
 
-    Secrets that were given to a run have no names of their own there.
+    Registry credentials become asterisks, notification URLs are cut to their host, and secrets that were supplied with
+    the run lose their individual names.
     """
     notify = tuple(replace(one, url=redacted_url(one.url)) if one.url else one for one in plan.notify)
     return replace(plan, tasks=tuple(_redacted_task(task) for task in plan.tasks), notify=notify)
@@ -147,7 +161,7 @@ def _redacted_task(task: Task) -> Task:
 
 
 def _redacted_secret(secret: StepSecret) -> StepSecret:
-    """The secret without the rest of a name that follows from its value, by which guesses could be checked."""
+    """Remove the part of a supplied secret's name that is derived from its value, since it could verify guesses."""
     return replace(secret, name=SECRET_GIVEN) if secret.name.startswith(SECRET_GIVEN) else secret
 
 
@@ -156,9 +170,9 @@ def _redacted_auth(auth: RegistryAuth | None) -> RegistryAuth | None:
 
 
 def with_more_memory(task: Task, largest: int) -> Task | None:
-    """The task with a higher memory limit, for a retry after it ran out of memory; None if it gets no more than before.
+    """Return the task with a higher memory limit for a retry after an OOM kill, or None if the limit cannot grow.
 
-    `largest` is the memory of the largest agent: with a higher limit the task would wait for ever.
+    `largest` is the memory of the largest agent. It is the default cap, because a larger task would wait forever.
     """
     growth, had = task.retry.memory, task.resources.memory_bytes
     if growth is None or not had:

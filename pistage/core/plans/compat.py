@@ -1,6 +1,6 @@
-"""The keys `shell` and `compat`: the script that starts a step's own shell, and the variables of other CI systems.
+"""The keys `shell` and `compat`: custom shells, and emulation of GitHub Actions and GitLab CI variables.
 
-Both are a script for /bin/sh around the step's `run`, so they mean the same on every runtime.
+Both are implemented as a /bin/sh wrapper around the step's `run`, so they behave the same on every runtime.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.git_variables import as_variable
 from pistage.core.plans.plan import Compat, Step
 
-#: What GitHub and GitLab call each event. A local run counts as a push.
+#: The GitHub and GitLab names of each event. A local run counts as a push.
 EVENTS: Final[Mapping[str, tuple[str, str]]] = {
     "push": ("push", "push"),
     "tag": ("push", "push"),
@@ -23,13 +23,13 @@ EVENTS: Final[Mapping[str, tuple[str, str]]] = {
     "schedule": ("schedule", "schedule"),
     "manual": ("workflow_dispatch", "web"),
 }
-# The shell is sent the signal, too. This script outlasts it, so that the shell's own traps have their time.
+# The inner shell receives signals too. The wrapper outlives it, so that the inner shell's traps can finish.
 _BEGIN: Final = """\
 pistage_files=$(mktemp -d)
 trap 'rm -rf "$pistage_files"' EXIT
 trap : INT TERM
 """
-# GitHub's runners have sudo, and apt asks no questions there. Official images run as root and lack both.
+# GitHub's runners have sudo and a non-interactive apt. Official images run as root and have neither.
 _BEFORE_GITHUB: Final = r"""
 export GITHUB_WORKSPACE="$pistage_workspace" RUNNER_TEMP="${TMPDIR:-/tmp}" GITHUB_STEP_SUMMARY="$pistage_files/summary"
 export GITHUB_ENV="$pistage_files/env" GITHUB_OUTPUT="$pistage_files/output" GITHUB_PATH="$pistage_files/path"
@@ -52,7 +52,8 @@ END
   PATH=$PATH:$pistage_files/bin
 fi
 """
-# Both files have lines NAME=VALUE, or NAME<<END with the lines up to END. The sign that comes first counts.
+# $GITHUB_ENV and $GITHUB_OUTPUT contain NAME=VALUE lines, or NAME<<END followed by lines up to END. Whichever of `=`
+# and `<<` comes first on the line decides.
 _AFTER_GITHUB: Final = r"""
 pistage_hand_on() (
   refuse() { echo "\$$1 $2" >&2; exit 1; }
@@ -86,21 +87,22 @@ fi
 cat "$GITHUB_STEP_SUMMARY"
 """
 _BEFORE: Final = {Compat.GITHUB: _BEFORE_GITHUB, Compat.GITLAB: 'export CI_PROJECT_DIR="$pistage_workspace"\n'}
-#: The variables that are the same in each run of a task.
+#: The variables that have the same value in every run of a task.
 _CONSTANT: Final = frozenset({"CI", "GITHUB_ACTIONS", "GITHUB_JOB", "RUNNER_OS", "CI_JOB_NAME", "GITLAB_CI"})
-#: Both use bash if the image has it.
+#: GitHub and GitLab both use bash if the image has it, with these options.
 _OPTIONS_OF_BASH: Final = {Compat.GITHUB: "-e", Compat.GITLAB: "-eo pipefail"}
 
 
 def script_of(step: Step) -> str | None:
-    """The script for `/bin/sh -e` that runs the step's `run`."""
+    """Return the `/bin/sh -e` script for the step's `run`, wrapped if the step sets `shell` or `compat`."""
     if step.script is None or not (step.shell or step.compat):
         return step.script
     end = "END" + "_" * (1 + max(map(len, re.findall(r"END(_*)", step.script)), default=0))
     script = f"{_BEGIN}cat >\"$pistage_files/script\" <<'{end}'\n{step.script}\n{end}\n"
     shell = shlex.join(step.shell)
     if step.compat is not None:
-        below = step.workdir.rstrip("/").removeprefix("/workspace")  # on `host` the workspace has another path
+        # The `host` runtime has its workspace at another path.
+        below = step.workdir.rstrip("/").removeprefix("/workspace")
         is_inside = f"{step.workdir}/".startswith("/workspace/")
         script += (
             f"pistage_workspace=${{PWD%{shlex.quote(below)}}}\n" if is_inside else "pistage_workspace=/workspace\n"
@@ -112,30 +114,33 @@ def script_of(step: Step) -> str | None:
 
 
 def compat_variables(compat: Compat, git: GitFacts | None, own: Mapping[str, str]) -> dict[str, str]:
-    """The variables that the other system would set. `own` has those of the run that begin with PISTAGE_."""
+    """Return the variables that the emulated CI system would set. `own` holds the run's PISTAGE_ variables."""
     facts = git or GitFacts(repository="", event=GitEvent.LOCAL, commit="")
     made = (_of_github if compat is Compat.GITHUB else _of_gitlab)(facts, own)
     return {"CI": "true"} | {name: as_variable(value) for name, value in made.items() if value is not None}
 
 
 def is_set_by(compat: Compat, name: str) -> bool:
-    """Whether steps with this `compat` have the variable wherever the other system sets it."""
+    """Return whether `compat` emulates the variable `name`, setting it whenever the other CI system would."""
     return name in compat_names(compat) or (name.isupper() and f" {name}=" in _BEFORE[compat])
 
 
 def is_fact_of_run(compat: Compat, name: str) -> bool:
-    """Whether this variable of the other system describes the run or its commit."""
+    """Return whether the emulated variable `name` depends on the run or its commit."""
     return name not in _CONSTANT and name in compat_names(compat)
 
 
 def compat_names(compat: Compat) -> Set[str]:
-    """The variables that `compat_variables` may set."""
+    """Return the names of all variables that `compat_variables` may set."""
     facts = GitFacts(repository="", event=GitEvent.LOCAL, commit="")
     return {"CI", *(_of_github if compat is Compat.GITHUB else _of_gitlab)(facts, {})}
 
 
 def output_variable_of(step_id: str, name: str) -> str:
-    """The variable in which later steps get what the step with `GITHUB_ACTION: ID` wrote to $GITHUB_OUTPUT."""
+    """Return the variable through which later steps read an output that the step `step_id` wrote to $GITHUB_OUTPUT.
+
+    The writing step gets its ID from the variable GITHUB_ACTION.
+    """
     return re.sub("[^A-Z0-9]", "_", f"STEPS_{step_id}_{name}".upper())
 
 

@@ -1,4 +1,4 @@
-"""Finds the tasks that need others."""
+"""Finds the downstream tasks in a dependency graph."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 def dependents_of(
     names: Iterable[str], needs: Mapping[str, Sequence[str]], may_pass: Callable[[str], bool] = lambda _: True
 ) -> set[str]:
-    """The tasks that need one of `names`, directly or indirectly, if all tasks on the way satisfy `may_pass`."""
+    """Return the tasks that depend on one of `names`, directly or indirectly.
+
+    Only paths on which every task satisfies `may_pass` are followed.
+    """
     next_of: dict[str, list[str]] = {}
     for name, needed in needs.items():
         for need in needed:

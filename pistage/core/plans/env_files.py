@@ -1,4 +1,4 @@
-"""The files that steps leave: the text of one, and the variables that those in $PISTAGE_ENV are for later steps."""
+"""Parsing of the files through which steps pass on values: outputs, and variables in $PISTAGE_ENV."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pistage.core.plans.plan import Compat, Plan, Step
 from pistage.core.plans.scheduled_time import SCHEDULE_PREFIX
 
 ENV: Final = "PISTAGE_ENV"
-#: Of an output or a variable.
+#: The valid names of outputs and variables.
 NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,99}")
 _LAST_NEWLINE: Final = re.compile(r"\r?\n\Z")
 _NAMES_ENV: Final = re.compile(rf"\b{ENV}\b")
@@ -19,7 +19,10 @@ _RESERVED: Final = re.compile(r"PISTAGE_|APPROVAL_|APPROVED_BY\Z", re.IGNORECASE
 
 
 def text_of(content: bytes, label: str) -> str:
-    """The text of a file without its last newline. ValueError, which begins with `label`, if it is too long or none."""
+    """Decode the content of a value file and strip its final newline.
+
+    Raise `ValueError` if it is too long or not UTF-8. The message starts with `label`.
+    """
     if len(content) > limits.INPUT_VALUE_BYTES_MAX + 1:
         raise ValueError(f"{label} has more than {limits.INPUT_VALUE_BYTES_MAX} bytes: keep data in a file")
     try:
@@ -29,22 +32,22 @@ def text_of(content: bytes, label: str) -> str:
 
 
 def names_env(steps: Iterable[Step]) -> bool:
-    """Whether a command of the steps, or one of their variables, has the word PISTAGE_ENV. So has `compat: github`."""
+    """Return whether any step mentions PISTAGE_ENV in a command or variable, or uses it through `compat: github`."""
     return any(step.compat is Compat.GITHUB or any(map(_NAMES_ENV.search, texts_in(step))) for step in steps)
 
 
 def names_schedule(plan: Plan) -> bool:
-    """Whether any step of the plan names a variable of the logical date."""
+    """Return whether any step of the plan mentions a logical date variable."""
     return any(SCHEDULE_PREFIX in text for task in plan.tasks for step in task.steps() for text in texts_in(step))
 
 
 def variables_in(files: Mapping[str, bytes]) -> dict[str, str]:
-    """The variables that the files in $PISTAGE_ENV set. ValueError says which one cannot be set."""
+    """Return the variables that the files in $PISTAGE_ENV define. Raise `ValueError` for an invalid one."""
     return {name: _variable(name, files[name]) for name in sorted(files)}
 
 
 def texts_in(step: Step) -> Iterable[str]:
-    """The texts of a step that may name a variable."""
+    """Return all strings of a step that may refer to an environment variable."""
     program = () if step.program is None else (step.program.text, *step.program.args)
     words = (*(step.entrypoint or ()), *(step.command or ()))
     return (step.script or "", *program, *words, *step.reentry, *step.failed, *step.env.values())

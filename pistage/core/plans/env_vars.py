@@ -1,4 +1,4 @@
-"""The environment variables of a step's processes, within the limits of the kernel.
+"""Builds the environment variables of a step, within the kernel's size limits.
 
 Parameters that are too long are omitted, since no process could start with them. Templates can still use them.
 """
@@ -11,30 +11,33 @@ from typing import Final
 from pistage.core import limits
 from pistage.core.plans.plan import Parameter, Step
 
-#: The prefix of variables for parameters, which documents cannot use for their own.
+#: The prefix of the variables that hold parameters. Pipeline files cannot use it for their own variables.
 PARAMETER_PREFIX: Final = "PISTAGE_PARAM_"
-_POINTER_BYTES = 8  # and a zero behind each word
+_POINTER_BYTES = 8  # each string also has a terminating NUL byte
 
 
 def variable_of(name: str) -> str:
-    """The environment variable that holds a parameter in steps."""
+    """Return the name of the environment variable that holds the parameter `name`."""
     plain = "".join(char if char.isascii() and char.isalnum() else "_" for char in name)
     return f"{PARAMETER_PREFIX}{plain.upper()}"
 
 
 def matrix_variable_of(name: str) -> str:
-    """The environment variable that holds a value of a matrix in the steps of a leg."""
+    """Return the name of the environment variable that holds the matrix value `name` in a matrix job."""
     return f"PISTAGE_MATRIX_{name.upper()}"
 
 
 def environment_of(step: Step) -> dict[str, str]:
-    """The step's environment: its `env`, and PISTAGE_PARAM_<NAME> for each of its parameters that fits."""
+    """Return a step's environment: its `env`, plus PISTAGE_PARAM_<NAME> for each parameter within the size limits."""
     gone = {parameter.name for parameter in omitted_parameters(step)}
     return dict(step.env) | {variable_of(p.name): p.value for p in step.parameters if p.name not in gone}
 
 
 def omitted_parameters(step: Step) -> Sequence[Parameter]:
-    """The parameters that do not fit into the step's environment: those too long for any process, then the longest."""
+    """Return the parameters that are omitted from the step's environment because of the kernel's size limits.
+
+    These are all that exceed the limit for one variable, and then the longest until the total is small enough.
+    """
     sizes = [(_variable_bytes(variable_of(p.name), p.value), p) for p in step.parameters]
     gone = [parameter for size, parameter in sizes if size > limits.WORD_BYTES_MAX]
     kept = [one for one in sizes if one[0] <= limits.WORD_BYTES_MAX]
@@ -49,7 +52,7 @@ def omitted_parameters(step: Step) -> Sequence[Parameter]:
 
 
 def oversized_arguments(step: Step) -> Iterator[str]:
-    """Why no process can be started for the step, whatever its parameters are; one message for each reason."""
+    """Yield a message for each kernel size limit that the step exceeds even without its parameters."""
     most = f"bytes; a process takes at most {limits.WORD_BYTES_MAX} in one"
     for name, value in step.env.items():
         if _variable_bytes(name, value) > limits.WORD_BYTES_MAX:
@@ -62,7 +65,7 @@ def oversized_arguments(step: Step) -> Iterator[str]:
 
 
 def bytes_of(text: str) -> int:
-    """The length of a text in UTF-8."""
+    """Return the length of a string in UTF-8 bytes."""
     return len(text) if text.isascii() else len(text.encode(errors="replace"))
 
 

@@ -1,6 +1,6 @@
-"""The names in an engine of external volumes and networks, which each project has for itself.
+"""Isolates the external volumes and networks of projects by prefixing their names in the container engine.
 
-The leader puts them into what it assigns, so agents of every version keep projects apart.
+The leader applies the prefix when it assigns a task, so the isolation works with agents of every version.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from pistage.errors import Code, PistageError
 from pistage.value import replace
 
 _OF_PROJECTS: Final = "pistage."
-_PLAIN: Final = re.compile(r"[A-Za-z0-9_-]{1,63}")  # without a dot, so that it is clear where the project ends
+_PLAIN: Final = re.compile(r"[A-Za-z0-9_-]{1,63}")  # no dot, so that the end of the project name is unambiguous
 
 
 class ReservedNameError(PistageError):
-    """A plan gives a volume or a network a name of the form that keeps projects apart."""
+    """Raised if a plan names a volume or network with the prefix that is reserved for project isolation."""
 
     def __init__(self, name: str) -> None:
         message = f"the name {name} is reserved for the external volumes and networks of projects"
@@ -28,7 +28,10 @@ class ReservedNameError(PistageError):
 
 
 def external_name(project: str, name: str) -> str:
-    """The engine's name: `pistage.PROJECT.NAME`, and in `default` the name itself."""
+    """Return the engine's name for an external volume or network: `pistage.PROJECT.NAME`.
+
+    In the project `default`, the name is unchanged.
+    """
     if project == DEFAULT_PROJECT:
         return name
     known_as = project if _PLAIN.fullmatch(project) else hashlib.sha256(project.encode()).hexdigest()
@@ -36,13 +39,16 @@ def external_name(project: str, name: str) -> str:
 
 
 def with_external_names(plan: Plan, task: Task, project: str) -> tuple[Plan, Task]:
-    """A plan and one of its tasks with the engine's names of what is external. Raises ReservedNameError."""
+    """Return the plan and one of its tasks with external volumes and networks renamed for `project`.
+
+    Raise `ReservedNameError` if a name already has the reserved prefix.
+    """
     volumes = {one.name: external_name(project, one.name) for one in plan.volumes if one.is_external}
     networks = {one.name: external_name(project, one.name) for one in plan.networks if one.is_external}
     if not volumes and not networks:
         return plan, task
     for name in [one.name for one in plan.volumes] + [one.name for one in plan.networks]:
-        if name.lower().startswith(_OF_PROJECTS):  # some engines keep volumes where case does not count
+        if name.lower().startswith(_OF_PROJECTS):  # some engines store volumes on a case-insensitive file system
             raise ReservedNameError(name)
 
     def mounted(mount: Mount) -> Mount:

@@ -1,4 +1,4 @@
-"""What a plan records so that `paths` can compare its tasks with those of another run."""
+"""Task fingerprints, with which path filters (`paths`) compare a plan's tasks with those of another run."""
 
 from __future__ import annotations
 
@@ -6,14 +6,17 @@ from typing import Final
 
 from pistage.value import Frozen
 
-#: The `task` of the fingerprint for `paths` in `on`.
+#: The `task` value of the fingerprint for the pipeline-level `paths` in `on`.
 WHOLE_FILE: Final = ""
 
 
 class Fingerprint(Frozen):
-    """The definition of a task, or of a whole file. Its files are those of the run's commit that match `paths`."""
+    """The digest of a task's definition, or of a whole pipeline file, with its path filter.
+
+    Its input files are the files in the run's commit that match `paths`.
+    """
 
     task: str
-    definitions: tuple[str, ...]  # a digest for each task that it stands for
-    paths: tuple[str, ...] = ()  # empty for a task that is never skipped, but reads outputs of tasks that may be
-    relies_on: str = ""  # if it is skipped: the id of the run in which it passed
+    definitions: tuple[str, ...]  # one digest for each task that the fingerprint covers
+    paths: tuple[str, ...] = ()  # empty for a task that is never skipped but reads outputs of tasks that may be
+    relies_on: str = ""  # for a skipped task, the ID of the run in which it passed

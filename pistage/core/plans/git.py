@@ -1,4 +1,4 @@
-"""What a plan says of the commit that it was made from, and of the checkout that its tasks begin in."""
+"""The Git context of a run (repository, ref, commit and event), and the checkout settings of its tasks."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from pistage.value import Frozen
 
 BRANCHES: Final = "refs/heads/"
 TAGS: Final = "refs/tags/"
-#: Pull requests have these names here, whatever their forge calls them.
+#: The ref prefix that Pistage uses for pull requests, regardless of the Git provider's own naming.
 PULL_REQUESTS: Final = "refs/pull/"
 
 
 class GitEvent(StrEnum):
-    """Why the files of a commit are run."""
+    """The event that triggered a run for a commit."""
 
     PUSH = "push"
     TAG = "tag"
     PULL_REQUEST = "pull_request"
     SCHEDULE = "schedule"
-    LOCAL = "local"  # of a working tree
-    MANUAL = "manual"  # a person has started it, at a branch or a tag
+    LOCAL = "local"  # a run of a local working tree
+    MANUAL = "manual"  # started by a user on a branch or tag
 
 
 def _is_manual(event: GitEvent) -> bool:
@@ -30,14 +30,17 @@ def _is_manual(event: GitEvent) -> bool:
 
 
 class PullRequest(Frozen):
-    """A request to merge `branch` into `base`. It `is_fork` unless its head is known to be in the same repository."""
+    """A pull request that merges `branch` into `base`.
+
+    `is_fork` is true unless the source branch is known to be in the same repository.
+    """
 
     number: int
     branch: str
     base: str
     is_fork: bool = True
     title: str = ""
-    author: str = ""  # the login at the forge
+    author: str = ""  # login name at the Git provider
     url: str = ""
 
     @property
@@ -46,13 +49,14 @@ class PullRequest(Frozen):
 
 
 class GitFacts(Frozen):
-    """Where a run comes from. The masters find that out; no definition and no submitter sets it.
+    """The Git context of a run: its repository, ref, commit and event.
 
-    A pull request has no `branch`: anybody may open one from a branch that they cannot push to.
-    A push to a branch with an open pull request has that, too.
+    The masters determine it; neither the pipeline file nor the submitter can set it. A pull request run has no
+    `branch`, because anyone may open a pull request from a branch that they cannot push to. A push to a branch with an
+    open pull request has both `branch` and `pull_request`.
     """
 
-    repository: str  # its name in the project; "" for a working tree
+    repository: str  # the name in the project; "" for a working tree
     event: Annotated[GitEvent, Since(5, _is_manual)]
     commit: str
     branch: str = ""
@@ -60,23 +64,23 @@ class GitFacts(Frozen):
     pull_request: PullRequest | None = None
     default_branch: str = ""
     message: str = ""
-    author: str = ""  # the name in the commit, which its maker chose
-    sender: str = ""  # the login of who pushed, if the forge told it
-    file: str = ""  # the definition, such as `.pistage/ci.yaml`
-    url: str = ""  # the page of the repository; "" without a forge
+    author: str = ""  # the author name in the commit, which is not verified
+    sender: str = ""  # login of the user who pushed, if the Git provider reported it
+    file: str = ""  # the pipeline file, such as `.pistage/ci.yaml`
+    url: str = ""  # the repository's web page; "" without a Git provider
     commit_url: str = ""
-    directory: str = ""  # the top of a working tree
-    tree: Annotated[str, Since(5)] = ""  # the name of that tree on its machine, with which those of its runs begin
+    directory: str = ""  # the root of a working tree
+    tree: Annotated[str, Since(5)] = ""  # the working tree's name on its machine, which prefixes the names of its runs
     queue_branch: Annotated[str, Since(5)] = (
-        ""  # if the commit is not the head of its pull request, but its merge in a merge queue
+        ""  # set if the commit is the pull request's merge in a merge queue, not its head
     )
     is_marked_untrusted: Annotated[bool, Since(5)] = (
-        False  # the repository's settings distrust its branch or its author
+        False  # the repository's settings mark this branch or author as untrusted
     )
 
     @property
     def ref(self) -> str:
-        """The head that the run is of: a branch, a tag or a pull request."""
+        """Return the full ref of the run: a branch, a tag or a pull request."""
         if self.event is GitEvent.PULL_REQUEST and self.pull_request is not None:
             return BRANCHES + self.queue_branch if self.queue_branch else self.pull_request.ref
         return TAGS + self.tag if self.is_of_tag else BRANCHES + self.branch
@@ -95,7 +99,7 @@ class GitFacts(Frozen):
 
 
 class Checkout(Frozen):
-    """The workspace of a task begins with the files of the run's commit, and `depth` commits; 0 is all of them."""
+    """The settings for checking out the run's commit into a task's workspace. A `depth` of 0 fetches all history."""
 
     depth: int = 1
     has_submodules: bool = False

@@ -1,4 +1,4 @@
-"""The variables by which steps know the commit of their run."""
+"""The PISTAGE_GIT_* environment variables, which give steps the Git context of their run."""
 
 from __future__ import annotations
 
@@ -6,11 +6,15 @@ from typing import Final
 
 from pistage.core.plans.git import GitFacts
 
-_CHARS_MAX: Final = 2_000  # all of them together fit into the room that the limit of a step's arguments leaves
+_CHARS_MAX: Final = 2_000  # per variable, so that all of them stay within the margin left by `ARGUMENTS_BYTES_MAX`
 
 
 def git_variables(git: GitFacts) -> dict[str, str]:
-    """Each of them is set, to "" if it does not apply: a script with `set -u` can read it, and no image sets it."""
+    """Return the Git context as environment variables.
+
+    Every variable is set, to "" if it does not apply, so that scripts with `set -u` can read it and no image can supply
+    its value.
+    """
     about = git.pull_request
     facts = {
         "REPOSITORY": git.repository,
@@ -33,5 +37,5 @@ def git_variables(git: GitFacts) -> dict[str, str]:
 
 
 def as_variable(text: str) -> str:
-    """As much of a text as a variable has, without the character that would end it."""
+    """Truncate a string and remove its NUL bytes, so that it can be the value of an environment variable."""
     return text[:_CHARS_MAX].replace("\0", "")

@@ -1,6 +1,6 @@
-"""The languages of `script:`, how the language of a script is detected, and what runs it.
+"""The languages that `script:` supports, with their default images and language detection.
 
-A language has an image and a command that runs a file in it. An agent without images needs an interpreter of its own.
+A language has an image and a command that runs a file in it. An agent without images needs its own interpreter.
 """
 
 from __future__ import annotations
@@ -15,22 +15,25 @@ from pistage.value import Frozen
 
 
 class Installer(StrEnum):
-    """The program that installs a language's requirements."""
+    """The package manager that installs a script's requirements."""
 
     PIP = "pip"
     NPM = "npm"
 
 
 class Language(Frozen):
-    """A language. `command` is followed by the script's file and its arguments; `image` is "" if none is known."""
+    """How to run the scripts of one language.
+
+    `command` is followed by the script's file and its arguments. `image` is "" if none is known.
+    """
 
     command: tuple[str, ...]
     image: str = ""
-    endings: tuple[str, ...] = ()  # of file names; a script without a name gets the first one
+    endings: tuple[str, ...] = ()  # file extensions; a script without a file name gets the first
     installer: Installer | None = None
 
 
-#: The languages known without configuration. `-u` makes Python print without buffering.
+#: The built-in languages. `-u` makes Python's output unbuffered.
 DEFAULTS: Final[Mapping[str, Language]] = {
     "python": Language(
         command=("python3", "-u"), image="python:3.12-slim", endings=(".py", ".pyw"), installer=Installer.PIP
@@ -44,7 +47,7 @@ DEFAULTS: Final[Mapping[str, Language]] = {
 SHELL: Final = "sh"
 
 _NAME = re.compile(r"[a-z][a-z0-9+#._-]{0,39}")
-ENDING: Final = re.compile(r"\.[A-Za-z0-9]{1,10}")  # it becomes part of a file's name
+ENDING: Final = re.compile(r"\.[A-Za-z0-9]{1,10}")  # restricted because it becomes part of a file name
 _VERSION = re.compile(r"[0-9.]+$")
 _ALSO = {"nodejs": "node", "dash": "sh", "ash": "sh", "pypy": "python"}
 
@@ -57,7 +60,7 @@ def merged(
     endings: tuple[str, ...] | None,
     installer: str | None,
 ) -> Language:
-    """A language from the configuration. Values that are None are taken from `DEFAULTS`."""
+    """Build a language from configuration values, taking those that are None from `DEFAULTS`."""
     known = DEFAULTS.get(name, Language(command=(name,)))
     return Language(
         image=known.image if image is None else image,
@@ -70,18 +73,18 @@ def merged(
 
 
 def is_name(text: str) -> bool:
-    """Whether `text` can be the name of a language."""
+    """Return whether `text` is a valid language name."""
     return _NAME.fullmatch(text) is not None
 
 
 def ending_of(file: str) -> str:
-    """The ending of a file name, such as ".py"; "" if there is none that is safe in a generated name."""
+    """Return a file's extension, such as ".py", or "" if it has none that is safe in a generated file name."""
     suffix = PurePosixPath(file).suffix
     return suffix if ENDING.fullmatch(suffix) else ""
 
 
 def detected(text: str, file: str | None, known: Mapping[str, Language]) -> str | None:
-    """The language of a script by the ending of its file name, else by its first line (`#!`); None if unknown."""
+    """Detect a script's language from its file extension, or else from its `#!` line. Return None if it is unknown."""
     ending = ending_of(file or "").lower()
     by_ending = next((name for name, language in known.items() if ending and ending in language.endings), None)
     return by_ending or _by_first_line(text, known)
@@ -94,7 +97,7 @@ def _by_first_line(text: str, known: Mapping[str, Language]) -> str | None:
 
 
 def interpreter_of(text: str) -> str | None:
-    """The interpreter in the first line (`#!`) of a script, without directory and version; None if there is none."""
+    """Return the interpreter in a script's `#!` line, without directory and version, or None."""
     if not text.startswith("#!"):
         return None
     words = text[2:].partition("\n")[0][:200].split()

@@ -1,8 +1,8 @@
-"""The plan of a run: a definition with references resolved, parameters filled in and defaults set. It never changes.
+"""The plan of a run: a pipeline with its actions, parameters and defaults filled in. A plan never changes.
 
-A plan is a graph of tasks. A task is placed whole on one agent; its body is a tree of steps: sequences, and
-parallel blocks where a `dep` expands to several groups. Every step names the context (the container) it runs in.
-Durations are seconds, memory is bytes, CPU is thousandths of a core.
+A plan is a graph of tasks. Each task runs on a single agent. Its body is a tree of steps: sequences, and parallel
+blocks where a `dep` expands to several groups. Every step names the context (the container) that it runs in. Durations
+are in seconds, memory is in bytes, and CPU is in thousandths of a core.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from pistage.value import Frozen, Hidden, Tagged, field, replace
 
 
 class When(StrEnum):
-    """When a step or a task runs, depending on the steps or tasks before it."""
+    """The result of the preceding steps or tasks that is required for a step or task to run."""
 
     SUCCESS = "success"
     FAILURE = "failure"
@@ -37,18 +37,18 @@ class When(StrEnum):
 
 
 class FailureClass(StrEnum):
-    """Why an attempt did not succeed, as retries distinguish it."""
+    """The category of an attempt's failure, which determines whether it is retried."""
 
-    FAILURE = "failure"  # a command ended with a code other than 0
-    OOM = "oom"  # the kernel killed it for its memory limit
-    TIMEOUT = "timeout"  # it exceeded its timeout; retried only if asked for
-    PULL = "pull"  # its image could not be pulled
+    FAILURE = "failure"  # a command exited with a non-zero code
+    OOM = "oom"  # killed by the kernel for exceeding its memory limit
+    TIMEOUT = "timeout"  # exceeded its timeout; retried only on request
+    PULL = "pull"  # the image could not be pulled
     LOST = "lost"  # the agent, the engine or the container disappeared
-    REFUSED = "refused"  # the agent's policy forbids it; never retried
+    REFUSED = "refused"  # forbidden by the agent's policy; never retried
 
 
 class Parameter(Frozen):
-    """A parameter of a step, and where its value came from ("given to the run", "with beside dep", …)."""
+    """A parameter of a step. `origin` describes where its value came from, such as "given to the run"."""
 
     name: str
     value: str
@@ -64,7 +64,7 @@ class Resources(Frozen):
 
 
 class Backoff(Frozen):
-    """Wait before try n (from 0): min(initial * factor**n, max) seconds, times 1 ± jitter."""
+    """Exponential backoff: retry n (from 0) waits min(initial * factor**n, max) seconds, times 1 ± jitter."""
 
     initial_s: float = 1.0
     factor: float = 2.0
@@ -73,28 +73,28 @@ class Backoff(Frozen):
 
 
 class OnPartition(StrEnum):
-    """What an agent does with running tasks when it has no contact to a master and its lease has expired."""
+    """The policy for running tasks when an agent has lost contact with the masters and its lease has expired."""
 
-    KILL = "kill"  # stop them before they are started elsewhere
-    CONTINUE = "continue"  # let them run; a task may then run twice at the same time, and one result counts
+    KILL = "kill"  # stop the tasks before they are started elsewhere
+    CONTINUE = "continue"  # let them run; a task may then run twice concurrently, and only one result counts
 
 
 class Workspace(StrEnum):
-    """Whether the containers of a task have one /workspace together."""
+    """Whether the containers of a task share one /workspace or each have their own."""
 
     SHARED = "shared"
-    OWN = "own"  # each container has one of its own
+    OWN = "own"  # a separate workspace per container
 
 
 class MemoryGrowth(Frozen):
-    """After an attempt that ran out of memory, the next one gets `factor` times as much, up to `most` bytes."""
+    """The memory increase for a retry after an OOM kill: `factor` times the last limit, up to `most` bytes."""
 
     factor: float
     most: int | None = None
 
 
 class Retry(Frozen):
-    """How often a task is retried after each class of failure; classes not listed are not retried."""
+    """A task's retry policy: the number of retries per failure class. Classes that are not listed are not retried."""
 
     limits: Mapping[FailureClass, int] = field(
         default_factory=lambda: {
@@ -117,7 +117,7 @@ class Constraint(Frozen):
 
 
 class RegistryAuth(Frozen):
-    """Credentials for pulls. They are never logged or shown; `redacted` makes a copy of a plan without them."""
+    """Registry credentials for pulling an image. They are never logged or shown; `redacted` removes them from a plan."""
 
     username: Hidden[str] = ""
     password: Hidden[str] = ""
@@ -125,14 +125,14 @@ class RegistryAuth(Frozen):
 
 
 class Attachment(Frozen):
-    """Connects a context to a network of the plan, under additional names."""
+    """The connection of a container to one of the plan's networks, with optional host name aliases."""
 
     network: str
     aliases: tuple[str, ...] = ()
 
 
 class Mount(Frozen):
-    """A volume of the plan (`volume`, its plan name) or a directory of the agent's host (`bind`) at `target`."""
+    """A mount at `target`: either a volume, by its name in the plan, or a directory on the agent's host (`bind`)."""
 
     kind: Literal["volume", "bind"]
     source: str
@@ -149,14 +149,14 @@ class HealthCheck(Frozen):
 
 
 class ServicePort(Frozen):
-    """Steps reach the TCP port `target` of a service at localhost:`local`."""
+    """A port mapping: steps reach the service's TCP port `target` at localhost:`local`."""
 
     local: int
     target: int
 
 
 class WorkspaceLink(Frozen):
-    """A service has the path `source`, relative to the workspace of its task, read-only at `target`."""
+    """A path in the task's workspace (`source`, relative) that a service can read at `target`."""
 
     source: str
     target: str
@@ -176,7 +176,8 @@ class Service(Frozen):
     mounts: Annotated[tuple[Mount, ...], Since(5)] = ()
     links: Annotated[tuple[WorkspaceLink, ...], Since(5)] = ()
     secrets: Annotated[tuple[StepSecret, ...], Since(5)] = ()
-    # No `Resources`: older agents refuse a task with an unknown field that is not empty.
+    # These are flat fields instead of a `Resources`, because older agents reject a task that has a non-empty unknown
+    # field.
     cpus_milli: Annotated[int | None, Since(5)] = None
     memory_bytes: Annotated[int | None, Since(5)] = None
     shm_bytes: Annotated[int, Since(5)] = 0
@@ -188,10 +189,11 @@ class Service(Frozen):
 
 
 class Context(Frozen):
-    """A container for one or more steps. `id` is unique in its task: "c1", "c2", …
+    """A container in which one or more steps run. `id` is unique within the task: "c1", "c2", …
 
-    `language` is set if the definition names no image. Then `image` is that of the language, or for `run` the masters'
-    `default_image`. It is "" if there is none: an agent without containers must run the steps (see `Task.needs_image`).
+    `language` is set if the pipeline file names no image. `image` is then the language's image, or for `run` the
+    masters' `default_image`. If there is none, `image` is "" and the steps need an agent that runs without containers
+    (see `Task.needs_image`).
     """
 
     id: str
@@ -201,24 +203,24 @@ class Context(Frozen):
     resources: Resources = Resources()
     networks: tuple[Attachment, ...] = ()
     mounts: tuple[Mount, ...] = ()
-    shm_bytes: Annotated[int, Since(5)] = 0  # the size of /dev/shm; 0 for the default of the runtime
+    shm_bytes: Annotated[int, Since(5)] = 0  # size of /dev/shm; 0 for the runtime's default
     pull: Annotated[PullPolicy | None, Since(6)] = None  # None for the agent's default
 
 
 class Program(Frozen):
-    """The code in the key `script:` of a document, for an interpreter. Shells and templates never process it.
+    """The code in a step's `script:` key, which goes to an interpreter without shell or template processing.
 
-    `command` runs a file in the context's image. An agent without images uses its own command for the `language`.
+    `command` runs a file in the container's image. An agent without images uses its own command for `language`.
     """
 
     language: str
     text: str
-    ending: str = ""  # of the file that the text is written to: ".py"
+    ending: str = ""  # extension of the file that the code is written to, such as ".py"
     command: tuple[str, ...] = ()
     args: tuple[str, ...] = ()
-    stdin: str = ""  # its standard input, in base64
+    stdin: str = ""  # standard input, in base64
     requirements: tuple[str, ...] = ()
-    installer: Installer | None = None  # of the requirements
+    installer: Installer | None = None  # installs `requirements`
 
 
 def _is_inside(variable: str) -> bool:
@@ -226,11 +228,11 @@ def _is_inside(variable: str) -> bool:
 
 
 class StepSecret(Frozen):
-    """A secret that a step gets, by name: as `variable`, or as a file whose path is there.
+    """A step's use of a secret. `variable` holds the secret's value, or with `is_file` the path of a file that has it.
 
-    `action` is the registered action whose text asks for it; "" for the run's own text, and for an action that is not
-    isolated from its caller: then `shared` says what the two share. `is_exposed`: who made the run mounted something of
-    their own, or named the secret in a parameter.
+    `action` is the registered action that requests the secret. It is "" if the run's own pipeline file does, or if the
+    action is not isolated from its caller; `shared` then describes what the two share. `is_exposed` means that the user
+    who started the run added their own mount, or named the secret in a parameter.
     """
 
     variable: Annotated[str, Since(4, _is_inside)]
@@ -246,7 +248,7 @@ RETRIED_DEFAULT: Final = (FailureClass.FAILURE, FailureClass.OOM)
 
 
 class Compat(StrEnum):
-    """A CI system whose variables and default shell a step gets; see `core.plans.compat`."""
+    """A CI system whose variables and default shell a step emulates; see `core.plans.compat`."""
 
     GITHUB = "github"
     GITLAB = "gitlab"
@@ -255,12 +257,9 @@ class Compat(StrEnum):
 class Step(Tagged, tag="step"):
     """One command of a task.
 
-    It has either `script` (the key `run:` of a document, for /bin/sh -e), or `program` (its key `script:`), or
-    `command` and `entrypoint`.
-
-    With the last, None stands for the entrypoint or command of the image. `id` is unique in the task: "1", "2", … in
-    the order of the document. Variables that begin with PISTAGE_ are not in `env`; `environment_of` adds those of
-    parameters.
+    A step has either `script` (the key `run:` in a pipeline file, for /bin/sh -e), or `program` (the key `script:`), or
+    `command` and `entrypoint`. For the last two, None selects the image's default. `id` is unique within the task: "1",
+    "2", … in file order. `env` has no variables that start with PISTAGE_; `environment_of` adds those for parameters.
     """
 
     id: str
@@ -272,51 +271,51 @@ class Step(Tagged, tag="step"):
     command: tuple[str, ...] | None = None
     env: Mapping[str, str] = field(default_factory=dict)
     parameters: tuple[Parameter, ...] = ()
-    shares_parameters: bool = False  # it also has the parameters of its task; see `core.shared_parameters`
+    shares_parameters: bool = False  # the step also gets its task's parameters; see `core.plans.shared_parameters`
     workdir: str = "/workspace"
     user: str | None = None
     timeout_s: float | None = None
     when: When = When.SUCCESS
-    skip_reason: str | None = None  # set if its `when` condition is false: the step is skipped for this reason
+    skip_reason: str | None = None  # set if the `when` condition is false, so that the step is skipped
     is_async: bool = False
     retries: int = 0  # `on: retry`, in the same container
     retried: Annotated[tuple[FailureClass, ...], Since(2)] = (
-        RETRIED_DEFAULT  # the failures that are retried; `timeout_s` is for each try
+        RETRIED_DEFAULT  # failure classes that are retried; `timeout_s` applies to each try
     )
     reentry: tuple[str, ...] = ()  # `on: reentry`, scripts that run in the container before each retry
     failed: tuple[str, ...] = ()  # `on: failed`, scripts that run once after the last failure
-    action: str | None = None  # the action that the step comes from, for people
-    may_fail: Annotated[bool, Since(2)] = False  # the steps after it go on as if it had succeeded
+    action: str | None = None  # the action that the step comes from, for display
+    may_fail: Annotated[bool, Since(2)] = False  # later steps continue as if this step had succeeded
     cache: Annotated[Cache | None, Since(2)] = None
     is_plugin: Annotated[bool, Since(2)] = (
-        False  # it has `settings`, so it gets the variables that plugins of other tools read
+        False  # has `settings`, so it gets the variables that other tools' plugins read
     )
     secrets: Annotated[tuple[StepSecret, ...], Since(2)] = ()
-    shell: Annotated[tuple[str, ...], Since(5)] = ()  # the command that reads a file with `script`, instead of /bin/sh
+    shell: Annotated[tuple[str, ...], Since(5)] = ()  # the command that runs `script` from a file, instead of /bin/sh
     compat: Annotated[Compat | None, Since(5)] = None
 
 
 class Block(Tagged):
-    """Steps in order (`sequence`) or branches in parallel. The next step does not wait for an async block."""
+    """A group of steps that run in sequence or in parallel. The next step does not wait for an async block."""
 
     name: str = ""
     children: tuple[Node, ...]
     when: When = When.SUCCESS
     is_async: bool = False
-    may_fail: Annotated[bool, Since(2)] = False  # what comes after it goes on as if it had succeeded
+    may_fail: Annotated[bool, Since(2)] = False  # later steps continue as if this block had succeeded
 
     @property
     def allows_failures(self) -> bool:
-        """Whether something in it may fail."""
+        """Return whether any nested step or block has `may_fail`."""
         return any(one.may_fail or (isinstance(one, Block) and one.allows_failures) for one in self.children)
 
     @property
     def cleans_up(self) -> bool:
-        """Whether a step in it runs even after a failure or a cancel."""
+        """Return whether any nested step runs even after a failure or cancellation."""
         return any(one.when is When.ALWAYS or (isinstance(one, Block) and one.cleans_up) for one in self.children)
 
     def steps(self) -> Iterator[Step]:
-        """Every step below it, in the order of the document."""
+        """Yield all nested steps in file order."""
         for child in self.children:
             match child:
                 case Step():
@@ -326,22 +325,26 @@ class Block(Tagged):
 
 
 class SequenceBlock(Block, tag="sequence"):
-    """Steps in order."""
+    """A block whose steps run one after another."""
 
 
 class ParallelBlock(Block, tag="parallel"):
-    """Branches in parallel."""
+    """A block whose branches run concurrently."""
 
 
 if TYPE_CHECKING:
     AnyBlock = Block
-else:  # msgspec reads no subclass that the type does not name
+else:  # msgspec only decodes the subclasses that the type lists
     AnyBlock = SequenceBlock | ParallelBlock
 Node = Step | AnyBlock
 
 
 class Task(Frozen):
-    """A unit that runs on one agent. `needs` are names of tasks; tasks with the same `gang` must share an agent."""
+    """A unit of work in a plan that runs on one agent.
+
+    `needs` lists the names of the tasks that it depends on. Tasks with the same `gang` are co-located: they must share
+    an agent.
+    """
 
     name: str
     body: AnyBlock
@@ -350,89 +353,97 @@ class Task(Frozen):
     when: When = When.SUCCESS
     skip_reason: str | None = None
     services: tuple[Service, ...] = ()
-    parameters: Annotated[tuple[Parameter, ...], Since(2)] = ()  # those that its steps share
+    parameters: Annotated[tuple[Parameter, ...], Since(2)] = ()  # parameters that its steps share
     constraints: tuple[Constraint, ...] = ()
-    resources: Resources = Resources()  # the reservation: the most that its contexts need at one time
+    resources: Resources = Resources()  # the reservation: the peak concurrent need of its containers
     retry: Retry = Retry()
     timeout_s: float = limits.TASK_TIMEOUT_DEFAULT_S
-    queue_timeout_s: float | None = None  # how long it may wait for an agent each time it is queued
-    cleanup_s: Annotated[float, Since(2)] = limits.CLEANUP_S  # how long it may clean up after a cancel or its timeout
+    queue_timeout_s: float | None = None  # how long the task may wait for an agent each time it is queued
+    cleanup_s: Annotated[float, Since(2)] = limits.CLEANUP_S  # time allowed for cleanup after a cancellation or timeout
     on_partition: OnPartition = OnPartition.KILL
     gang: str | None = None
-    shares_workspace: Annotated[bool, Since(2)] = False  # all its containers have the same /workspace
+    shares_workspace: Annotated[bool, Since(2)] = False  # all containers share one /workspace
     outputs: Annotated[tuple[Output, ...], Since(2)] = ()
     late: Annotated[tuple[LateValue, ...], Since(2)] = ()
-    matrix: Annotated[Matrix | None, Since(2)] = None  # it never runs itself, but each of its legs does
-    may_fail: Annotated[bool, Since(2)] = False  # its failure does not fail the run, nor hold up others
+    matrix: Annotated[Matrix | None, Since(2)] = None  # a matrix task never runs itself; its matrix jobs do
+    may_fail: Annotated[bool, Since(2)] = False  # a failure neither fails the run nor blocks other tasks
     artifacts: Annotated[tuple[Artifact, ...], Since(2)] = ()
     files: Annotated[tuple[FilesFrom, ...], Since(2)] = ()
     reports: Annotated[ReportPaths | None, Since(2)] = None
-    approval: Annotated[Approval | None, Since(4)] = None  # it waits for a person before it is queued
-    deploys: Annotated[str | None, Since(5)] = None  # an environment, whose lock it takes before it is queued
-    reuse: Annotated[Reuse | None, Since(5)] = None  # the leader looks for an earlier result before it is queued
-    refusal: Annotated[str, Since(6)] = ""  # it fails for this reason instead of being queued
+    # A manual approval that is required before the task is queued.
+    approval: Annotated[Approval | None, Since(4)] = None
+    deploys: Annotated[str | None, Since(5)] = None  # an environment, whose lock the task takes before it is queued
+    # The leader searches for an earlier result before the task is queued.
+    reuse: Annotated[Reuse | None, Since(5)] = None
+    refusal: Annotated[str, Since(6)] = ""  # if set, the task fails with this reason instead of being queued
     checkout: Checkout | None = None  # only in a plan that has `git`
-    names_env: Annotated[bool, Since(4)] = False  # one of its steps names $PISTAGE_ENV
+    names_env: Annotated[bool, Since(4)] = False  # one of the steps mentions $PISTAGE_ENV
     hold_s: Annotated[int, Since(4)] = (
-        0  # for how long a step that fails is held; set by who starts the run, never by a definition
+        0  # how long a failed step is paused; set by the user who starts the run, never by a pipeline file
     )
 
     @property
     def hands_on_variables(self) -> bool:
-        """Whether its steps have $PISTAGE_ENV. Scripts of a checkout may use that, and no plan shows them."""
+        """Return whether the task's steps get $PISTAGE_ENV.
+
+        A task with a checkout always does, because scripts in the repository may use it without the plan showing that.
+        """
         return self.names_env or self.checkout is not None
 
     @property
     def containers(self) -> tuple[Context | Service, ...]:
-        """Those of its steps, and its services."""
+        """Return the containers of the task's steps, followed by its services."""
         return (*self.contexts, *self.services)
 
     @property
     def images(self) -> tuple[str, ...]:
-        """The names of the images of its steps and services, each once."""
+        """Return the distinct image names of the task's steps and services."""
         return tuple(dict.fromkeys(one.image for one in self.containers if one.image))
 
     def steps(self) -> Iterator[Step]:
-        """Every step, in the order of the document."""
+        """Yield all steps in file order."""
         return self.body.steps()
 
     def secret_uses(self) -> Iterator[StepSecret]:
-        """The secrets of the steps that are not skipped, and of the services."""
+        """Yield the secrets that the task's services and non-skipped steps use."""
         yield from (use for step in self.steps() if step.skip_reason is None for use in step.secrets)
         yield from (use for service in self.services for use in service.secrets)
 
     def steps_in(self, context: Context) -> list[Step]:
-        """The steps that run in `context`."""
+        """Return the steps that run in the container `context`."""
         return [step for step in self.steps() if step.context == context.id]
 
     def first_step(self) -> Step:
-        """The first step that is not skipped, or else the first of all."""
+        """Return the first step that is not skipped, or the very first step if all are skipped."""
         return min(self.steps(), key=lambda step: step.skip_reason is not None)
 
     def context_of(self, step: Step) -> Context:
-        """The context that `step` runs in."""
+        """Return the container that `step` runs in."""
         return next(context for context in self.contexts if context.id == step.context)
 
     def needs_image(self, context: Context) -> bool:
-        """Whether the context needs its image. A language's image is not needed if only scripts run in it."""
+        """Return whether the container requires its image.
+
+        A language's default image is optional if only `script:` steps run in it.
+        """
         is_by_language = context.language is not None
         return bool(context.image) and not (
             is_by_language and all(step.program is not None for step in self.steps_in(context))
         )
 
     def credentials(self) -> tuple[str, ...]:
-        """The secrets in the task, which must be masked: passwords of registries."""
+        """Return the registry passwords in the task, which must be masked in logs."""
         auths = (one.auth for one in self.containers)
         return tuple(dict.fromkeys(auth.password for auth in auths if auth is not None and auth.password))
 
     def is_shared(self, context: Context) -> bool:
-        """Whether the container outlives a command, because several commands run in it, or may after a hold."""
+        """Return whether the container must outlive one command, for further steps, retries or a debugging pause."""
         steps = self.steps_in(context)
         return len(steps) > 1 or bool(self.hold_s) or any(step.retries or step.reentry or step.failed for step in steps)
 
 
 class Network(Frozen):
-    """A network that is created for the run under a unique name. With `is_external` an existing one called `name`."""
+    """A network that is created for the run under a unique name or, with `is_external`, the existing network `name`."""
 
     name: str
     driver: str = "bridge"
@@ -440,7 +451,7 @@ class Network(Frozen):
 
 
 class Volume(Frozen):
-    """A volume that is created for the run under a unique name. With `is_external` an existing one called `name`."""
+    """A volume that is created for the run under a unique name or, with `is_external`, the existing volume `name`."""
 
     name: str
     driver: str = "local"
@@ -448,7 +459,7 @@ class Volume(Frozen):
 
 
 class Pin(Frozen):
-    """An action used in the plan, identified by the SHA-256 of its text."""
+    """The exact version of an action that a plan uses, identified by the SHA-256 of its source."""
 
     name: str
     version: int  # 0 for a predefined action
@@ -457,15 +468,15 @@ class Pin(Frozen):
 
 
 class Overflow(StrEnum):
-    """What happens when a run is submitted while its group is full."""
+    """The policy for a run that is submitted while its concurrency group is full."""
 
-    QUEUE = "queue"  # it waits
-    CANCEL_OLD = "cancel-old"  # the oldest runs of the group are cancelled until there is room
-    REFUSE = "refuse"  # the submission is refused
+    QUEUE = "queue"  # the new run waits
+    CANCEL_OLD = "cancel-old"  # the group's oldest runs are cancelled until the new run is within the limit
+    REFUSE = "refuse"  # the submission is rejected
 
 
 class Concurrency(Frozen):
-    """At most `limit` runs of the group run at one time. Groups belong to a project."""
+    """A concurrency group, of which at most `limit` runs execute at once. Groups are scoped to a project."""
 
     group: str
     limit: int = 1
@@ -473,7 +484,7 @@ class Concurrency(Frozen):
 
 
 class PlanWarning(Frozen):
-    """A warning about the document of a plan. The fields are those of `Finding`."""
+    """A lint warning about the pipeline file that a plan was made from. The fields match those of `Finding`."""
 
     code: str
     message: str
@@ -485,10 +496,10 @@ class PlanWarning(Frozen):
 
 
 class Plan(Frozen):
-    """What a run executes. Plans with the same content have the same JSON and the same hash.
+    """The tasks and settings that a run executes. Equal plans have identical JSON and the same hash.
 
-    With a `refusal` there are no tasks. A trigger submitted a definition that cannot be planned, and since nobody waits
-    for the error, a failed run is made of it, with notices like those for any failure.
+    A plan with a `refusal` has no tasks. It results when a trigger submits a pipeline file that cannot be planned. No
+    caller is waiting for the error, so it becomes a failed run, which sends notifications like any other failure.
     """
 
     name: str
@@ -501,13 +512,13 @@ class Plan(Frozen):
     priority: int = 0
     queue: str = "default"
     concurrency: Concurrency | None = None
-    notify: tuple[Notify, ...] = ()  # receivers of notices about its end
+    notify: tuple[Notify, ...] = ()  # the notifications to send about the run
     refusal: Annotated[str, Since(2)] = ""
-    git: Annotated[GitFacts | None, Since(4)] = None  # if it was made from a commit
-    fingerprints: Annotated[tuple[Fingerprint, ...], Since(5)] = ()  # if its file has `paths`
+    git: Annotated[GitFacts | None, Since(4)] = None  # set if the plan was made from a commit
+    fingerprints: Annotated[tuple[Fingerprint, ...], Since(5)] = ()  # set if the pipeline file uses `paths`
     caption: Annotated[Caption | None, Since(5)] = None
     scheduled: Annotated[ScheduledTime | None, Since(5)] = None
-    only: Annotated[tuple[str, ...], Since(5)] = ()  # the tasks and legs that a partial run was started for
+    only: Annotated[tuple[str, ...], Since(5)] = ()  # the tasks and matrix jobs that were selected for a partial run
     warnings: Annotated[tuple[PlanWarning, ...], Since(6)] = ()
     must_run_steps: Annotated[bool, Since(6)] = False  # a local run fails if no step runs and nothing is reused
 
@@ -517,27 +528,29 @@ class Plan(Frozen):
 
     @property
     def selected_steps(self) -> frozenset[tuple[object, ...]]:
-        """The steps that no condition leaves out, each with its command and with what decides later whether it runs.
+        """Return the steps that no condition excludes, each with its command and its runtime conditions.
 
-        Those of tasks that `paths` skips are among them.
+        Steps of tasks that `paths` skips are included.
         """
         found: set[tuple[object, ...]] = set()
         for task in self.tasks:
             late = [(one.at, one.text) for one in task.late if one.kind in {LateKind.WHEN, LateKind.MATRIX}]
-            about = (task.name, task.matrix, repr(late))  # these have mappings, which cannot be hashed
+            # `repr` because these contain mappings, which are not hashable.
+            about = (task.name, task.matrix, repr(late))
             steps = (step for step in task.steps() if step.skip_reason is None)
             found |= {(about, one.id, one.script, one.command, one.program and one.program.text) for one in steps}
         return frozenset(found)
 
     def refused(self, refusal: str) -> Plan:
-        """The plan of a run that fails for this reason, in place of this one."""
+        """Return a replacement plan without tasks, whose run fails with the reason `refusal`."""
         bare = Plan(name=self.name, dialect=self.dialect, tasks=(), notify=self.notify, refusal=refusal, git=self.git)
         return replace(bare, caption=self.caption)
 
     def for_time(self, time: ScheduledTime | None) -> Plan:
-        """The plan with this logical date.
+        """Return the plan with the logical date `time`.
 
-        The run of a backfill is below every priority of other runs, displaces none, and proves nothing for `paths`.
+        A backfill run gets the lowest priority, cancels no other run, cannot deploy, and does not count as a passing
+        run for `paths`.
         """
         if time is None or not time.is_backfill:
             return replace(self, scheduled=time)
@@ -548,7 +561,7 @@ class Plan(Frozen):
         return replace(self, scheduled=time, priority=-limits.PRIORITY_MAX, concurrency=group, fingerprints=())
 
     def task_of(self, name: str) -> Task:
-        """The task called `name`; KeyError if there is none."""
+        """Return the task called `name`, or raise `KeyError`."""
         for task in self.tasks:
             if task.name == name:
                 return task

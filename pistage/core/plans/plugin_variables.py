@@ -1,7 +1,7 @@
-"""What images read that were made as plugins of other tools: variables of Woodpecker (CI_…) and Drone (DRONE_…).
+"""The environment variables that Woodpecker (CI_…) and Drone (DRONE_…) plugin images expect.
 
-A plugin reads the run and the commit from them. In a run of a repository or a working tree, Pistage knows both. In
-other runs it knows of a commit what parameters say that have one of the usual names.
+A plugin reads the run and the commit from these variables. In a run of a repository or a working tree, Pistage knows
+both. In other runs, it takes the commit's details from parameters with conventional names.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.git_variables import as_variable
 from pistage.value import Frozen
 
-#: Each fact of a commit: the parameters that may have it, the first one counts, and the variables for it.
+#: For each property of a commit: the parameters that may supply it (the first one wins), and the variables to set.
 FROM_PARAMETERS: Final[tuple[tuple[tuple[str, ...], tuple[str, ...]], ...]] = (
     (("commit", "sha", "commit_sha"), ("CI_COMMIT_SHA", "DRONE_COMMIT_SHA", "DRONE_COMMIT", "DRONE_COMMIT_AFTER")),
     (("before",), ("CI_PREV_COMMIT_SHA", "DRONE_COMMIT_BEFORE")),
@@ -34,9 +34,9 @@ FROM_PARAMETERS: Final[tuple[tuple[tuple[str, ...], tuple[str, ...]], ...]] = (
     (("deploy_to",), ("CI_PIPELINE_DEPLOY_TARGET", "DRONE_DEPLOY_TO")),
     (("forge",), ("CI_FORGE_TYPE",)),
 )
-#: The parameters that count in a run of a commit, too: they are no facts of that.
+#: Parameters that also apply in a run with a Git context, because they are not properties of the commit.
 _CHOSEN: Final = ("deploy_to", "forge")
-#: The variables that no definition sets in a run of a commit.
+#: The variables that a pipeline file cannot set in a run with a Git context.
 OF_COMMITS: Final = frozenset(
     (
         *(variable for names, variables in FROM_PARAMETERS if names[0] not in _CHOSEN for variable in variables),
@@ -45,11 +45,12 @@ OF_COMMITS: Final = frozenset(
         *("DRONE_REPO_SCM", "DRONE_REMOTE_URL", "DRONE_GIT_HTTP_URL", "CI_REPO_CLONE_SSH_URL", "DRONE_GIT_SSH_URL"),
     )
 )
-#: The variables that say nothing about the run or its commit: all that a task with `reuse` has.
+#: The variables that do not depend on the run or its commit. A task with `reuse` gets only these.
 OF_STEPS: Final = frozenset(
     ("CI", "CI_SYSTEM_NAME", "DRONE", "CI_STEP_NAME", "DRONE_STEP_NAME", "CI_WORKSPACE", "DRONE_WORKSPACE")
 )
-#: These count only with a hash, and not with a branch: plugins take the first eight characters, and fail without.
+#: These parameters are used only if they hold a commit hash, not a branch name: plugins take the first eight
+#: characters, and fail on a shorter value.
 _HASHES: Final = ("commit", "sha", "commit_sha", "before")
 _HASH: Final = re.compile(r"[0-9a-fA-F]{8,64}")
 _REPOSITORY: Final = ("repo", "repository")
@@ -57,14 +58,14 @@ _OWNER_AND_NAME: Final = re.compile(r"(?:.*[/:])?([^/:\s]+)/([^/:\s]+?)(?:\.git)
 _PAGE: Final = re.compile(r"(https?://)(?:[^/]*@)?([^/]+)(/.*?)(?:\.git)?/?")
 _PREFIXES: Final = {"branch": "refs/heads/", "tag": "refs/tags/"}
 _PULL_REQUEST: Final = re.compile(r"refs/(?:pull|merge-requests)/([0-9]+)/\w+")
-#: Events as GitLab's webhooks call them.
+#: Maps the event names of GitLab's webhooks to those of Woodpecker and Drone.
 _EVENTS: Final = {"tag_push": "tag", "merge_request": "pull_request"}
-#: Our events that those tools call otherwise.
+#: Pistage events that have a different name in Woodpecker and Drone.
 _GIT_EVENTS: Final = {GitEvent.SCHEDULE: "cron", GitEvent.LOCAL: "manual"}
 
 
 class PluginFacts(Frozen):
-    """What Pistage knows of a step itself. Times are seconds since 1970."""
+    """The metadata of a step and its run from which plugin variables are built. Times are Unix seconds."""
 
     run_name: str
     run_number: int
@@ -80,7 +81,7 @@ class PluginFacts(Frozen):
 
 
 def plugin_variables(facts: PluginFacts, parameters: Mapping[str, str]) -> dict[str, str]:
-    """The variables for a step; those whose value is not known are absent."""
+    """Return the Woodpecker and Drone variables for a plugin step. Variables with unknown values are omitted."""
     if facts.git is None:
         known = {name: value for name, value in parameters.items() if name not in _HASHES or _HASH.fullmatch(value)}
         given = _with_ref({name: value for name, value in known.items() if value})
@@ -122,7 +123,7 @@ def _of_run(facts: PluginFacts) -> Iterator[tuple[str, str]]:
         (facts.workspace, "CI_WORKSPACE DRONE_WORKSPACE"),
         (str(facts.created_at), "CI_PIPELINE_CREATED CI_PIPELINE_STARTED DRONE_BUILD_CREATED DRONE_BUILD_STARTED"),
         (str(facts.created_at), "DRONE_STAGE_STARTED DRONE_JOB_STARTED"),
-        # Plugins that post messages tell how long a run took until they began.
+        # Notification plugins report the run's duration, so the step's start counts as the finish time.
         (str(facts.started_at), "CI_STEP_STARTED CI_PIPELINE_FINISHED DRONE_BUILD_FINISHED DRONE_JOB_FINISHED"),
         (status, "CI_PIPELINE_STATUS DRONE_BUILD_STATUS DRONE_STAGE_STATUS DRONE_JOB_STATUS"),
         ("0", "PULLREQUEST_DRONE_PULL_REQUEST"),  # plugins/manifest fails without a number
@@ -138,9 +139,9 @@ def _of_commit(given: Mapping[str, str]) -> Iterator[tuple[str, str]]:
 
 
 def _with_ref(given: Mapping[str, str]) -> dict[str, str]:
-    """Add the full `ref` of a tag or a branch, and the branch, tag or pull request that a full `ref` names."""
+    """Derive the full `ref` from a tag or branch, and the branch, tag or pull request from a full `ref`."""
     ref = given.get("ref", "")
-    # Beside another event a `tag` is rather that of an image.
+    # With any other event, a `tag` parameter is more likely an image tag.
     is_of_tag = given.get("event", "tag") in ("tag", "tag_push", "release")
     if is_of_tag and "tag" in given and ref in ("", given["tag"]):
         ref = _full_ref(given, "tag")
@@ -153,12 +154,15 @@ def _with_ref(given: Mapping[str, str]) -> dict[str, str]:
 
 
 def _full_ref(given: Mapping[str, str], kind: str) -> str:
-    """The ref of the tag or the branch. One that a webhook took from a push is full already."""
+    """Return the full ref of a tag or branch. A value that a webhook took from a push is already a full ref."""
     return given[kind] if given[kind].startswith("refs/") else _PREFIXES[kind] + given[kind]
 
 
 def _event(given: Mapping[str, str], *, is_scheduled: bool) -> str:
-    """The event by its name in those tools. Release plugins refuse all but `tag`, which servers tell as a push."""
+    """Return the event's name in Woodpecker and Drone.
+
+    Git providers report a new tag as a push, but release plugins only accept the event `tag`.
+    """
     event = given.get("event", "cron" if is_scheduled else "")
     if event in ("", "push") and given["ref"].startswith(_PREFIXES["tag"]):
         return "tag"
@@ -168,7 +172,7 @@ def _event(given: Mapping[str, str], *, is_scheduled: bool) -> str:
 
 
 def _of_repository(parameters: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """`owner/name`, also as the end of an address: https://example.org/owner/name.git."""
+    """Yield the repository variables, from `owner/name` or a URL such as https://example.org/owner/name.git."""
     text = next((parameters[name] for name in _REPOSITORY if parameters.get(name)), "")
     found = _OWNER_AND_NAME.fullmatch(text)
     if found is None:
@@ -180,7 +184,7 @@ def _of_repository(parameters: Mapping[str, str]) -> Iterator[tuple[str, str]]:
     yield "DRONE_REPO_SCM", "git"
     if ":" in text:
         yield from ((variable, text) for variable in ("CI_REPO_CLONE_URL", "DRONE_REMOTE_URL", "DRONE_GIT_HTTP_URL"))
-    if page := _PAGE.fullmatch(text):  # without a login, since plugins post it
+    if page := _PAGE.fullmatch(text):  # omit credentials, since plugins post this URL
         yield from ((variable, "".join(page.groups())) for variable in ("CI_REPO_URL", "DRONE_REPO_LINK"))
         yield "CI_FORGE_URL", page[1] + page[2]
     elif "@" in text or text.startswith("ssh://"):

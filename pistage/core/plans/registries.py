@@ -1,4 +1,4 @@
-"""Registries of images by their hosts: which one an image is pulled from, and how people write them."""
+"""Container registry hosts and image references: parsing, normalization and pull policies."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ DOCKER_HUB: Final = "docker.io"
 _NAMES_OF_DOCKER_HUB: Final = frozenset(
     {DOCKER_HUB, "index.docker.io", "registry-1.docker.io", "registry.hub.docker.com", "hub.docker.com"}
 )
-#: Docker Hub as a URL, as Docker's own configuration has it.
+#: The URL form of Docker Hub, as used in Docker's own configuration.
 _URL_OF_DOCKER_HUB: Final = re.compile(r"https://([a-z0-9.-]+)(?:/v[12])?/?")
 _LABEL: Final = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 _HOST: Final = re.compile(rf"({_LABEL}(?:\.{_LABEL})*|\[[0-9a-f:.]+\])(?::([0-9]{{1,5}}))?")
 _HOST_CHARS_MAX: Final = 253 + len(":65535")
 _PORT_MAX: Final = 65_535
-#: From the policy that asks a registry least often to the one that asks most often.
+#: Pull policies, ordered by how often they contact the registry.
 _POLICIES: Final = (PullPolicy.NEVER, PullPolicy.MISSING, None, PullPolicy.ALWAYS)
 
 
 def registry_host(text: str) -> str:
-    """The host of a registry as images name it, with its port if it has one; Docker Hub is `docker.io`.
+    """Normalize a registry host to the form used in image names, with its port if any. Docker Hub is `docker.io`.
 
-    PistageError `invalid` for anything else, such as a URL.
+    Raise an `invalid` error for anything else, such as a URL.
     """
     host = text.lower()
     url = _URL_OF_DOCKER_HUB.fullmatch(host)
@@ -51,17 +51,18 @@ def registry_host(text: str) -> str:
 
 
 def refuse_unless_username(username: str) -> None:
-    """PistageError `invalid` unless a registry can have such a user."""
+    """Raise an `invalid` error unless `username` is valid for a registry login."""
     if not username:
         raise PistageError(Code.INVALID, "the name of the user is empty", hint="name it with -u")
     if ":" in username or not username.isprintable():
-        # HTTP cannot send it (RFC 7617 §2). The name is not quoted: it may have the password behind the colon.
+        # HTTP Basic authentication cannot send such a name (RFC 7617 §2). The message does not quote it, because a
+        # password may follow the colon.
         hint = "give the password apart from it"
         raise PistageError(Code.INVALID, "the name of a user has no colon, and no control characters", hint=hint)
 
 
 def registry_of(image: str) -> str:
-    """The host of the registry from which engines pull an image."""
+    """Return the host of the registry from which container engines pull `image`."""
     host, slash, _ = image.partition("/")
     if not slash or not _is_host(host):
         return DOCKER_HUB
@@ -70,19 +71,22 @@ def registry_of(image: str) -> str:
 
 
 def without_registry(image: str) -> str:
-    """The name of an image without the host with which it may begin."""
+    """Return an image name without its registry host."""
     host, slash, rest = image.partition("/")
     return rest if slash and _is_host(host) else image
 
 
 def registries_of(task: Task) -> frozenset[str]:
-    """The registries of the images of a task that say nothing themselves about who pulls them."""
+    """Return the registries of the task's images that have no credentials in the pipeline file."""
     images = [(one.image, one.auth) for one in task.containers]
     return frozenset(registry_of(image) for image, auth in images if image and not (auth and auth.username))
 
 
 def policies_of(task: Task, default: PullPolicy | None = None) -> dict[str, PullPolicy | None]:
-    """Return the pull policy of each image of a task. Of several for one name, the one that asks most often applies."""
+    """Return the pull policy of each image of a task.
+
+    If an image has several, the policy that contacts the registry most often applies.
+    """
     ranked = sorted(task.containers, key=lambda one: _POLICIES.index(one.pull or default))
     return {one.image: one.pull or default for one in ranked if one.image}
 
@@ -98,5 +102,5 @@ def with_digest(image: str, digest: str) -> str:
 
 
 def _is_host(first: str) -> bool:
-    """Whether the first part of an image's name is a host. Otherwise it belongs to a name on Docker Hub."""
+    """Return whether the first component of an image name is a host rather than a Docker Hub namespace."""
     return first == "localhost" or "." in first or ":" in first or first != first.lower()

@@ -1,4 +1,7 @@
-"""Puts late values into a task, once they are known: texts alone, which no template or shell reads again."""
+"""Substitutes the values of runtime expressions into a task.
+
+The values are plain strings, which no template or shell evaluates again.
+"""
 
 from __future__ import annotations
 
@@ -10,22 +13,23 @@ from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.plans.service_steps import service_step
 from pistage.value import replace
 
-#: Values by their place: kind, step or context, name.
+#: Values keyed by their location: kind, step or container ID, and name.
 _Values = Mapping[tuple[LateKind, str, str], str]
 
 
 def with_late_values(task: Task, values: Sequence[str]) -> Task:
-    """The task with a value for each of its `late`, in that order.
+    """Return the task with its runtime expressions replaced by `values`, which are in the order of `task.late`.
 
-    That of a step's condition is the reason to skip the step, or "". Those of the task's own condition and of its agent
-    are heeded before the task is placed, and mean nothing here.
+    The value of a step's condition is the reason to skip the step, or "". The task's own condition and its agent
+    constraints are applied before placement, and are ignored here.
     """
     if not values:
         return task
     known: dict[tuple[LateKind, str, str], str] = {}
     for one, value in zip(task.late, values, strict=True):
         place = (one.kind, one.at, one.name)
-        known[place] = known.get(place) or value  # a step has several conditions in an action; the first reason counts
+        # A step in an action can have several conditions; the first skip reason wins.
+        known[place] = known.get(place) or value
     return replace(
         task,
         late=(),
@@ -48,7 +52,10 @@ def with_late_values(task: Task, values: Sequence[str]) -> Task:
 
 
 def texts_of(matrix: Mapping[str, object]) -> dict[str, str]:
-    """The values of a leg as its steps get them: as they were written. The key `cc` of a mapping `os` is `os_cc`."""
+    """Return the values of a matrix job as strings for its steps, in their original spelling.
+
+    Mappings are flattened: the key `cc` of the mapping `os` becomes `os_cc`.
+    """
     mappings = {name: value for name, value in matrix.items() if isinstance(value, Mapping)}
     inner = {f"{name}_{key}": one for name, value in mappings.items() for key, one in value.items()}
     return {name: _text_of(value) for name, value in {**inner, **matrix}.items() if name not in mappings}

@@ -1,4 +1,4 @@
-"""What a plan says about reusing the result of a task, and what an agent reports about the inputs that it found."""
+"""The result reuse settings of a task, and the inputs that an agent reports for its reuse key."""
 
 from __future__ import annotations
 
@@ -9,18 +9,19 @@ from pistage.value import Frozen, field
 
 
 class Reuse(Frozen):
-    """An earlier result with the same inputs replaces the task, for `for_s` after that result was made.
+    """A task's `reuse` settings: an earlier result with the same inputs replaces the task for `for_s` seconds.
 
-    `paths` select the files of its checkout. A task that `is_fresh` reads no result, and still leaves one.
+    The period starts when that result was produced. `paths` selects the files of the checkout. With `is_fresh`, the
+    task does not use an earlier result, but still stores its own.
     """
 
     paths: tuple[str, ...] = ("**",)
     for_s: float = limits.REUSE_DEFAULT_S
-    is_fresh: bool = False  # set by who starts the run, never by a definition
+    is_fresh: bool = False  # set by the user who starts the run, never by a pipeline file
 
 
 class ObservedInputs(Frozen):
-    """The inputs of an attempt that may have changed since the leader made its key."""
+    """The inputs that an attempt actually used, which may have changed since the leader computed its reuse key."""
 
-    files: str = ""  # the digest of its copy of a working tree
-    images: Mapping[str, str] = field(default_factory=dict)  # by name: `NAME@DIGEST`, or the id of a local image
+    files: str = ""  # digest of the attempt's copy of a working tree
+    images: Mapping[str, str] = field(default_factory=dict)  # by image name: `NAME@DIGEST`, or the ID of a local image

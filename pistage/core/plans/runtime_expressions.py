@@ -1,4 +1,8 @@
-"""Late values: what tasks hand on to later ones, and how a plan holds what is known only while its run goes on."""
+"""Runtime expressions ("late values" in identifiers), matrices and task outputs, as stored in a plan.
+
+A runtime expression is a template that can only be evaluated during the run, because it reads an output or a matrix
+value.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +22,11 @@ def _names_places(late: Mapping[str, object]) -> bool:
 
 
 class LateText(Frozen):
-    """A text that is known only while the run goes on: a template, and the parameters that it uses.
+    """A runtime expression: a template that is evaluated during the run, with the parameters that it uses.
 
-    `given` is the JSON of those that are known, with numbers as written; `late` has those that are late themselves.
-    Names in `given` that begin with `$` say what becomes of the value (see `late_evaluation`).
+    `given` is the JSON of the parameters that are already known, with numbers in their original spelling. `late` holds
+    the parameters that are runtime expressions themselves. Names in `given` that start with `$` control how the result
+    is processed (see `core.definition.planner.runtime_expressions`).
     """
 
     template: str
@@ -30,31 +35,34 @@ class LateText(Frozen):
 
     @property
     def is_structure(self) -> bool:
-        """Whether it is a list or a mapping: `template` is its JSON, and `late` has the late values by their places."""
+        """Return whether this is a list or mapping with nested expressions.
+
+        `template` is then its JSON, and `late` holds the nested expressions by path.
+        """
         return _names_places(self.late)
 
     @property
     def has_structure(self) -> bool:
-        """Whether it is such a list or mapping, or made of one."""
+        """Return whether this is a list or mapping with nested expressions, or depends on one."""
         return self.is_structure or any(inner.has_structure for inner in self.late.values())
 
 
 class LateKind(StrEnum):
-    """What a late value is of its task."""
+    """The part of a task that a runtime expression fills in. The comments refer to the fields of `LateValue`."""
 
     ENV = "env"  # the variable `name` of the step or service `at`
     PARAMETER = "parameter"  # the parameter `name` of the step `at`, or of the task
-    IMAGE = "image"  # of the context or service `at`
-    AGENT = "agent"  # constraints on the agent: the value of the label `name`, or whole ones; `at` as for WHEN
+    IMAGE = "image"  # the image of the container or service `at`
+    AGENT = "agent"  # an agent constraint: the value of the label `name`, or whole constraints; `at` as for WHEN
     WHEN = "when"  # a condition of the step `at`, of the constraints `at` ("a1", …), or of the task
     MATRIX = "matrix"  # the list `name` of the matrix, or its `include` or `exclude`
-    CACHE = "cache"  # the key of the cache of the step `at`
-    PATTERN = "pattern"  # the pattern `name` of files: of the cache of the step `at`, or of what the task keeps
-    MESSAGE = "message"  # of the task's approval
+    CACHE = "cache"  # the cache key of the step `at`
+    PATTERN = "pattern"  # the file glob `name`, in the cache of the step `at` or in the task's artifacts and reports
+    MESSAGE = "message"  # the message of the task's approval
 
 
 class LateValue(Frozen):
-    """A late text, and its place in the task. Until it is known, the plan has the template there."""
+    """A runtime expression and its location in a task. Until it is evaluated, that location holds the template."""
 
     kind: LateKind
     at: Annotated[str, Since(5, is_service_step)] = ""
@@ -63,10 +71,11 @@ class LateValue(Frozen):
 
 
 class Matrix(Frozen):
-    """What the legs of a task are made of: names with JSON lists, and rows to add or to leave out, as JSON.
+    """The definition of a matrix, from which a task's matrix jobs ("legs" in identifiers) are created.
 
-    In place of a list that is known late it has the template. At most `max_parallel` legs run at one time. With
-    `fail_fast` the first that fails ends the others.
+    `lists` pairs each dimension's name with its JSON list, or with a template if the list is a runtime expression.
+    `include` and `exclude` are JSON rows to add or remove. At most `max_parallel` jobs run at once. With `fail_fast`,
+    the first failure stops the other jobs.
     """
 
     lists: tuple[tuple[str, str], ...]
@@ -74,16 +83,19 @@ class Matrix(Frozen):
     exclude: str = "[]"
     max_parallel: int | None = None
     fail_fast: bool = False
-    only: Annotated[tuple[str, ...], Since(5)] = ()  # in a partial run, the labels of the legs to make
+    only: Annotated[tuple[str, ...], Since(5)] = ()  # in a partial run, the labels of the matrix jobs to create
 
 
 def has_newer_type(declared: str) -> bool:
-    """Whether a declaration has a type that version 0.3.0 cannot check."""
+    """Return whether the JSON declaration of an output has a type that version 0.3.0 cannot check."""
     return re.search(r'"(?:type|items)": ?"(?:date|version)"', declared) is not None
 
 
 class Output(Frozen):
-    """A value that steps leave for later tasks, in a file of that name; `declared` is JSON, as of an input."""
+    """An output of a task: a value that a step writes to the file `name`, for later tasks to read.
+
+    `declared` is its JSON declaration, in the same format as an input's.
+    """
 
     name: str
     declared: Annotated[str, Since(5, has_newer_type)] = "{}"

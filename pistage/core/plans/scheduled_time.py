@@ -1,4 +1,4 @@
-"""The logical date of a run: the time that it is for, whenever it really runs."""
+"""The logical date of a run: the scheduled time that it represents, regardless of when it actually runs."""
 
 from __future__ import annotations
 
@@ -8,25 +8,26 @@ from typing import Annotated, Final
 from pistage.core.field_versions import Since
 from pistage.value import Frozen
 
-#: The names below `.schedule` in templates.
+#: The fields of `.schedule` in templates.
 SCHEDULE_NAMES: Final = ("at", "date", "previous")
 SCHEDULE_PREFIX: Final = "PISTAGE_SCHEDULE_"
 
 
 class ScheduledTime(Frozen):
-    """The run covers the interval from `previous` to `at`. Both are RFC 3339 in `timezone`; `previous` may be "".
+    """The logical date of a run, which covers the interval from `previous` to `at`.
 
-    The leader writes them, since masters and agents may have different rules for a time zone.
+    Both are RFC 3339 timestamps in `timezone`, and `previous` may be "". The leader formats them, since masters and
+    agents may have different time zone data.
     """
 
     at: str
     previous: str = ""
     timezone: str = "UTC"
-    schedule_id: str = ""  # the run decides the result of this schedule's time `nominal`, milliseconds UTC
+    schedule_id: str = ""  # the run determines the result of this schedule's occurrence at `nominal` (milliseconds UTC)
     nominal: int | None = None
     is_backfill: bool = False
     cron: Annotated[str, Since(6)] = ""  # the expression that the interval was computed with
-    day: Annotated[str, Since(6)] = ""  # the date, if it is not that of `at`
+    day: Annotated[str, Since(6)] = ""  # the logical date, if it differs from the date of `at`
 
     @property
     def date(self) -> str:
@@ -34,15 +35,15 @@ class ScheduledTime(Frozen):
 
     @property
     def since(self) -> int:
-        """`previous` in milliseconds UTC, or -1."""
+        """Return `previous` in milliseconds UTC, or -1 if it is empty."""
         return round(datetime.fromisoformat(self.previous).timestamp() * 1000) if self.previous else -1
 
     @property
     def values(self) -> dict[str, str]:
-        """What templates have as `.schedule`."""
+        """Return the value of `.schedule` in templates."""
         return {name: getattr(self, name) for name in SCHEDULE_NAMES}
 
     @property
     def variables(self) -> dict[str, str]:
-        """The same for the environment of steps."""
+        """Return the PISTAGE_SCHEDULE_* environment variables for steps."""
         return {SCHEDULE_PREFIX + name.upper(): value for name, value in self.values.items()}

@@ -1,4 +1,4 @@
-"""Secrets as the state and plans know them: sealed values, and rules that say who may use them."""
+"""The data model of secrets: encrypted values, data keys, and the access rules of bound secrets."""
 
 from __future__ import annotations
 
@@ -11,31 +11,36 @@ from pistage.core.field_versions import Since
 from pistage.core.plans.plan import Constraint, StepSecret, Task
 from pistage.value import Frozen, Hidden
 
-#: The names that people can give to secrets.
+#: The pattern for the secret names that users can choose.
 SECRET_NAME: Final = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}"
-#: How the names of secrets begin that belong to something else. Those of users have no colon.
+#: Name prefixes of the secrets that belong to other objects. Users' secret names cannot contain a colon.
 SECRET_OF_WEBHOOK: Final = "webhook:"
 SECRET_OF_RECEIVER: Final = "notice:"
 SECRET_OF_FORGE: Final = "forge:"
 SECRET_OF_REPOSITORY: Final = "repository:"
 SECRET_OF_REGISTRY: Final = "registry:"
 SECRET_OF_ISSUER: Final = "issuer:"  # a key that signs identity tokens
-SECRET_GIVEN: Final = "given:"  # a value that was given to a run, or stood in a definition
-#: The same for the password of a registry. No definition can have another given value in its place.
+SECRET_GIVEN: Final = "given:"  # a value that was supplied with a run or written in a pipeline file
+#: The prefix for a registry password that was supplied in this way. It is separate so that a pipeline file cannot
+#: substitute another supplied value for the password.
 KEPT_PASSWORD: Final = SECRET_GIVEN + "password:"
-#: What an identity token for an audience is called where steps name secrets; it is made when it is asked for.
+#: The prefix under which an identity token (OIDC) for an audience appears among a step's secrets. The token is created
+#: on request.
 ID_TOKEN: Final = "id_token:"
 
 
 class SecretRule(Frozen):
-    """Who may use a secret: steps of one of the registered `actions`, on agents that meet all constraints.
+    """The access rule of a secret, which can bind it to actions, agents, approvers, repositories and refs.
 
-    Without `actions` those of every run of the project, but for runs that are marked untrusted. `source` says where its
-    value is read when it is used, such as `vault:team/app#password`; "" if the value is sealed in the state. With
-    `approved_by` only tasks get it that one of these people has approved.
-
-    With `repositories` only runs of those get it that had these names when the rule was set: `repository_ids`. With
-    patterns of `branches` or `tags` only their runs do.
+    - `actions`: only steps of these registered actions get the secret. If empty, every run of the project does.
+    - `agents`: the agent must satisfy all these constraints.
+    - `allows_untrusted`: untrusted runs get the secret too.
+    - `source`: where the value is fetched at the time of use, such as `vault:team/app#password`. It is "" if the value
+      is stored encrypted in the state.
+    - `approved_by`: the task must have been approved by one of these approvers.
+    - `repositories`: only runs of these repositories get it. They are matched by `repository_ids`, which were resolved
+      when the rule was set.
+    - `branches` and `tags`: only runs of the refs that match these patterns get it.
     """
 
     actions: tuple[str, ...] = ()
@@ -50,7 +55,7 @@ class SecretRule(Frozen):
 
 
 class DataKey(Frozen):
-    """A key that seals secrets, sealed itself with the cluster key of this fingerprint."""
+    """A key that encrypts secrets. It is itself encrypted with the cluster key whose fingerprint is `wrapped_by`."""
 
     id: str
     wrapped: str
@@ -58,7 +63,7 @@ class DataKey(Frozen):
 
 
 class SealedSecret(Frozen):
-    """A value that only the data key opens, for this name and version."""
+    """An encrypted secret value, which only its data key can decrypt, and only under this name and version."""
 
     project: str
     name: str
@@ -68,19 +73,22 @@ class SealedSecret(Frozen):
 
 
 def kept_passwords(task: Task) -> tuple[str, ...]:
-    """The names of the passwords of registries that the masters keep for a task."""
+    """Return the secret names of the task's registry passwords that are stored on the masters."""
     return tuple(password for password in task.credentials() if password.startswith(KEPT_PASSWORD))
 
 
 def secret_uses_of(task: Mapping[str, Any], late_values: str | None) -> list[StepSecret]:
-    """The secrets in the JSON of a task, but for those of steps that an output or a value of the matrix skips."""
+    """Return the secret uses in a task's JSON, except those of steps that a runtime condition skips."""
     late = zip(task.get("late") or (), json.loads(late_values or "[]"), strict=False)
     skipped = {one["at"] for one, reason in late if one["kind"] == "when" and reason}
     return [use for node in (task["body"], *(task.get("services") or ())) for use in secret_uses_in(node, skipped)]
 
 
 def secret_uses_in(node: Mapping[str, Any], skipped: Container[str] = ()) -> Iterator[StepSecret]:
-    """The secrets of all steps that may run, in the JSON of a task's body. To read all of it would take longer."""
+    """Yield the secret uses of all steps that may run, from the JSON of a task's body.
+
+    Walking the JSON is faster than decoding the whole task.
+    """
     if node.get("skip_reason") is None and node.get("id") not in skipped:
         for use in node.get("secrets") or ():
             yield codec.from_plain(StepSecret, use)

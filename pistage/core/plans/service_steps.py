@@ -1,4 +1,7 @@
-"""The ids by which logs, results and late values know the services of a task: numbers above those of all steps."""
+"""Pseudo step IDs for the services of a task, used in logs, results and runtime expressions.
+
+They are numbers above those of all real steps.
+"""
 
 from __future__ import annotations
 
@@ -6,12 +9,12 @@ from pistage.core import limits
 
 
 def service_step(index: int) -> str:
-    """The id of the service at this place in its task."""
+    """Return the step ID of the service at position `index` in its task."""
     return str(limits.PLAN_STEPS_MAX + 1 + index)
 
 
 def is_service_step(step_id: str) -> bool:
-    """Whether an id is that of a service."""
+    """Return whether a step ID belongs to a service."""
     return step_id in _IDS
 
 

@@ -1,4 +1,4 @@
-"""Stores parameters that all steps of a task share once in the plan, and copies them to the steps for agents."""
+"""Keeps plans small by storing shared parameters once per task, and copies them back to the steps for agents."""
 
 from __future__ import annotations
 
@@ -9,26 +9,32 @@ from pistage.core.plans.changes import redacted
 from pistage.core.plans.plan import Block, Node, Parameter, Plan, Step, Task
 from pistage.value import Mutable, field, replace
 
-_FIELD_BYTES = 40  # of a parameter in JSON, before its own texts
-_SENT_BYTES = 24  # the same in a message to an agent, which does not have the origin
+_FIELD_BYTES = 40  # JSON overhead of one parameter, excluding its strings
+_SENT_BYTES = 24  # overhead of one parameter in a message to an agent, which omits the origin
 
 
 def size_of(parameters: Iterable[Parameter]) -> int:
-    """The size of parameters in JSON."""
+    """Return the approximate size of `parameters` in JSON."""
     return sum(len(each.name) + len(each.value) + len(each.origin) + _FIELD_BYTES for each in parameters)
 
 
 class SharedParameters(Mutable, kw_only=False):
-    """The shared parameters of a task under construction: the first large set of parameters that a step has."""
+    """Collects the shared parameters while a task is being planned.
+
+    The first large parameter set that a step has becomes the shared set.
+    """
 
     parameters: tuple[Parameter, ...] = ()
     size: int = 0
-    spread_bytes: int = 0  # their size in the message to the agent, where each step has them
+    spread_bytes: int = 0  # total size in the message to the agent, where each step has a copy
     _sent: int = 0
     _known: dict[str, Parameter] = field(default_factory=dict)
 
     def kept(self, step: Step, around: tuple[Parameter, ...]) -> Step:
-        """The step without the shared parameters, if those `around` it are the shared ones; else the step as it is."""
+        """Return the step without the shared parameters if its inherited parameters, `around`, are the shared set.
+
+        Otherwise return the step unchanged.
+        """
         if not self._known and (size := size_of(around)) > limits.PARAMETERS_APART_BYTES_MAX:
             self.parameters, self.size, self._known = around, size, {each.name: each for each in around}
             self._sent = sum(len(f"{each.name}{each.value}".encode()) + _SENT_BYTES for each in around)
@@ -40,7 +46,7 @@ class SharedParameters(Mutable, kw_only=False):
 
 
 def with_shared_parameters(task: Task, *, has_origins: bool = False) -> Task:
-    """The task with the shared parameters copied to its steps, as agents expect it."""
+    """Return the task with its shared parameters copied into its steps, as agents expect."""
     if not task.parameters:
         return task
     shared = {p.name: p if has_origins else replace(p, origin="") for p in task.parameters}
@@ -48,7 +54,7 @@ def with_shared_parameters(task: Task, *, has_origins: bool = False) -> Task:
 
 
 def plan_for_display(plan: Plan) -> Plan:
-    """The plan for people: credentials redacted, and every step with all its parameters."""
+    """Return the plan as it is shown to users: credentials redacted, and every step with all its parameters."""
     return redacted(replace(plan, tasks=tuple(with_shared_parameters(task, has_origins=True) for task in plan.tasks)))
 
 

@@ -1,4 +1,4 @@
-"""The allow-list for definitions that strangers wrote: which fields of a plan they may set, and what they may name."""
+"""The allowlist for untrusted runs: which plan fields an external contributor may set, and what they may refer to."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from pistage.core.plans.plan import Context, Plan, Service, Step, Task
 from pistage.value import default_of, replace
 
 _DEFAULT_QUEUE: Final = "default"
-#: The fields that reach nothing outside their run. A field in neither table is closed: a run that sets it is refused.
+#: Fields that affect nothing outside their own run. A field that is in neither this table nor `GUARDED` is forbidden,
+#: and an untrusted run that sets it is rejected.
 OWN: Final = {
     Plan: "name dialect tasks start_node refusal git caption scheduled only warnings must_run_steps",
     Task: """name body contexts needs when skip_reason services parameters resources retry timeout_s queue_timeout_s
@@ -20,7 +21,7 @@ OWN: Final = {
     Step: """id name context script program entrypoint command env parameters shares_parameters workdir user
         timeout_s when skip_reason is_async retries retried reentry failed action may_fail is_plugin shell compat""",
 }
-#: The fields that name something of the project or the cluster, and what guards each.
+#: Fields that refer to a resource of the project or the cluster, each with a note on what protects it.
 GUARDED: Final = {
     Plan: {
         "queue": "`confined`",
@@ -56,9 +57,10 @@ _ALLOWED: Final = {kind: {*names.split(), *GUARDED[kind]} for kind, names in OWN
 
 
 def confined(plan: Plan, *, receivers: Container[str], is_queue_open: bool) -> tuple[Plan, tuple[str, ...]]:
-    """The plan with no more than is open to strangers, and notes on what was left out.
+    """Restrict a plan to what an untrusted run may use. Return the plan, and notes on what was removed.
 
-    `receivers` are those that are open. The notes read the same whether or not a closed thing exists.
+    `receivers` holds the notification channels that allow untrusted runs. The notes do not reveal whether a forbidden
+    channel or queue exists.
     """
     notify = tuple(one for one in plan.notify if one.to in receivers)
     queue = plan.queue if is_queue_open else _DEFAULT_QUEUE

@@ -1,4 +1,7 @@
-"""The users of steps, as definitions and images write them: USER or USER:GROUP, by name or by number."""
+"""Parsing of the container user of a step, as pipeline files and images give it: USER or USER:GROUP.
+
+Each part is a name or a number.
+"""
 
 from __future__ import annotations
 
@@ -10,12 +13,12 @@ _ID_MAX: Final = 2**31 - 1  # the largest that Kubernetes accepts
 
 
 def is_root(user: str | None) -> bool:
-    """Whether it is root, which is the default."""
+    """Return whether `user` is root, which is the default."""
     return (user or "").partition(":")[0] in {"", "0", "root"}
 
 
 def numbers_of(user: str) -> tuple[int, int | None] | None:
-    """The numbers of the user and of the group, if that is given; None if one of them is a name."""
+    """Return the numeric user ID and the optional group ID, or None if either is a name."""
     found = _NUMBERS.fullmatch(user)
     if found is None or any(int(one) > _ID_MAX for one in found.groups("0")):
         return None

@@ -1,4 +1,4 @@
-"""Makes plain UTF-8 of a report, however its tool wrote it, without the characters that XML does not allow."""
+"""Sanitizes test and coverage reports: converts any encoding to UTF-8, and removes characters that XML forbids."""
 
 from __future__ import annotations
 
@@ -12,24 +12,27 @@ from pistage.core.values.text import NoTextError, encoding_of
 _DECLARED: Final = re.compile(rb"""\s*+<\?xml\s[^>]{0,100}?encoding\s*=\s*["']([\w.-]+)""")
 _DECLARATION: Final = re.compile(r"\s*+<\?xml\s[^>]*+>")
 _ESCAPE: Final = r"(?:\x1b|&#0{0,8}27;|&#x0{0,8}1[bB];)"
-#: Colours and other control characters, which tools copy from what tests print: as they are, or as references.
+#: ANSI colors and other control characters, which tools copy from test output either raw or as character references.
 _FORBIDDEN: Final = re.compile(
     rf"{_ESCAPE}\[[0-9;]{{0,40}}+m|[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]|&#(?P<code>[0-9]{{1,10}}|x[0-9a-fA-F]{{1,10}});"
 )
-#: What the next piece may complete to one of those.
+#: An incomplete sequence at the end of a chunk, which the next chunk may complete to a match of `_FORBIDDEN`.
 _BEGUN: Final = re.compile(rf"(?:{_ESCAPE}(?:\[[0-9;]{{0,40}})?|&(?:#x?[0-9a-fA-F]{{0,10}})?)\Z")
 _BEGUN_CHARS_MAX: Final = 64
 
 
 class ReportCleaner:
-    """Cleans one report in pieces, of which the first has its whole declaration. Lines keep their numbers."""
+    """Sanitizes one XML report chunk by chunk, preserving line numbers.
+
+    The first chunk must contain the whole XML declaration.
+    """
 
     def __init__(self) -> None:
         self._decoder: codecs.IncrementalDecoder | None = None
-        self._begun = ""  # no report ends with it, so it is never asked for
+        self._begun = ""  # held back for the next chunk; never flushed, since no valid report ends this way
 
     def feed(self, data: bytes) -> bytes:
-        """The next piece, without a mark, a declaration of XML or control characters."""
+        """Return the next chunk as UTF-8, without byte order mark, XML declaration or control characters."""
         if self._decoder is not None:
             text = self._begun + self._decoder.decode(data)
         else:
@@ -43,7 +46,7 @@ class ReportCleaner:
 
 
 def _allowed(found: re.Match[str]) -> str:
-    """A reference to a character that XML allows (section 2.2 of XML 1.0) as it is; nothing of anything else."""
+    """Return a match unchanged if it refers to a character that XML allows (XML 1.0, section 2.2), and otherwise ""."""
     if (written := found["code"]) is None:
         return ""
     code = int(written[1:], 16) if written.startswith("x") else int(written)
@@ -52,7 +55,11 @@ def _allowed(found: re.Match[str]) -> str:
 
 
 def _encoding(start: bytes) -> str:
-    """The declared one, if the declaration is written in it: .NET declares UTF-16 in files that are UTF-8."""
+    """Detect a report's encoding from its first bytes.
+
+    The declared encoding is used only if the declaration itself is written in it, because .NET declares UTF-16 in files
+    that are UTF-8.
+    """
     with suppress(LookupError, UnicodeError):
         if (declared := _DECLARED.match(start)) and b"<?xml".decode(name := declared[1].decode(), "replace") == "<?xml":
             return name

@@ -1,6 +1,6 @@
-"""Reports of coverage: which lines the tests have run, by Cobertura, JaCoCo, Clover, lcov, or a cover profile of Go.
+"""Parsers for code coverage reports: Cobertura, JaCoCo, Clover, lcov and Go cover profiles.
 
-Several reports count together: a line is covered if one of them says so. Go has statements instead of lines.
+Several reports are merged: a line is covered if any report marks it as covered. Go counts statements instead of lines.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from typing import Final, Protocol
 from pistage.core.reports.xml_events import ReportError, XmlEvents
 from pistage.core.values.text import beginning_of
 
-_LINE_MAX: Final = 10_000_000  # the number of a line; no source file is as long
-_MARKS_BYTES_MAX: Final = 64 << 20  # of all files together, a byte a line
-_BLOCKS_MAX: Final = 500_000  # of Go's profiles
+_LINE_MAX: Final = 10_000_000  # highest line number; no source file is this long
+_MARKS_BYTES_MAX: Final = 64 << 20  # total for all source files, at one byte per line
+_BLOCKS_MAX: Final = 500_000  # code blocks in Go profiles
 _TEXT_LINE_BYTES_MAX: Final = 1 << 16
 _KNOWN, _COVERED = 1, 2
 _GO: Final = re.compile(rb"(.+:\d+\.\d+,\d+\.\d+) (\d{1,9}) (\d{1,20})")
@@ -27,34 +27,34 @@ class _Format(Protocol):
 
 
 class CoverageReport:
-    """What all reports of coverage of an attempt say together."""
+    """The merged code coverage from all coverage reports of an attempt."""
 
     def __init__(self) -> None:
-        self.is_incomplete = False  # a report is missing, or was not read to its end
-        self.marked = 0  # how often a line or a block was noted
+        self.is_incomplete = False  # a report is missing or was only partly read
+        self.marked = 0  # how many times a line or block was recorded
         self._marks: dict[str, bytearray] = {}  # by source file: a byte for each line
         self._marks_bytes = 0
-        self._blocks: dict[bytes, int] = {}  # of Go: statements, negative if they were not run
+        self._blocks: dict[bytes, int] = {}  # statements per Go block, negative if the block was not run
 
     @property
     def lines(self) -> int:
-        """The lines that tests could run."""
+        """Return the number of executable lines."""
         known = sum(len(marks) - marks.count(0) for marks in self._marks.values())
         return known + sum(map(abs, self._blocks.values()))
 
     @property
     def covered(self) -> int:
-        """Those that they did run."""
+        """Return the number of lines that the tests executed."""
         return sum(marks.count(_COVERED) for marks in self._marks.values()) + sum(
             count for count in self._blocks.values() if count > 0
         )
 
     def reader(self) -> CoverageReader:
-        """A reader of one more report."""
+        """Return a parser that adds one more report file to this result."""
         return CoverageReader(self)
 
     def mark(self, file: str, line: int, *, is_covered: bool) -> None:
-        """Note a line of a source file."""
+        """Record an executable line of a source file, and whether it was covered."""
         if not 0 < line <= _LINE_MAX:
             return
         self.marked += 1
@@ -68,7 +68,7 @@ class CoverageReport:
         marks[line] = max(marks[line], _COVERED if is_covered else _KNOWN)
 
     def mark_block(self, place: bytes, statements: int, *, is_covered: bool) -> None:
-        """Note a block of Go code. Profiles of several packages repeat it."""
+        """Record a block of Go code. Profiles of several packages may repeat the same block."""
         if place not in self._blocks and len(self._blocks) >= _BLOCKS_MAX:
             raise ReportError("is about too many blocks")
         self.marked += 1
@@ -76,7 +76,10 @@ class CoverageReport:
 
 
 class CoverageReader:
-    """Reads one report in pieces, in the format that its beginning shows. What it holds before an error counts."""
+    """An incremental parser for one coverage report, which detects the format from the first bytes.
+
+    Data that was parsed before an error still counts.
+    """
 
     def __init__(self, report: CoverageReport) -> None:
         self._report = report
@@ -85,7 +88,7 @@ class CoverageReader:
         self._marked_before = report.marked
 
     def feed(self, data: bytes) -> None:
-        """Read more; ReportError if it has none of the formats."""
+        """Parse the next chunk. Raise `ReportError` if the report is in none of the supported formats."""
         if self._format is not None:
             self._format.feed(data)
             return
@@ -94,7 +97,7 @@ class CoverageReader:
             self._begin()
 
     def close(self) -> None:
-        """The report ends here; ReportError if that is too early, or if it has said nothing."""
+        """Finish parsing. Raise `ReportError` if the report is truncated or covers no lines."""
         if self._format is None:
             self._begin()
         assert self._format is not None, "it was just set"
@@ -117,7 +120,10 @@ class CoverageReader:
 
 
 class _Xml:
-    """Cobertura and Clover, which both begin with <coverage>, and JaCoCo. Each has a <line> with names of its own."""
+    """Parser for the XML coverage formats: Cobertura and Clover (both rooted at <coverage>) and JaCoCo.
+
+    All three have <line> elements, with different attribute names.
+    """
 
     def __init__(self, report: CoverageReport) -> None:
         self._report = report
@@ -140,11 +146,11 @@ class _Xml:
         match name, [above for above, _ in self._open[:2]]:
             case "line", _:
                 self._line(about)
-            case _, [_, "testproject"]:  # Clover's lines of the tests themselves
+            case _, [_, "testproject"]:  # Clover lists the lines of the tests themselves here
                 self._file = None
             case "file", [_, "project"]:
                 self._file = about.get("path") or about.get("name", "")
-            case "sourcefile", ["report", _]:  # in a package, which may be in groups
+            case "sourcefile", ["report", _]:  # inside a package, which may be nested in groups
                 self._file = "/".join(one.get("name", "") for _, one in self._open[1:])
             case "class", ["coverage", below] if below != "project":
                 self._file = about.get("filename") or about.get("name", "")
@@ -154,7 +160,8 @@ class _Xml:
 
     def _line(self, about: Mapping[str, str]) -> None:
         number = about.get("number") or about.get("nr") or about.get("num", "")
-        # Clover also lists where each method begins, and for Java has the two ways of a condition instead of a count.
+        # Clover also lists the first line of each method, and for Java it has true and false counts for a condition
+        # instead of one count.
         if self._file is not None and number.isdecimal() and len(number) < 9 and about.get("type") != "method":
             hits = next((about[key] for key in ("hits", "ci", "count") if key in about), None)
             counts = [about.get("truecount", ""), about.get("falsecount", "")] if hits is None else [hits]
@@ -163,7 +170,7 @@ class _Xml:
 
 
 class _Lines:
-    """A format with a record on each line."""
+    """Base class of the parsers for coverage formats with one record per line."""
 
     def __init__(self, report: CoverageReport) -> None:
         self.report = report

@@ -1,4 +1,4 @@
-"""Tests that failed in one attempt of a task and passed in a later one."""
+"""Flaky test detection: finds tests that failed in one attempt of a task and passed in a later one."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from typing import Any
 
 
 def passed_on_repeat(earlier: Sequence[Mapping[str, Any]], later: Mapping[str, Any]) -> list[str]:
-    """The names of tests that failed in the last of the `earlier` summaries with tests, and passed in `later`.
+    """Return the tests that failed in the last `earlier` summary that has tests, and passed in `later`.
 
-    Summaries name only tests that failed. So the others are known to have passed only if as many tests were run, and no
-    more of them skipped, and if all reports were read.
+    Summaries name only the failed tests. The others are therefore known to have passed only if the same number of tests
+    ran, no more were skipped, and all reports were read.
     """
     before = next((one for one in reversed(earlier) if any(one.get("tests", {}).get(key) for key in _ENDS)), None)
     if before is None or not later.get("tests") or later["tests"].get("is_incomplete"):

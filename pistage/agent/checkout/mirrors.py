@@ -33,7 +33,7 @@ _UNTRUSTED: Final = "untrusted-"
 class Mirrors:
     """Manages the agent's Git mirrors.
 
-    Each repository of a project, and each of its submodules, has its own mirror. Every external contributor ("stranger"
+    Each repository of a project, and each of its submodules, has its own mirror. Every external contributor (`stranger`
     in identifiers) gets separate mirrors for untrusted runs.
     """
 

@@ -71,7 +71,7 @@ class FileRequests:
         raise ExecutionError(FailureClass.LOST, "files came damaged from the masters")
 
     async def cache(self, wanted: CacheRequest) -> FoundCache | None:
-        """Look up the cache to restore for a step. Return None on a miss."""
+        """Find the cache to restore for a step. Return None on a miss."""
         answer = await self._find("POST", "caches/find", pack_fields(wanted))
         return None if answer is None else unpack_fields(FoundCache, answer)
 

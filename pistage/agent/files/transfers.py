@@ -74,7 +74,7 @@ class FileTransfers:
         await self._requests.announce(upload)
 
     async def cache(self, wanted: CacheRequest) -> FoundCache | None:
-        """Look up the cache to restore for a step. Return None on a miss."""
+        """Find the cache to restore for a step. Return None on a miss."""
         return await self._requests.cache(wanted)
 
     async def send(

@@ -1,4 +1,4 @@
-"""Reads the counters of a container's cgroup, version 2 or 1, and measures a command by them."""
+"""Measures a command's CPU and memory usage from its container's cgroup (v1 or v2)."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from typing import Final
 from pistage.core.usage import StepUsage
 
 _ROOT: Final = "/sys/fs/cgroup"
-#: As in the supervisor, a command that has ended by then is not measured.
+#: A command that exits before this first sample is not measured, as in the supervisor.
 _FIRST_LOOK_S: Final = 0.2
 _BETWEEN_S_MIN, _BETWEEN_S_MAX = 0.05, 2.0
-_BETWEEN_SHARE: Final = 0.03  # of the time so far: so much may be missing at the end
+_BETWEEN_SHARE: Final = 0.03  # sampling interval as a fraction of the elapsed time; bounds the error
 
 
 class Cgroup:
-    """The cgroups of a process, as this machine's files have them. OSError if the process is gone."""
+    """The cgroups of a process on this machine. The constructor raises OSError if the process is gone."""
 
     def __init__(self, pid: int) -> None:
         self.paths = Path(f"/proc/{pid}/cgroup").read_text(encoding="utf-8", errors="replace")
 
     def file(self, controller: str, of_version_1: str, of_version_2: str) -> Path | None:
-        """A file of a controller, by its name in each version."""
+        """Return the path of a controller's file, given its names in cgroup v1 and v2."""
         groups = [line.split(":", 2) for line in self.paths.splitlines()]
         for _, controllers, path in groups:
             if controller in controllers.split(","):
@@ -33,7 +33,7 @@ class Cgroup:
         return next((Path(f"{_ROOT}{path}/{of_version_2}") for _, name, path in groups if not name), None)
 
     def usage(self) -> StepUsage | None:
-        """Its processor time so far and its memory now; None if it is gone, or does not count them."""
+        """Return the total CPU time and current memory usage, or None if the cgroup is gone or lacks the counters."""
         cpu = self.file("cpuacct", "cpuacct.usage", "cpu.stat")
         memory = self.file("memory", "memory.stat", "memory.stat")
         if cpu is None or memory is None:
@@ -46,7 +46,7 @@ class Cgroup:
 
 
 def has_killed_for_memory(events: Path | None) -> bool:
-    """Whether a cgroup's `memory.events`, or `memory.oom_control` in version 1, counts a kill; False if it is gone."""
+    """Return whether `memory.events` (`memory.oom_control` in v1) records an OOM kill; False if the file is gone."""
     try:
         return events is not None and re.search(rb"(?m)^oom_kill [1-9]", events.read_bytes()) is not None
     except OSError:
@@ -54,19 +54,22 @@ def has_killed_for_memory(events: Path | None) -> bool:
 
 
 def resident_bytes(counters: Mapping[str, int]) -> int:
-    """The memory of processes by the counters of `memory.stat`, without the cache of files that none has mapped."""
+    """Compute the resident memory from the counters of `memory.stat`, excluding unmapped page cache."""
     return sum(counters.get(key, 0) for key in ("anon", "file_mapped", "total_rss", "total_mapped_file"))
 
 
 class UsageMeter:
-    """Looks at a container again and again, since its counters go with it. `usage` is None before the first look."""
+    """Samples a container's resource usage periodically, because its counters disappear when it exits.
+
+    `usage` is None before the first sample.
+    """
 
     def __init__(self, read: Callable[[], Awaitable[StepUsage | None]]) -> None:
         self._read = read
         self.usage: StepUsage | None = None
 
     async def watch(self) -> None:
-        """Look until cancelled."""
+        """Take samples until cancelled."""
         began = time.monotonic()
         await asyncio.sleep(_FIRST_LOOK_S)
         while True:

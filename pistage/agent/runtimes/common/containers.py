@@ -1,4 +1,4 @@
-"""What holds for a container whichever runtime makes it: the words of a command, its files, and a service's check."""
+"""Container conventions shared by all runtimes: command lines, well-known paths, and service health checks."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from pistage.core.plans.users import is_root
 from pistage.core.values.text import beginning_of, end_of
 
 WORKSPACE: Final = "/workspace"
-#: Where secrets are as files: it is memory.
+#: The directory for secret files. It is backed by memory.
 SECRETS: Final = "/dev/shm"
-#: Where a service with links has the workspace of its task, read-only.
+#: Where a service with links mounts its task's workspace, read-only.
 SERVICE_WORKSPACE: Final = "/.workspace"
-#: How much of a service's output is quoted where it fails.
+#: How much of a failed service's log is quoted in the error.
 LAST_WORDS_CHARS: Final = 1_200
 _CHECK_WORDS_CHARS: Final = 500
-#: An image's own health check runs at least this often, since a task waits for it.
+#: An image's own health check runs at least this often, since a task is waiting for it.
 _CHECK_EVERY_S: Final = 2.0
 #: Docker's defaults for images that do not set them.
 _CHECK_INTERVAL_S: Final = 30.0
@@ -28,17 +28,20 @@ _CHECK_RETRIES: Final = 3
 
 
 class DirectoryOwner(StrEnum):
-    """Owner of a container's directories, if not a single user by name or number."""
+    """Special values for the owner of a container's directories. Any other value is a user name or id."""
 
     ROOT = ""
     SEVERAL = "*"
 
 
 def words_of(command: StepCommand, entrypoint: Sequence[str], default: Sequence[str]) -> list[str]:
-    """The words of a command in an image with this entrypoint and command; ExecutionError if there are none."""
+    """Return the argv of `command` in an image with this entrypoint and default command.
+
+    Raises ExecutionError if it is empty.
+    """
     if command.script is not None:
         return script_argv(command.script)
-    if command.entrypoint is not None:  # as in engines, it discards the image's command
+    if command.entrypoint is not None:  # as in Docker, overriding the entrypoint discards the image's command
         entrypoint, default = command.entrypoint, ()
     words = [*entrypoint, *(command.command if command.command is not None else default)]
     if not words:
@@ -47,18 +50,18 @@ def words_of(command: StepCommand, entrypoint: Sequence[str], default: Sequence[
 
 
 def secret_paths(command: StepCommand) -> dict[str, str]:
-    """The path of each of its secret files, by its variable."""
+    """Return the path of each of the command's secret files, keyed by environment variable."""
     return {name: f"{SECRETS}/pistage-{command.key}-{name}" for name in command.secret_files}
 
 
 def owner_of(users: Iterable[str | None]) -> str:
-    """Who owns the directories of a container with these users: root, the only user, or everybody."""
+    """Return the owner of the directories in a container with these users: root, the only user, or `SEVERAL`."""
     owners = {"" if is_root(user) else user or "" for user in users}
     return owners.pop() if len(owners) == 1 else DirectoryOwner.SEVERAL
 
 
 def own_check(interval_s: float, retries: int) -> HealthCheck:
-    """An image's own health check, run more often but with the same total patience. 0 stands for the default."""
+    """Adapt an image's own health check to run more often with the same total timeout. 0 selects Docker's default."""
     interval_s = interval_s or _CHECK_INTERVAL_S
     every_s = min(interval_s, _CHECK_EVERY_S)
     patience_s = interval_s * (retries or _CHECK_RETRIES)
@@ -66,31 +69,31 @@ def own_check(interval_s: float, retries: int) -> HealthCheck:
 
 
 def service_environment(service: Service) -> dict[str, str]:
-    """The variables of a service, without those that are reserved."""
+    """Return a service's environment variables, without the reserved PISTAGE_* names."""
     return {name: value for name, value in service.env.items() if not name.startswith("PISTAGE_")}
 
 
 def service_command(service: Service, index: int = 0) -> StepCommand:
-    """The command of the service at that place in its task, without secrets."""
+    """Build the command for the service at `index` in its task, without its secrets."""
     env = service_environment(service)
     return StepCommand(key=f"s{index}", script=None, command=service.command, env=env, user=service.user)
 
 
 def workspace_target(task: Task, container: Context | Service) -> str:
-    """Where a container has the workspace that those of the task share; "" if it has not."""
+    """Return the path at which a container mounts the task's shared workspace, or "" if it does not."""
     if isinstance(container, Service):
         return SERVICE_WORKSPACE if task.shares_workspace and container.links else ""
     return WORKSPACE if task.shares_workspace and all(one.target != WORKSPACE for one in container.mounts) else ""
 
 
 def links_of(service: Service) -> dict[str, str]:
-    """What the symbolic links of a service point at, by their paths."""
+    """Return the symbolic links to create in a service's container, as a map from path to target."""
     return {link.target: f"{SERVICE_WORKSPACE}/{link.source}" for link in service.links}
 
 
 def service_failure(service: Service, what: str, printed: bytes, of_check: bytes = b"") -> str:
-    """A sentence on what became of a service, with the end of what it has `printed`, and what its last check said."""
-    if service.secrets:  # a quote may begin in the middle of one, and then no mask matches
+    """Build a service's failure message, quoting the end of its log (`printed`) and its last health check output."""
+    if service.secrets:  # an excerpt may start in the middle of a secret, which would escape masking
         return f"service {service.name} {what}; see its log"
     own, check = (one.decode(errors="replace").strip() for one in (printed, of_check))
     quotes = [end_of(own, LAST_WORDS_CHARS)] if own else []

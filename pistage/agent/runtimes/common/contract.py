@@ -1,4 +1,4 @@
-"""The interface of a runtime, which starts commands for attempts, and how it reports failures."""
+"""The interfaces that every runtime implements (`Runtime`, `Executor`, `Running`), and their errors and values."""
 
 from __future__ import annotations
 
@@ -19,32 +19,33 @@ from pistage.value import Frozen, Hidden, field
 from pistage.wire import Assign
 from pistage.wire.secrets import RegistryLogin
 
-#: How people who run commands on their own machine set `bind_paths`, for reasons that name it.
+#: How to set `bind_paths` for local runs, quoted in the error messages that mention the setting.
 SETS_BIND_PATHS = "`pistage dev --bind-paths DIR`, or PISTAGE_BIND_PATHS without a server"
 STDOUT = 1
 STDERR = 2
-#: The machine is out of something that others have, or that it will have again: the attempt is lost, not failed.
+#: Errors that indicate a resource shortage on this machine. The attempt counts as lost rather than failed, since it may
+#: succeed elsewhere or later.
 SHORTAGE_ERRNOS = frozenset(
     {errno.ENOSPC, errno.EDQUOT, errno.ENOMEM, errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.EIO, errno.EROFS}
 )
-_WORD_BYTES_MAX = 120_000  # a quarter as many characters of four bytes still fit
+_WORD_BYTES_MAX = 120_000  # size limit of one argument; a quarter as many 4-byte characters stay within it
 
-#: Asks the masters for the login that they keep for a registry, for an attempt; None if it is gone. PistageError for a
-#: refusal.
+#: Fetches the credentials that the masters store for a registry, on behalf of an attempt. Returns None if they were
+#: deleted, and raises PistageError if access is denied.
 FetchLogin = Callable[[Assign, str], Awaitable[RegistryLogin | None]]
-#: Tells the masters, in a sentence, what an attempt waits for.
+#: Reports to the masters, as a sentence, what an attempt is waiting for.
 TellWaiting = Callable[[str], Awaitable[None]]
 
 
 async def no_login(_: Assign, registry: str) -> RegistryLogin | None:
-    """For agents whose masters keep none."""
+    """Return no credentials. This is the default `FetchLogin`."""
     return None
 
 
 class ExecutionError(Exception):
-    """A step or an attempt cannot continue; `reason` is a sentence for the author of the pipeline.
+    """A step or an attempt cannot continue. `reason` is a message for the pipeline's author.
 
-    `is_cut_off`: what the command printed last may never have been read, and cannot be read any more.
+    `is_cut_off` means that the end of the command's output may not have been read, and can never be recovered.
     """
 
     def __init__(
@@ -58,26 +59,26 @@ class ExecutionError(Exception):
 
 
 class FileChangedError(ExecutionError):
-    """A file is not as it was found, so what was read of it is of no use."""
+    """A file changed after it was listed, so the content that was read is unusable."""
 
     def __init__(self, path: str) -> None:
         super().__init__(FailureClass.FAILURE, f"{shown(path)} changed while it was read")
 
 
 def refused(reason: str) -> ExecutionError:
-    """The error for what a task asks and this agent does not give."""
+    """Build the error for a task that requests something this agent does not allow or provide."""
     return ExecutionError(FailureClass.REFUSED, reason)
 
 
 def refuse_too_many(count: int) -> None:
-    """ExecutionError for more files than one set can have."""
+    """Raise ExecutionError if `count` exceeds the number of files allowed in one bundle."""
     if count > limits.BUNDLE_FILES_MAX:
         reason = f"there are more than {limits.BUNDLE_FILES_MAX:,} files: pack them into an archive"
         raise ExecutionError(FailureClass.FAILURE, reason)
 
 
 class LaunchGate:
-    """Whether a command may already be running. From `begin` on it is stopped like a running one."""
+    """Tracks whether a command may already be running. After `begin`, it must be stopped like a running command."""
 
     __slots__ = ("has_begun",)
 
@@ -85,18 +86,20 @@ class LaunchGate:
         self.has_begun = False
 
     def begin(self) -> None:
-        """Call before the first request that may start the command, whatever its outcome."""
+        """Mark the command as possibly running. Call this before the first request that could start it."""
         self.has_begun = True
 
 
 class StepCommand(Frozen, not_compared="launch"):
-    """One command to run in a context. `key` is unique in its attempt ("3", "3-retry1").
+    """A command to run in a context. `key` is unique within the attempt, such as "3" or "3-retry1".
 
-    A `script` runs with `/bin/sh -e`; a runtime turns a `program` into words. If both are None, the image runs with
-    `entrypoint` and `command`, each None for the image's own. `env` is complete. Files of a program come as an
-    `archive` to unpack in the container, or as `binds`: directories, and where to mount them read-only. `input` is the
-    file there that becomes standard input. `is_resumed` says that an earlier agent process has reported the command as
-    started. The runtime calls `launch.begin` when it starts the command.
+    A `script` runs with `/bin/sh -e`, and the runtime converts a `program` to an argv. If both are None, the image runs
+    with `entrypoint` and `command`, where None selects the image's own value. `env` is the complete environment.
+
+    A program's files are supplied as an `archive` to unpack in the container, or as `binds`, which are pairs of a
+    directory and its read-only mount point. `input` is the path of the file that becomes stdin. `is_resumed` means that
+    an earlier agent process reported the command as started. The runtime calls `launch.begin` when it starts the
+    command.
     """
 
     key: str
@@ -111,18 +114,19 @@ class StepCommand(Frozen, not_compared="launch"):
     archive: bytes = b""
     input: str = ""
     binds: tuple[tuple[Path, str], ...] = ()
-    has_secrets: bool = False  # in `env` or in files: nothing may write it to a disk
-    secret_files: Hidden[Mapping[str, str]] = field(default_factory=dict)  # contents, by the variables for paths
-    outputs: Path | None = None  # of a sandbox: the directory that it sees as PISTAGE_OUTPUTS
-    variables_of: str = ""  # the id of the step whose directory it gets as PISTAGE_ENV; "" for none
-    variables: Path | None = None  # of a sandbox: that directory
+    has_secrets: bool = False  # in `env` or in files; the command must never be written to disk
+    # contents, keyed by the variable that receives the file's path.
+    secret_files: Hidden[Mapping[str, str]] = field(default_factory=dict)
+    outputs: Path | None = None  # sandbox only: the directory mounted as PISTAGE_OUTPUTS
+    variables_of: str = ""  # id of the step whose directory is PISTAGE_ENV, or ""
+    variables: Path | None = None  # sandbox only: the directory mounted as PISTAGE_ENV
     launch: LaunchGate = field(default_factory=LaunchGate)
 
 
 def script_argv(script: str) -> list[str]:
-    """The argument vector that runs a script with `/bin/sh -e`.
+    """Return the argv that runs a script with `/bin/sh -e`.
 
-    The kernel accepts no single argument of 128 KiB, so a longer script is passed in pieces, which the shell joins.
+    The kernel limits one argument to less than 128 KiB, so a longer script is passed in chunks that the shell joins.
     """
     if len(script.encode()) <= _WORD_BYTES_MAX:
         return ["/bin/sh", "-ec", script]
@@ -132,10 +136,10 @@ def script_argv(script: str) -> list[str]:
 
 
 class Exit(Frozen, not_compared="usage"):
-    """How a command ended: its exit code, or 128 + n if signal n killed it.
+    """The exit status of a command: its exit code, or 128 + n if signal n killed it.
 
-    `is_oom` says that the kernel killed one of its processes for memory; there may be other reasons for the failure.
-    `usage` is None if it was not measured, as for a command of less than 0.2 s.
+    `is_oom` means that the kernel killed one of its processes for exceeding the memory limit, which may not be the only
+    cause of a failure. `usage` is None if it was not measured, as for commands that run less than 0.2 s.
     """
 
     code: int
@@ -144,9 +148,10 @@ class Exit(Frozen, not_compared="usage"):
 
 
 class RuntimeOffer(Frozen):
-    """What a runtime offers if its steps do not run on the agent's machine, which is measured otherwise.
+    """The capacity, labels and restrictions of a runtime whose steps do not run on the agent's own machine.
 
-    `lease_s` is the lease that the agent asks the masters for, if theirs is shorter.
+    For other runtimes the agent measures its machine. `lease_s` is the minimum lease that the agent requests from the
+    masters.
     """
 
     capacity: Capacity | None = None
@@ -156,61 +161,64 @@ class RuntimeOffer(Frozen):
 
 
 class Sink(Protocol):
-    """Receives the output of one command."""
+    """Receives the stdout and stderr of one command."""
 
     @property
     def is_discarding(self) -> bool:
-        """Whether it discards all output, so that stored output need not be read at all."""
+        """Return whether the sink discards everything, so that stored output does not have to be read."""
 
     async def write(self, stream: int, offset: int, chunk: bytes) -> None:
-        """Accept bytes of `stream` from `offset` of this command's output on; bytes it already has are skipped.
+        """Accept bytes of `stream` that start at `offset` of this command's output. Known bytes are skipped.
 
-        Waits while the outbox is full. The caller then stops reading, which slows the command down (back-pressure).
+        Waits while the outbox is full. The caller then stops reading, which slows the command down (backpressure).
         """
 
     def length_of(self, stream: int) -> int:
-        """The number of bytes of this command's `stream` that were accepted."""
+        """Return how many bytes of this command's `stream` have been accepted."""
 
     async def note_gap(self, stream: int, offset: int) -> None:
-        """Record that the engine was away after `offset` bytes of this command's output; a repeat is skipped.
+        """Record a possible gap: the engine was unavailable after `offset` bytes. A duplicate call is ignored.
 
-        The loss is unknown: the next output is written at `offset`.
+        The amount of lost output is unknown, so the next output is written at `offset`.
         """
 
 
 class Running(Protocol):
-    """A running command."""
+    """A handle to a running command."""
 
     @property
     def container(self) -> str:
-        """The engine's id of the container; "" if there is none."""
+        """Return the engine's id of the command's container, or "" if there is none."""
 
     async def ended(self, sink: Sink) -> Exit:
-        """Pass all output to `sink` and return how the command ended. May be called again only after `sink` raised."""
+        """Copy all output to `sink` and return the exit status. It may be called again only after `sink` raised."""
 
     async def signal(self, name: str) -> None:
-        """Send "TERM" or "KILL" to all processes of the command; does nothing if it has ended."""
+        """Send "TERM" or "KILL" to all processes of the command. Does nothing if it has exited."""
 
 
-#: Takes the command of a service, whose output is then read until it ends.
+#: Receives the running command of a service, and reads its log until it exits.
 FollowService = Callable[[Running], None]
 
 
 class ShellPipes(Protocol):
-    """The input and the output of the supervisor's verb `shell` (shell.c)."""
+    """The stdin and output pipes of the supervisor's `shell` command (shell.c)."""
 
     async def write(self, data: bytes) -> None:
-        """Write to it. If it has ended, that does nothing."""
+        """Write to the supervisor's stdin. Does nothing if it has exited."""
 
     async def read(self) -> bytes:
-        """What it has printed next, on either stream; empty once it has ended, or cannot be reached."""
+        """Return the next output from either stream, or b"" once the supervisor has exited or is unreachable."""
 
     async def close(self) -> None:
-        """Close both, which ends it with all its processes."""
+        """Close both pipes, which terminates the supervisor and all its processes."""
 
 
 class ShellPlace(Frozen):
-    """A supervisor that waits beside a step as its user, and the variables and the directory that it is to use."""
+    """A supervisor process that is ready to start a debug shell in a step's container, as the step's user.
+
+    `env` and `workdir` are the environment and working directory for the shell.
+    """
 
     pipes: ShellPipes
     env: Hidden[Mapping[str, str]]
@@ -218,153 +226,165 @@ class ShellPlace(Frozen):
 
 
 class Notebook(Protocol):
-    """Notes of an attempt, which a later agent process needs to find its containers or processes again."""
+    """An attempt's key-value store in the journal. A restarted agent uses it to find the containers or processes."""
 
     @property
     def is_inherited(self) -> bool:
-        """Whether an earlier agent process began the attempt."""
+        """Return whether an earlier agent process started the attempt."""
 
     @property
     def is_of_this_boot(self) -> bool:
-        """Whether the attempt began after the machine's last boot."""
+        """Return whether the attempt started after the machine's last boot."""
 
     def read(self, key: str) -> Any:
-        """The note under `key`, or None."""
+        """Return the value stored under `key`, or None."""
 
     def notes(self, prefix: str) -> Iterable[tuple[str, Any]]:
-        """All notes whose keys begin with `prefix`."""
+        """Return the (key, value) pairs whose keys start with `prefix`."""
 
     def write(self, key: str, note: Any) -> None:
-        """Write a note. It survives this process at once, a reboot only after `flush`."""
+        """Store a value. It immediately survives an agent restart, but survives a reboot only after `flush`."""
 
     async def flush(self) -> None:
-        """Make notes durable, before an effect that cannot be discovered without them or removes their subject."""
+        """Make the stored values durable.
+
+        Call this before an effect that cannot be discovered without them, or that removes the object they describe.
+        """
 
 
 class Executor(Protocol):
-    """Executes the steps of one attempt, and owns everything the attempt has on this machine."""
+    """Executes the steps of one attempt, and owns all of the attempt's resources on this machine."""
 
-    #: Those that it makes itself. A pod's are part of waiting for a place.
+    #: The image pulls that the executor performs itself. A pod's pulls are part of `wait_for_place`.
     pulls: AttemptPulls
 
     async def wait_for_place(self, tell: TellWaiting) -> bool:
-        """Wait until there is a place for the attempt, and `tell` why there is none. ExecutionError if none will come.
+        """Wait until the runtime has capacity for the attempt, reporting the reason for the wait through `tell`.
 
-        Returns whether the task's time begins only now. Called before `prepare`, by each agent process.
+        Returns True if the task's timeout should start only at this point. Raises ExecutionError if capacity will never
+        be available. Each agent process calls this before `prepare`.
         """
 
     async def resolve_tags(self) -> None:
-        """Resolve the tags of the images that are present, concurrently with `prepare` and the steps.
+        """Resolve the tags of locally present images, concurrently with `prepare` and the steps.
 
-        A failure is not raised here, but when the image is first used.
+        A failure is raised when the image is first used, not here.
         """
 
     async def prepare(self) -> None:
-        """Create what all contexts need: networks and volumes. ExecutionError if that fails."""
+        """Create the networks and volumes that all contexts share. Raises ExecutionError on failure."""
 
     async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
-        """Start the service at that place in the task, or find it, and wait until it is ready. ExecutionError if not.
+        """Start or reattach to the task's service at `index`, and wait until it is ready.
 
-        `follow` is called once it runs. Called after `prepare`, when the workspace has its files.
+        `follow` is called once the service is running. This is called after `prepare`, when the workspace has its
+        files. Raises ExecutionError on failure.
         """
 
     async def start(self, context: Context, command: StepCommand) -> Running:
-        """Start `command`, or find it if an earlier agent process started it. ExecutionError if neither works."""
+        """Start `command`, or reattach if an earlier agent process started it. Raises ExecutionError on failure."""
 
     async def shell(self, context: Context, command: StepCommand) -> ShellPlace:
-        """Prepare all that `start` would for `command`, but start the supervisor's `shell`. ExecutionError if not.
+        """Prepare everything as `start` would for `command`, but start the supervisor's `shell` command instead.
 
-        Asked only while a step of `context` has begun and not finished. The key of `command` is its own, and so are its
-        `secret_files`, for `forget_secrets`.
+        This is called only while a step of `context` has started and not finished. `command` has a unique key and its
+        own `secret_files`, to be removed with `forget_secrets`. Raises ExecutionError on failure.
         """
 
     async def outputs(self, context: Context) -> Mapping[str, bytes]:
-        """The files that the steps of `context` have left in PISTAGE_OUTPUTS so far, by name. ExecutionError if not.
+        """Return the files that the steps of `context` have written to PISTAGE_OUTPUTS so far, keyed by name.
 
-        Asked only if the task declares outputs, before `context` is retired. Of a file that is too large only the
-        beginning is read, beyond the limit.
+        This is called only if the task declares outputs, and before `context` is retired. An oversized file is read
+        only to just beyond the limit. Raises ExecutionError on failure.
         """
 
     async def variables(self, step: Step) -> Mapping[str, bytes]:
-        """The same for the directory that `step` alone has as PISTAGE_ENV, if the task `hands_on_variables`."""
+        """Return the files in the step's own PISTAGE_ENV directory, with the same rules as `outputs`.
+
+        This is called only if the task has `hands_on_variables`.
+        """
 
     async def workspace(self) -> FileTree:
-        """The files of the workspace that the containers of the task share. ExecutionError if there are none."""
+        """Return the workspace that the task's containers share. Raises ExecutionError if there is none."""
 
     async def known_user(self, step: Step) -> str | None:
-        """The user that `step` will run as; None if only a pull would tell. ExecutionError if that fails."""
+        """Return the user that `step` will run as, or None if that would require pulling its image.
+
+        Raises ExecutionError on failure.
+        """
 
     async def files_of(self, step: Step) -> FileTree:
-        """The files that `step` sees, by their absolute paths. Ask before its context is retired."""
+        """Return the file system that `step` sees, rooted at `/`. Call this before its context is retired."""
 
     async def forget_secrets(self, context: Context, command: StepCommand) -> None:
-        """Remove the `secret_files` of a command that has ended. ExecutionError if that fails."""
+        """Remove the `secret_files` of a command that has exited. Raises ExecutionError on failure."""
 
     async def complaints(self) -> Sequence[str]:
-        """Failures apart from the steps, such as of a service, in sentences. Ask before anything is removed."""
+        """Return messages for failures outside the steps, such as of a service. Call this before removing anything."""
 
     def retire(self, context: Context) -> None:
-        """`context` is finished, and the results of its steps are in the journal: remove it in the background."""
+        """Remove `context` in the background. Its steps must have finished, with their results in the journal."""
 
     async def kill(self) -> None:
-        """Kill all processes of the attempt. Their output can still be read. May be called again.
+        """Kill all processes of the attempt, leaving their output readable. This can be called repeatedly.
 
-        Where they cannot be reached, it returns once they have ended by themselves, with their lease.
+        If the processes are unreachable, this returns once their lease has expired and they have stopped themselves.
         """
 
     async def close(self) -> None:
-        """Remove everything of the attempt. On return nothing of it runs. May be called more than once."""
+        """Remove all resources of the attempt. On return, none of its processes run. This can be called repeatedly."""
 
 
 class Runtime(Protocol):
-    """A way to run steps."""
+    """A backend that runs steps, such as Docker, Kubernetes or a sandbox. It creates one `Executor` per attempt."""
 
     name: str
-    #: Whether running steps survive the agent, and the next agent process finds them.
+    #: Whether running steps survive an agent restart, so that the next agent process can reattach to them.
     is_lasting: bool
 
     @property
     def trouble(self) -> str:
-        """Why nothing can be started now; "" if it can."""
+        """Return why the runtime cannot start anything at the moment, or "" if it can."""
 
     @property
     def offer(self) -> RuntimeOffer:
-        """What it offers and refuses, as far as that is known yet."""
+        """Return the runtime's capacity, labels and restrictions, as far as they are known yet."""
 
     async def open(self, background: asyncio.TaskGroup) -> None:
-        """Wait until the runtime can be used; PistageError `usage`, with a hint, if it never can.
+        """Wait until the runtime is usable, and start its background tasks in `background`.
 
-        Its background work runs in tasks of `background`.
+        Raises PistageError `usage`, with a hint, if it will never be usable.
         """
 
     async def close(self) -> None:
-        """Close connections. Only what cannot outlive the agent is stopped."""
+        """Close the runtime's connections. Only steps that cannot outlive the agent are stopped."""
 
     def notes(self, assign: Assign) -> tuple[str, ...]:
-        """Notes to show with an attempt here, such as that images are ignored."""
+        """Return notes to display with an attempt, for example that this runtime ignores images."""
 
     def languages(self) -> tuple[str, ...]:
-        """The languages of scripts that run here without an image."""
+        """Return the script languages that this runtime can run without an image."""
 
     def installs(self) -> tuple[str, ...]:
-        """Those of them whose requirements can be installed."""
+        """Return the subset of `languages` for which requirements can be installed."""
 
     async def image_id(self, name: str) -> str | None:
-        """The id of the image that a step would get for this name; None unless that is known without a registry."""
+        """Return the id of the image that a step would get for `name`, or None if that requires a registry."""
 
     async def gpus(self) -> Sequence[Gpu]:
-        """The GPUs of this machine that can be assigned to steps."""
+        """Return the GPUs of this machine that can be assigned to steps."""
 
     def executor(
         self, assign: Assign, notebook: Notebook, gpus: GpuPool, fetch_login: FetchLogin = no_login
     ) -> Executor:
-        """The executor of an attempt, whose contexts get their GPUs from the pool; nothing is created yet.
+        """Return the executor for an attempt, without creating any resources yet.
 
-        `fetch_login` is asked when an image is pulled from one of the `registries` of the assignment.
+        Its contexts allocate GPUs from `gpus`. `fetch_login` is called when an image is pulled from one of the
+        assignment's `registries`.
         """
 
     async def sweep(self, cluster_id: str, attempts: Collection[str], runs: Collection[str]) -> None:
-        """Remove leftovers of this agent in this cluster, except those of the given attempts and runs."""
+        """Remove the resources that this agent left for this cluster, except those of `attempts` and `runs`."""
 
     async def release(self, run_id: str) -> None:
-        """Remove the networks and volumes of a run that ended."""
+        """Remove the networks and volumes of a finished run."""

@@ -1,4 +1,4 @@
-"""The GPUs of one attempt: each context keeps its own for as long as it exists, even across restarts of the agent."""
+"""GPU allocation for one attempt. Each context retains its GPUs while it exists, even across agent restarts."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from pistage.agent.runtimes.common.contract import ExecutionError, Notebook
 from pistage.core.plans.plan import Context, FailureClass
 
 _NOTE = "gpus:"
-#: Variables by which a vendor's container runtime selects devices; a job that could set them could choose any GPU.
+#: The variables with which a vendor's container runtime selects devices. A step that could set them could use any GPU.
 _CHOOSES_DEVICES = frozenset({"NVIDIA_VISIBLE_DEVICES", "AMD_VISIBLE_DEVICES"})
 
 
 class AttemptGpus:
-    """Assigns GPUs from the agent's pool to contexts, and records each assignment before it is used."""
+    """Allocates GPUs from the agent's pool to an attempt's contexts, and journals each allocation before it is used."""
 
     def __init__(self, pool: GpuPool, attempt_id: str, notebook: Notebook) -> None:
         self._pool = pool
@@ -25,8 +25,8 @@ class AttemptGpus:
         self._turns: dict[str, asyncio.Lock] = {}
 
     async def of(self, context: Context) -> tuple[Gpu, ...]:
-        """The context's GPUs: those it has, else as many as it asks for, once they are free."""
-        async with self._turns.setdefault(context.id, asyncio.Lock()):  # its steps may ask at once, and share them
+        """Return the context's GPUs. On first use, wait until the requested number is free and allocate them."""
+        async with self._turns.setdefault(context.id, asyncio.Lock()):  # parallel steps share one allocation
             return await self._held_or_taken(context)
 
     async def _held_or_taken(self, context: Context) -> tuple[Gpu, ...]:
@@ -43,11 +43,11 @@ class AttemptGpus:
         return taken
 
     def environment(self, taken: tuple[Gpu, ...]) -> Mapping[str, str]:
-        """The variables that restrict a plain process to `taken`."""
+        """Return the environment variables that restrict a host process to the GPUs `taken`."""
         return gpus.environment_of(taken, self._pool.vendor)
 
     def container_environment(self, env: Mapping[str, str], taken: Sequence[Gpu]) -> Mapping[str, str]:
-        """`env` of a container with the GPUs `taken`; what the job or its image says about devices is overridden."""
+        """Return `env` for a container with the GPUs `taken`, overriding any device selection by the step or its image."""
         own = {name: value for name, value in env.items() if name not in _CHOOSES_DEVICES}
         if self._pool.vendor != "nvidia":
             return own
@@ -55,7 +55,7 @@ class AttemptGpus:
         return own | {"NVIDIA_VISIBLE_DEVICES": names or "void"}
 
     def release(self, context: Context) -> None:
-        """Release the GPUs of a context that has ended."""
+        """Release the GPUs of a finished context."""
         self._pool.release(self._holder(context.id))
 
     def release_all(self) -> None:
@@ -68,7 +68,7 @@ class AttemptGpus:
 
 
 def release(pool: GpuPool, attempt_id: str) -> None:
-    """Release all GPUs of an attempt that has no `AttemptGpus`."""
+    """Release all GPUs of an attempt for which no `AttemptGpus` was created."""
     for holder in pool.holders(f"{attempt_id}/"):
         pool.release(holder)
 

@@ -1,4 +1,4 @@
-"""The interface of what an agent keeps on a disk and can fetch again: images, mirrors, packages and blocks."""
+"""The interface for evictable disk caches of an agent: images, Git mirrors, packages and cache blocks."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ from typing import Protocol, runtime_checkable
 
 from pistage.value import Frozen
 
-#: Returns the names of the images of all attempts that the agent has now, also of steps that have not begun.
+#: Returns the image names of all attempts on the agent, including those of steps that have not started.
 NeededImages = Callable[[], Collection[str]]
 
 
 class CachedItem(Frozen):
-    """An item that was unused when it was listed. `evict` returns False, and keeps it, if it is in use by then."""
+    """A cache item that was unused when it was listed. `evict` returns False and does nothing if it is in use by then."""
 
     name: str
-    used_ns: int  # by the machine's clock
+    used_ns: int  # time of last use, by the wall clock
     evict: Callable[[], Awaitable[bool]]
 
 
 class DiskCache(Frozen):
-    """Items of one kind on the file system of `directory`, which is None if the agent cannot see it.
+    """An evictable cache on the file system of `directory`, which is None if the agent cannot access it.
 
-    Listing and evicting need no free space, and raise OSError or ExecutionError.
+    Listing and evicting items must work on a full disk. Both may raise OSError or ExecutionError.
     """
 
     directory: Path | None
@@ -32,7 +32,7 @@ class DiskCache(Frozen):
 
 @runtime_checkable
 class CachingRuntime(Protocol):
-    """A runtime that keeps images or packages. On Kubernetes the kubelet does that."""
+    """A runtime that caches images or packages on the agent's machine. On Kubernetes, the kubelet does that instead."""
 
     def disk_caches(self, needed: NeededImages) -> Sequence[DiskCache]:
-        """Its caches, once it is open."""
+        """Return the runtime's caches. The runtime must be open."""

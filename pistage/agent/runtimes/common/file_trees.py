@@ -1,4 +1,4 @@
-"""File trees: how the agent finds, reads and writes files where steps run, whatever runtime that is."""
+"""The `FileTree` interface, through which the agent lists, reads and writes a step's files on any runtime."""
 
 from __future__ import annotations
 
@@ -10,56 +10,56 @@ from pistage.core.paths.selection import Selection
 from pistage.value import Frozen
 from pistage.wire.bundles import BundleEntry
 
-#: Contents: bytes, or a file of this machine that has them.
+#: A chunk of content: either bytes, or a local file that contains them.
 Piece = bytes | bytearray | Path
-#: What is read, in pieces.
+#: File contents, read in chunks.
 Contents = AsyncGenerator[bytes | bytearray, None]
 
 
 class FoundFiles(Frozen):
-    """What a selection has found, with directories before what is in them, and the paths of `others`, such as pipes."""
+    """The entries that match a selection, each directory before its contents. `others` lists special files like pipes."""
 
     entries: Sequence[BundleEntry]
     others: Sequence[str] = ()
 
 
 class FileTree(Protocol):
-    """The files of a workspace, or of all that a step sees. Paths are relative to its top, and no link is followed.
+    """Access to the files of a workspace, or to the whole file system that a step sees.
 
-    Its methods raise ExecutionError.
+    Paths are relative to the tree's root, and symbolic links are never followed. All methods raise ExecutionError.
     """
 
-    #: Absolute paths by which steps know the top.
+    #: The absolute paths under which steps see the root of the tree.
     names: Sequence[str]
 
     async def home(self) -> str:
-        """The home of the step's user, as an absolute path."""
+        """Return the absolute path of the home directory of the step's user."""
 
     async def find(self, selection: Selection) -> FoundFiles:
-        """Everything that is selected."""
+        """Return all entries that match `selection`."""
 
     async def look_at(self, paths: Sequence[str]) -> Sequence[BundleEntry]:
-        """The files, directories and links at these very paths."""
+        """Return the entries at exactly these paths, without descending into directories."""
 
     def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
-        """The contents of these files, one after the other, in pieces of these lengths.
+        """Yield the concatenated contents of `files` in chunks of the given `lengths`.
 
-        FileChangedError for a file that is not as it was found, unless it `is_growing` and is no shorter.
+        Raises FileChangedError if a file changed after it was listed, unless it `is_growing` and has not shrunk.
         """
 
     async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[Piece]) -> None:
-        """Make files, directories and links, which replace what is there; they belong to the step's user.
+        """Create files, directories and links owned by the step's user, replacing existing ones.
 
-        `contents` are those of the files, one after the other.
+        `contents` yields the concatenated contents of the files.
         """
 
 
 def shown(path: str) -> str:
-    """A path for people, whatever bytes its name has."""
+    """Format a path for a message, handling invalid UTF-8 and unprintable characters."""
     text = path.encode("utf-8", "surrogateescape").decode("utf-8", "replace")
     return text if text.isprintable() and text == text.strip() and text else repr(text)
 
 
 def in_order(path: str) -> str:
-    """A key by which a directory comes right before all that is in it."""
+    """Return a sort key that puts each directory directly before its contents."""
     return path.replace("/", "\0")

@@ -1,4 +1,4 @@
-"""Tells the leader which images the names of a reused task stand for on this machine."""
+"""Responds to the leader's queries about which images the names in a task with `reuse` resolve to on this agent."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ from pistage.core.plans.registries import registry_of
 from pistage.value import replace
 from pistage.wire import AskImages, ImageIds
 
-_WAITING_MAX: Final = 1_000  # further questions get no answer, and their tasks run
-_AT_ONCE: Final = 16  # as many runs as the leader decides at once, so that no question waits for a registry twice
-_RESOLVE_S: Final = 4.0  # less than the leader waits; an engine that takes longer is downloading a new image
+_WAITING_MAX: Final = 1_000  # further queries get no response, so their tasks run instead of being reused
+_AT_ONCE: Final = 16  # matches the leader's concurrency, so that no query waits behind another's registry
+_RESOLVE_S: Final = 4.0  # below the leader's timeout; a slower engine is downloading a new image
 
 
 class ImageAnswers:
-    """Answers several questions at a time, while `pump` runs."""
+    """Resolves the leader's image queries concurrently while `pump` runs."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self._asked: asyncio.Queue[AskImages] = asyncio.Queue(_WAITING_MAX)
 
     def take(self, asked: AskImages) -> None:
-        """Note a question."""
+        """Queue a query, or drop it if the queue is full."""
         with suppress(asyncio.QueueFull):
             self._asked.put_nowait(asked)
 
     async def pump(self, send: Callable[[ImageIds], Awaitable[None]]) -> None:
-        """Send answers, until cancelled."""
+        """Resolve queued queries and send the responses, until cancelled."""
 
         async def answer() -> None:
             while True:
@@ -43,7 +43,7 @@ class ImageAnswers:
         await together(*(answer() for _ in range(_AT_ONCE)))
 
     async def _resolve(self, asked: AskImages) -> ImageIds:
-        """Find the pins that a task would get now."""
+        """Resolve each name to the pinned image that a task would currently get."""
         found: dict[str, ResolvedTag] = {}
         answer = ImageIds(question=asked.question, runtime=self._runtime.name, ids=None)
         try:
@@ -67,7 +67,7 @@ async def _add_tag(found: dict[str, ResolvedTag], resolver: TagResolver, asked: 
 
 
 async def fetch_image_ids(runtime: Runtime, names: Iterable[str]) -> dict[str, str] | None:
-    """By name, the ids of those images that the runtime has; None if it cannot be asked now."""
+    """Return the ids of the images that the runtime has, keyed by name, or None if the runtime is unavailable."""
     try:
         return {name: found for name in names if (found := await runtime.image_id(name)) is not None}
     except ExecutionError:

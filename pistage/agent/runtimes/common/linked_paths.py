@@ -1,6 +1,6 @@
-"""Paths as a step means them: a link that a pattern names, or leads through, stands for what it leads to.
+"""Follows the symbolic links that a path pattern names or passes through, as a step would expect.
 
-Links that are found below a path stay links.
+Links that are found further down, inside a matched directory, remain links.
 """
 
 from __future__ import annotations
@@ -21,11 +21,14 @@ _LINKS_IN_A_ROW_MAX: Final = 16
 
 
 class LinkedTree:
-    """See `FileTree`: another tree, with the links followed that `find` and `follow` meet. None leads out of it."""
+    """A `FileTree` wrapper that follows the symbolic links that `find` and `follow` encounter.
+
+    Links that point outside the tree are never followed.
+    """
 
     def __init__(self, tree: FileTree) -> None:
         self._tree = tree
-        self._targets: dict[str, str] = {}  # by the paths that lead there
+        self._targets: dict[str, str] = {}  # resolved targets, keyed by the original path
         self.names = tree.names
 
     async def home(self) -> str:
@@ -35,7 +38,7 @@ class LinkedTree:
         return await self._tree.look_at(paths)
 
     async def follow(self, paths: Iterable[str]) -> None:
-        """Find out where these paths lead, for reading and writing below them."""
+        """Resolve the symbolic links in `paths`, so that later reads and writes under them use the targets."""
         waiting = {path: path for path in paths if path}
         self._targets = {}
         for _ in range(_LINKS_IN_A_ROW_MAX):
@@ -55,7 +58,7 @@ class LinkedTree:
             raise ExecutionError(FailureClass.FAILURE, f"{shown(min(waiting))} is a link that leads in a circle")
 
     def _target_of(self, link: BundleEntry) -> str | None:
-        """The path that a link leads to; None if that is outside of the tree."""
+        """Return the path that a link points to, or None if it is outside the tree."""
         if link.target.startswith("/"):
             inner = [posixpath.relpath(link.target, name) for name in self.names]
         else:
@@ -90,17 +93,17 @@ class LinkedTree:
         return path if root is None else _moved(path, root, self._targets[root])
 
     def _followed(self, path: str) -> str | None:
-        """The last path on the way to this one that leads elsewhere."""
+        """Return the longest prefix of `path` that was resolved to another location, or None."""
         return max((part for part in _way_to(path) if part in self._targets), default=None)
 
 
 def named_by(selection: Selection) -> set[str]:
-    """The paths at which a link is followed: where a pattern starts, and what is selected on the way there."""
+    """Return the paths at which links are followed: each pattern's start, and its selected ancestors."""
     return {part for start in selection.starts for part in _way_to(start) if part == start or selection.takes(part)}
 
 
 def _way_to(path: str) -> Iterator[str]:
-    """The directories on the way to a path, from the top, and itself."""
+    """Yield each ancestor of `path`, outermost first, and then `path` itself."""
     at = -1
     while (at := path.find("/", at + 1)) >= 0:
         yield path[:at]

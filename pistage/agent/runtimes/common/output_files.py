@@ -1,6 +1,7 @@
-"""The files in PISTAGE_OUTPUTS and PISTAGE_ENV: reads plain ones from a directory or a tar, and never too much.
+"""Safely reads the files in PISTAGE_OUTPUTS and PISTAGE_ENV from a directory or a tar archive.
 
-Steps write them, so nothing about them is certain: they may be links, devices, or larger than the disk.
+Steps write these files, so they are untrusted: they may be links, devices, or larger than the disk. Only regular files
+are read, and only up to a size limit.
 """
 
 from __future__ import annotations
@@ -20,39 +21,42 @@ from pistage.core.plans.plan import Context, FailureClass, Task
 from pistage.value import replace
 
 VARIABLE: Final = "PISTAGE_OUTPUTS"
-#: Where the directory is in containers and sandboxes.
+#: The path of PISTAGE_OUTPUTS in containers and sandboxes.
 DIRECTORY: Final = "/pistage/outputs"
-FILE_BYTES_MAX: Final = limits.INPUT_VALUE_BYTES_MAX + 2  # one more than is kept, after a newline
+FILE_BYTES_MAX: Final = limits.INPUT_VALUE_BYTES_MAX + 2  # the limit, a newline, and one byte to detect overflow
 FILES_MAX: Final = 1_000
-#: Of a tar with as many bytes as a task may leave. An engine sends it whole.
+#: The size limit for the tar archive of a task's files, which an engine always sends in full.
 TAR_BYTES_MAX: Final = 16 * limits.MIB
 _HERE: Final = os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 def variables_directory(step_id: str) -> str:
-    """Where PISTAGE_ENV of a step is in containers and sandboxes."""
+    """Return the path of a step's PISTAGE_ENV directory in containers and sandboxes."""
     return f"/pistage/env/{step_id}"
 
 
 def with_directories(task: Task, command: StepCommand) -> StepCommand:
-    """The command with the variables that name its directories in a container."""
+    """Return `command` with PISTAGE_OUTPUTS and PISTAGE_ENV set to their container paths, where needed."""
     named = {VARIABLE: DIRECTORY} if task.outputs else {}
     named |= {ENV: variables_directory(command.variables_of)} if command.variables_of else {}
     return replace(command, env={**command.env, **named})
 
 
 def directories_of(task: Task, context: Context) -> list[str]:
-    """Those that the container of a context needs."""
+    """Return the PISTAGE_OUTPUTS and PISTAGE_ENV directories that the container of `context` needs."""
     steps = task.steps_in(context) if task.hands_on_variables else ()
     return [*([DIRECTORY] if task.outputs else []), *(variables_directory(step.id) for step in steps)]
 
 
 def files_in(directory: Path, variable: str = VARIABLE) -> dict[str, bytes]:
-    """The plain files in a directory of this machine, each up to FILE_BYTES_MAX; ExecutionError if too many."""
+    """Read the regular files in a local directory, each up to FILE_BYTES_MAX.
+
+    Raises ExecutionError if there are too many.
+    """
     try:
         top = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | _HERE)
     except OSError:
-        return {}  # no step has begun, or one has removed it
+        return {}  # no step has started, or a step removed the directory
     try:
         names = os.listdir(top)  # noqa: PTH208 - of what was opened, not of its name
         refuse_if_too_many(len(names), variable)
@@ -63,7 +67,7 @@ def files_in(directory: Path, variable: str = VARIABLE) -> dict[str, bytes]:
 
 def _file_in(top: int, name: str) -> bytes | None:
     try:
-        file = os.open(name, os.O_RDONLY | os.O_NONBLOCK | _HERE, dir_fd=top)  # a pipe must not be waited for
+        file = os.open(name, os.O_RDONLY | os.O_NONBLOCK | _HERE, dir_fd=top)  # do not block on a pipe
     except OSError:
         return None
     try:
@@ -80,7 +84,7 @@ def _read(file: int) -> bytes:
 
 
 def files_of_tar(archive: bytes, variable: str = VARIABLE) -> Mapping[str, bytes]:
-    """The same for a tar of the directory."""
+    """Read the regular files from a tar archive of the directory, with the same limits as `files_in`."""
     found: dict[str, bytes] = {}
     try:
         with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
@@ -95,19 +99,19 @@ def files_of_tar(archive: bytes, variable: str = VARIABLE) -> Mapping[str, bytes
 
 
 def refuse_if_too_many(count: int, variable: str = VARIABLE) -> None:
-    """ExecutionError for more files than any task needs."""
+    """Raise ExecutionError if `count` exceeds FILES_MAX."""
     if count > FILES_MAX:
         raise ExecutionError(FailureClass.FAILURE, f"there are more than {FILES_MAX} files in {variable}")
 
 
 def too_large(variable: str = VARIABLE) -> ExecutionError:
-    """The error for a tar that is not read to its end."""
+    """Build the error for a tar archive that exceeds TAR_BYTES_MAX."""
     reason = f"the files in {variable} exceed {TAR_BYTES_MAX // limits.MIB} MiB: pass large files in a volume"
     return ExecutionError(FailureClass.FAILURE, reason)
 
 
 def empty_directory(paths: Sequence[str] = (DIRECTORY,)) -> bytes:
-    """A tar with the directories, to unpack at the root of a container: every user can write to them."""
+    """Build a tar archive that creates these world-writable directories when unpacked at a container's root."""
     above = {str(parent): 0o755 for path in paths for parent in PurePosixPath(path).parents[:-1]}
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w", format=tarfile.PAX_FORMAT) as tar:

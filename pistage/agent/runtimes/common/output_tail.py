@@ -1,4 +1,4 @@
-"""The end of what a command prints that is no step, such as an installer or the check of a service."""
+"""Captures the end of the output of auxiliary commands, such as a package installer or a service's health check."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _TAIL_BYTES: Final = 8_192
 
 
 class OutputTail:
-    """A `Sink` that keeps the end of both streams together, for a message."""
+    """A `Sink` that retains the last bytes of stdout and stderr combined, for use in an error message."""
 
     is_discarding = False
 
@@ -26,4 +26,4 @@ class OutputTail:
         return self._lengths[stream]
 
     async def note_gap(self, stream: int, offset: int) -> None:
-        """See `Sink`."""
+        """Ignore the gap."""

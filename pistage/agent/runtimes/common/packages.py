@@ -1,4 +1,4 @@
-"""The package cache: sets of requirements that an agent has installed, by key, and which attempts use them."""
+"""The agent's package cache: installed sets of script requirements, and the attempts that use them."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ _READY = ".ready"
 
 
 class Packages:
-    """Installs each set once, however many ask for it. A marker file, written last, tells that a set is complete.
+    """A cache of installed requirement sets. Each set is installed once, even if requested concurrently.
 
-    `remove` is to remove the set of a key, and returns False if it is still in use.
+    A marker file, written last, shows that a set is complete. The `remove` callback deletes the set with a given key,
+    and returns False if it is still in use.
     """
 
     def __init__(self, root: Path, remove: Callable[[str], Awaitable[bool]]) -> None:
@@ -28,7 +29,7 @@ class Packages:
     async def ensure(
         self, key: str, holder: str, *, is_there: Callable[[], Awaitable[bool]], make: Callable[[], Awaitable[None]]
     ) -> None:
-        """Install the set with `make` unless it is there; it is kept until `holder` releases it."""
+        """Install the set with `make` unless it exists. It is protected from eviction until `holder` releases it."""
         self._holders.setdefault(key, set()).add(holder)
         async with self._locks.setdefault(key, asyncio.Lock()):
             mark = self._mark(key)
@@ -36,7 +37,7 @@ class Packages:
                 mark.touch()
                 return
             mark.unlink(missing_ok=True)
-            await self._remove(key)  # what a killed agent may have left of it
+            await self._remove(key)  # a killed agent may have left a partial installation
             await make()
             self._root.mkdir(mode=0o700, parents=True, exist_ok=True)
             mark.touch()
@@ -52,7 +53,7 @@ class Packages:
                     del self._locks[key]
 
     async def list_unused(self) -> list[CachedItem]:
-        """See `DiskCache`."""
+        """Return all installed sets as evictable items. See `DiskCache`."""
         return [
             CachedItem(
                 name=f"packages={one.stem}", used_ns=one.stat().st_mtime_ns, evict=partial(self._evict, one.stem)
@@ -68,7 +69,7 @@ class Packages:
     async def _evict(self, key: str) -> bool:
         lock, is_removed = self._locks.setdefault(key, asyncio.Lock()), False
         if key not in self._holders and not lock.locked():
-            async with lock:  # requests in the meantime wait, and install it again
+            async with lock:  # concurrent requests wait, and then reinstall the set
                 is_removed = await self._forget(key)
         if key not in self._holders and not lock.locked():
             self._locks.pop(key, None)
@@ -76,13 +77,13 @@ class Packages:
 
     async def _forget(self, key: str) -> bool:
         mark = self._mark(key)
-        mark.unlink(missing_ok=True)  # a partly removed set is not complete
+        mark.unlink(missing_ok=True)  # a partially removed set must not count as complete
         is_removed = False
         try:
             is_removed = await self._remove(key)
         finally:
             if not is_removed:
-                mark.touch()  # else it would never be tried again
+                mark.touch()  # otherwise the removal would never be retried
         return is_removed
 
     def _mark(self, key: str) -> Path:

@@ -1,7 +1,8 @@
-"""Programs: a script as files and a command, on any runtime, and the command that installs its requirements.
+"""Converts a script ("program" in identifiers) to files and a command, and installs its requirements.
 
-The script's text and its input become files, so that neither is limited by the length of a command line. The command is
-the interpreter's, the file and the arguments; no shell interprets them. File names are ours.
+The script's source and its stdin are passed as files, so the command line length does not limit them. The command
+consists of the interpreter, the script file and the arguments, and no shell interprets it. Pistage chooses the file
+names.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from pistage.core.plans.plan import FailureClass, Program
 from pistage.core.values.text import end_of
 from pistage.value import replace
 
-#: Paths that a script sees if it has a root directory of its own.
+#: The paths that a script sees in a container or sandbox.
 ROOT = "/pistage"
 PACKAGES = f"{ROOT}/packages"
 INDEX = f"{ROOT}/index"
@@ -37,36 +38,36 @@ _TARBALL = re.compile(r"(?P<name>.+?)-(?P<version>\d[0-9A-Za-z.+-]*)\.tgz")
 
 
 def files_of(program: Program) -> dict[str, bytes]:
-    """The files of the program's directory, by name."""
+    """Return the contents of the files in the script's directory, keyed by name."""
     files = {f"script{program.ending}": program.text.encode()}
     return files | ({_STDIN: base64.b64decode(program.stdin)} if program.stdin else {})
 
 
 def words_of(program: Program, command: Sequence[str], directory: str) -> list[str]:
-    """The command that runs the files of `files_of` from `directory`, with `input_of` as standard input."""
+    """Return the argv that runs the script from `directory`. Its stdin is the file from `input_of`."""
     return [*command, f"{directory}/script{program.ending}", *program.args]
 
 
 def input_of(program: Program, directory: str) -> str:
-    """The file for standard input; "" for none."""
+    """Return the path of the script's stdin file, or "" if it has none."""
     return f"{directory}/{_STDIN}" if program.stdin else ""
 
 
 def variables_of(program: Program, env: Mapping[str, str], packages: str) -> dict[str, str]:
-    """The environment with the path to the requirements in the directory `packages`, if there are any."""
+    """Return `env` with `packages` added to PYTHONPATH, if the script has pip requirements."""
     if not program.requirements or program.installer is not Installer.PIP:
         return dict(env)
     return {**env, "PYTHONPATH": f"{packages}:{env['PYTHONPATH']}" if env.get("PYTHONPATH") else packages}
 
 
 def links_of(program: Program, packages: str) -> dict[str, str]:
-    """The symbolic links in the program's directory: Node looks for modules beside the script."""
+    """Return the symbolic links for the script's directory. Node.js expects `node_modules` next to the script."""
     has_modules = bool(program.requirements) and program.installer is Installer.NPM
     return {"node_modules": f"{packages}/node_modules"} if has_modules else {}
 
 
 def directory_of(command: StepCommand, program: Program) -> str:
-    """The program's directory in a container; ExecutionError `refused` if no image is known to run it."""
+    """Return the script's directory in a container. Raises ExecutionError `refused` if its language has no image."""
     if not program.command:
         reason = f"no image is known for the language {program.language}, so this agent, which runs images, cannot"
         raise ExecutionError(FailureClass.REFUSED, reason)
@@ -74,7 +75,7 @@ def directory_of(command: StepCommand, program: Program) -> str:
 
 
 def in_container(command: StepCommand, program: Program, packages: str) -> StepCommand:
-    """The command with words in place of its program, whose files the caller puts into `directory_of`."""
+    """Return `command` with its script replaced by an argv. The caller must put the files into `directory_of`."""
     directory = directory_of(command, program)
     words = words_of(program, program.command, directory)
     return replace(
@@ -88,7 +89,7 @@ def in_container(command: StepCommand, program: Program, packages: str) -> StepC
 
 
 def archive_of(program: Program, directory: str, packages: str) -> bytes:
-    """A tar of the program's directory, to unpack at the root: readable by all, writable by root."""
+    """Build a tar archive of the script's directory, to unpack at `/`. All users can read it, and only root can write."""
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w", format=tarfile.PAX_FORMAT) as tar:
         parts = directory.strip("/").split("/")
@@ -115,12 +116,12 @@ def _member(name: str, kind: bytes, mode: int) -> tarfile.TarInfo:
 
 
 def source_of(settings: AgentConfig, program: Program) -> Interpreter:
-    """The configuration of the language, including where its requirements come from."""
+    """Return the agent's settings for the script's language, including the source of its packages."""
     return settings.languages.get(program.language) or Interpreter()
 
 
 def packages_key(program: Program, where: Sequence[str], source: Interpreter) -> str:
-    """A key for a set of packages, from everything that affects it. `where` identifies the image or interpreter."""
+    """Return a cache key that covers all inputs of a package set. `where` identifies the image or interpreter."""
     parts = [program.installer, *where, str(source.packages or ""), source.index or "", *sorted(program.requirements)]
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:32]
 
@@ -128,9 +129,10 @@ def packages_key(program: Program, where: Sequence[str], source: Interpreter) ->
 def install_words(
     program: Program, command: Sequence[str], source: Interpreter, *, packages: str, index: str
 ) -> list[str]:
-    """The command that installs the requirements into `packages`; `index` is the path of `source.packages` there.
+    """Return the argv that installs the requirements into `packages`.
 
-    ExecutionError if the configured directory lacks one of them.
+    `index` is the path at which the installer sees `source.packages`. Raises ExecutionError if that directory lacks a
+    requirement.
     """
     match program.installer:
         case Installer.PIP:
@@ -154,15 +156,15 @@ def install_words(
 
 
 def _trusted(index: str) -> list[str]:
-    """The option for an index without TLS, which pip otherwise ignores silently."""
+    """Return pip's `--trusted-host` option for a plain HTTP index, which pip would otherwise silently ignore."""
     parts = urlsplit(index)
     return ["--trusted-host", parts.netloc.rpartition("@")[2]] if parts.scheme == "http" else []
 
 
 def tarball_of(directory: Path, requirement: str) -> str:
-    """The file made by `npm pack` for `name` (the newest version) or `name@version`; npm itself would need a registry.
+    """Find the `npm pack` tarball for `name` (the newest version) or `name@version` in `directory`.
 
-    ExecutionError if there is none.
+    npm itself would need a registry to resolve this. Raises ExecutionError if there is no match.
     """
     at = requirement.find("@", 1)
     name, wanted = (requirement, "") if at < 0 else (requirement[:at], requirement[at + 1 :])
@@ -187,7 +189,7 @@ def _release(version: str) -> tuple[tuple[int, ...], bool, str]:
 
 
 def unreadable(directory: Path, error: OSError) -> ExecutionError:
-    """The error for a configured directory of packages that cannot be read."""
+    """Build the error for a configured package directory that cannot be read."""
     reason = f"the agent's directory of packages {directory} cannot be read: {error.strerror}"
     return ExecutionError(FailureClass.FAILURE, reason)
 
@@ -195,7 +197,7 @@ def unreadable(directory: Path, error: OSError) -> ExecutionError:
 async def install(
     program: Program, run: Callable[[Sink], Awaitable[Exit]], *, stop: Callable[[], Awaitable[None]] | None = None
 ) -> None:
-    """Wait for the installer that `run` follows. ExecutionError if it fails, or is too slow: then `stop` is called."""
+    """Run the installer through `run`. Raises ExecutionError if it fails or times out; a timeout also calls `stop`."""
     said = OutputTail()
     try:
         async with asyncio.timeout(limits.PACKAGES_TIMEOUT_S):
@@ -210,7 +212,7 @@ async def install(
 
 
 def failed_install(program: Program, exit_code: int, output: bytes) -> ExecutionError:
-    """The error for a failed installation, with the installer's last output."""
+    """Build the error for a failed installation, quoting the end of the installer's output."""
     lines = [line.rstrip() for line in output.decode("utf-8", "replace").splitlines() if line.strip()]
     said = end_of("\n".join(lines[-_TAIL_LINES:]), _TAIL_CHARS)
     reason = f"its requirements could not be installed ({program.installer} ended with exit code {exit_code}): {said}"

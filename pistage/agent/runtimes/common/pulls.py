@@ -1,4 +1,4 @@
-"""Pulls of images as people see them: how far each is, and which an attempt waits for."""
+"""Progress reporting for image pulls: the state of each pull, and which pulls an attempt is waiting for."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from pistage.background import running
 from pistage.core.values.sizes import size_text
 
 _FIRST_REPORT_S: Final = 1.0
-#: Each report is a command of the masters' log, so the time between two grows to the maximum.
+#: Each report becomes an entry in the Raft log, so the interval between reports grows up to a maximum.
 _SLOWER, _REPORT_MAX_S = 1.5, 20.0
 
 
 class PullProgress:
-    """How far the pull of one image is. All attempts that wait for the image share it."""
+    """The progress of one image pull, shared by all attempts that wait for the image."""
 
     def __init__(self) -> None:
         self.has_begun = self.is_from_registry = False
         self.waiters = 0
-        self.sizes: dict[str, int] = {}  # of the layers to get; 0 while an engine has not told it
+        self.sizes: dict[str, int] = {}  # size of each layer to download; 0 until the engine reports it
         self.received: dict[str, int] = {}
 
     def begin(self, *, is_from_registry: bool = True) -> None:
-        """Start from nothing: an earlier try may have failed."""
+        """Reset the progress at the start of a pull, since an earlier try may have failed."""
         self.has_begun, self.is_from_registry, self.sizes, self.received = True, is_from_registry, {}, {}
 
     def __str__(self) -> str:
@@ -38,10 +38,11 @@ class PullProgress:
 
 
 class AttemptPulls:
-    """The pulls of one attempt. If `tell` is set, it gets `sentence` from time to time, and "" at the end.
+    """Tracks and reports the image pulls of one attempt.
 
-    `remark` gets notes for the run. `record` takes an image's name, its digest and whether the jobs of a matrix share
-    it, and returns the digest to use.
+    If `tell` is set, it receives the progress `sentence` periodically, and "" at the end. `remark` receives warnings
+    for the run. `record` takes an image's name, its digest and whether the jobs of a matrix share it, and returns the
+    digest to use.
     """
 
     def __init__(self) -> None:
@@ -53,7 +54,7 @@ class AttemptPulls:
 
     @property
     def sentence(self) -> str:
-        """What is being pulled; "" if nothing is. Names come last, where a narrow screen cuts."""
+        """Describe the pulls in progress, or return "". Image names come last, since narrow screens truncate the line."""
         pulls = {name: progress for name, progress in self._awaited if progress.has_begun}
         what = "an image" if len(pulls) == 1 else f"{len(pulls)} images"
         return f"pulling {what} ({'; '.join(map(str, pulls.values()))}): {', '.join(pulls)}" if pulls else ""
@@ -69,9 +70,9 @@ class AttemptPulls:
 
     @asynccontextmanager
     async def waiting_for(self, name: str, progress: PullProgress) -> AsyncIterator[None]:
-        """Surround whatever may pull the image."""
+        """Report the pull's progress while the block runs. Wrap every operation that may pull the image in this."""
         began = time.monotonic()
-        progress.has_begun &= progress.waiters > 0  # else it is left from an earlier pull
+        progress.has_begun &= progress.waiters > 0  # reset a flag left by an earlier pull
         progress.waiters += 1
         self._awaited.append((name, progress))
         try:

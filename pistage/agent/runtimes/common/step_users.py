@@ -1,4 +1,4 @@
-"""Whether the steps of a task run as one user, which decides how open its workspace must be."""
+"""Determines whether a task's steps run as different users, which decides the permissions of its workspace."""
 
 from __future__ import annotations
 
@@ -13,20 +13,23 @@ KnownUser = Callable[[Step], Awaitable[str | None]]
 
 
 class StepUsers(StrEnum):
-    """Who works in a workspace beside the first step's user, who owns its files."""
+    """Which users work in a workspace in addition to its owner, who is the first step's user."""
 
     NOBODY = "nobody"
-    ROOT = "root"  # who needs no permission
+    ROOT = "root"  # root needs no extra permissions
     OTHERS = "others"
 
 
 def kinds_of_steps(task: Task) -> dict[tuple[str | None, str], Step]:
-    """A step for each user and image. With one kind, the workspace is never opened to others."""
+    """Return one step for each distinct (user, image) pair. With a single pair, the workspace stays private."""
     return {(step.user, task.context_of(step).image): step for step in task.steps() if step.skip_reason is None}
 
 
 async def users_of(task: Task, known_user: KnownUser) -> StepUsers:
-    """A user who is not known counts as another one. So does the same name in another image."""
+    """Return which users other than its owner work in the task's workspace.
+
+    An unknown user counts as a different user, and so does the same user name in another image.
+    """
     if len(kinds := kinds_of_steps(task)) <= 1:
         return StepUsers.NOBODY
     first, *later = [_identity(await known_user(step), image) for (_, image), step in kinds.items()]
@@ -37,9 +40,9 @@ async def users_of(task: Task, known_user: KnownUser) -> StepUsers:
 async def marked_if_private(
     task: Task, context: Context, known_user: KnownUser, directories: Sequence[str]
 ) -> list[str]:
-    """The directories as the supervisor is told of them: with a `=` before those that only their owner writes to.
+    """Format directories for the supervisor, prefixing `=` to those that only their owner may write to.
 
-    Steps of other tasks may work in a mount.
+    Mounted directories are never private, since steps of other tasks may use them.
     """
     if task.shares_workspace and await users_of(task, known_user) is StepUsers.OTHERS:
         return list(directories)

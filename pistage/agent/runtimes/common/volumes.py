@@ -1,4 +1,4 @@
-"""The names by which a machine knows the volumes of a plan, and which of them a task may use."""
+"""Maps a plan's volume names to their names on the machine, and checks which volumes a task may use."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.core.plans.plan import Context, FailureClass, Service, Volume
 from pistage.wire import Assign
 
-#: Of volumes and networks.
+#: The pattern for valid volume and network names.
 NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}")
-#: How the names of those of runs begin.
+#: The name prefix of the volumes and networks that belong to runs.
 OURS: Final = "pistage-"
 
 
 def physical_volume(volume: Volume, run_id: str, index: int) -> str:
-    """The machine's name of a plan's volume; ExecutionError `refused` for one that no task may use."""
+    """Return the machine's name for a plan's volume. Raises ExecutionError `refused` if tasks may not use it."""
     if volume.is_external:
         if volume.name.startswith(OURS):
             raise ExecutionError(FailureClass.REFUSED, f"the volume {volume.name} belongs to another run")
@@ -28,19 +28,19 @@ def physical_volume(volume: Volume, run_id: str, index: int) -> str:
 
 
 def volume_names(assign: Assign) -> dict[str, str]:
-    """The same for all volumes of an assignment, by their names in the plan."""
+    """Map the plan's name of each volume in an assignment to its name on the machine."""
     return {volume.name: physical_volume(volume, assign.run_id, index) for index, volume in enumerate(assign.volumes)}
 
 
 def own_volumes(assign: Assign, context: Context | Service) -> tuple[str, ...]:
-    """Where a context has volumes of the run itself that are writable."""
+    """Return the mount points at which a container has writable, non-external volumes of its run."""
     own = {volume.name for volume in assign.volumes if not volume.is_external}
     mounts = (mount for mount in context.mounts if mount.kind == "volume" and not mount.is_read_only)
     return tuple(mount.target for mount in mounts if mount.source in own)
 
 
 def declared(names: Mapping[str, str], name: str, kind: str) -> str:
-    """The machine's name of a volume or network. An undeclared one is refused: it could be somebody else's."""
+    """Return the machine's name for a volume or network. An undeclared one is rejected, as it may belong to others."""
     if name not in names:
         raise ExecutionError(FailureClass.REFUSED, f"the plan declares no {kind} {name!r}")
     return names[name]

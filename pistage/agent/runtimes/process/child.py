@@ -25,10 +25,10 @@ from pistage.core import limits
 from pistage.core.plans.plan import FailureClass
 from pistage.value import Frozen
 
-_PIPE_BYTES = 64 * limits.KIB  # of a new pipe
-_WIDE_PIPE_BYTES = limits.FRAME_BYTES_MAX  # of one that was found half full: its command prints a lot
-#: A process left behind by a command may hold the pipe forever. Once the command has ended, this long a silence counts
-#: as the end of its output.
+_PIPE_BYTES = 64 * limits.KIB  # default capacity of a pipe
+_WIDE_PIPE_BYTES = limits.FRAME_BYTES_MAX  # capacity after a pipe was found half full
+#: A background process left by a command may hold the pipe open forever. Once the command has exited, this much silence
+#: counts as the end of its output.
 _DRAIN_S = 0.25
 _KILLED_DRAIN_S = 2.0
 _LEFT_IN_PIPES_MAX = 4 * limits.MIB  # two pipes of the maximum size, and data read ahead
@@ -36,9 +36,9 @@ PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 class ProcessSpec(Frozen):
-    """The description of a child process: its command, whole environment and working directory.
+    """The argv, complete environment and working directory of a child process.
 
-    `depth` is 1 for a plain command, and more if the first words create a sandbox around it (see `GuardedProcess`).
+    `depth` is 1 for a plain command, and higher if the first arguments wrap it in a sandbox (see `GuardedProcess`).
     """
 
     argv: Sequence[str]
@@ -48,7 +48,7 @@ class ProcessSpec(Frozen):
 
 
 class ChildProcess:
-    """A running command, in a session of its own."""
+    """A command that runs as a child process of the agent, in its own session."""
 
     container = ""
 
@@ -62,7 +62,7 @@ class ChildProcess:
 
     @classmethod
     async def launch(cls, launch: ProcessSpec) -> ChildProcess:
-        """Start the command; ExecutionError if that fails."""
+        """Start the command. Raises ExecutionError on failure."""
         pipes = {STDOUT: os.pipe2(os.O_CLOEXEC), STDERR: os.pipe2(os.O_CLOEXEC)}
         try:
             process = GuardedProcess(
@@ -87,7 +87,7 @@ class ChildProcess:
                 await child._connect(number, ends.pop(number))
             if cause := await process.started():
                 raise _not_started(launch, cause)
-        except BaseException:  # nobody else can stop it yet
+        except BaseException:  # no caller has a handle to stop it yet
             await child.kill()
             child.close()
             for read_end in ends.values():
@@ -109,17 +109,17 @@ class ChildProcess:
                 pumps = [group.create_task(self._pump(number, sink)) for number in self._pipes]
                 code = await self._process.wait()
                 await self._drain(pumps)
-        except BaseExceptionGroup as errors:  # the sink refused output: the caller handles that error
+        except BaseExceptionGroup as errors:  # the sink rejected output, which the caller handles
             raise errors.exceptions[0] from None
         finally:
             self.close()
         return Exit(code=code, usage=self._process.usage)
 
     async def _drain(self, pumps: Sequence[asyncio.Task[None]]) -> None:
-        """Read until the pipes are closed or silent, or gave more than the command can have left in them.
+        """Read until the pipes are closed or silent, or have yielded more than the command can have left in them.
 
-        After a kill, reading also ends after a while without a backlog: later output comes from a process that was not
-        killed.
+        After a kill, reading also stops after a period without a backlog, because any later output comes from a process
+        that was not killed.
         """
         at_end, calm_s = self._bytes_read(), 0.0
         while pending := [pump for pump in pumps if not pump.done()]:
@@ -148,10 +148,10 @@ class ChildProcess:
             self._offsets[number] += len(chunk)
 
     def _widen(self, number: int) -> None:
-        """Let a pipe hold a whole frame, so that the command and the agent wake each other less often."""
-        if self._transports[number].is_closing():  # all of it was read ahead
+        """Enlarge a pipe to hold a whole frame, so that the command and the agent wake each other less often."""
+        if self._transports[number].is_closing():  # the pipe was already read to its end
             return
-        with suppress(OSError):  # all pipes of this user together may hold too much already
+        with suppress(OSError):  # the user's total pipe limit may be reached
             fcntl(self._transports[number].get_extra_info("pipe"), F_SETPIPE_SZ, _WIDE_PIPE_BYTES)
 
     async def signal(self, name: str) -> None:
@@ -161,7 +161,7 @@ class ChildProcess:
             self._process.stop()
 
     async def kill(self) -> None:
-        """Kill all processes of the command, including those left behind; on return they are gone.
+        """Kill all processes of the command, including background ones, and wait until they are gone.
 
         Their output can still be read.
         """
@@ -183,16 +183,19 @@ def _not_started(launch: ProcessSpec, cause: int) -> ExecutionError:
 
 
 def argv_of(command: StepCommand) -> list[str]:
-    """The argument vector to execute."""
+    """Return the argv to execute for `command`."""
     if command.script is not None:
         return script_argv(command.script)
     words = [*(command.entrypoint or ()), *(command.command or ())]
-    # The shell only opens the input file, whose name is ours, and executes the words unchanged.
+    # The shell only opens the input file, whose name Pistage chose, and executes the arguments unchanged.
     return ["/bin/sh", "-c", 'exec "$@" <"$0"', command.input, *words] if command.input else words
 
 
 def started_at(pid: int) -> int:
-    """The start time of a process in clock ticks since boot, which with its id identifies it; 0 if it is gone."""
+    """Return a process's start time in clock ticks since boot, or 0 if it is gone.
+
+    Together with the pid, this identifies the process.
+    """
     try:
         text = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
     except OSError:

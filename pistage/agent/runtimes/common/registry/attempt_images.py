@@ -1,4 +1,4 @@
-"""Images as one attempt may pull them: with its own login, or those that the masters keep for their registries."""
+"""Pulls images for one attempt, using the task's own registry credentials or those that the masters store."""
 
 from __future__ import annotations
 
@@ -18,30 +18,32 @@ from pistage.wire import Assign
 
 Image_co = TypeVar("Image_co", covariant=True)
 
-#: Finds credentials when an image is pulled; None if there are none.
+#: Returns the credentials for a pull, or None if there are none.
 FindLogin = Callable[[], Awaitable[RegistryAuth | None]]
 
 
 class PulledImages(Protocol[Image_co]):
-    """The images of a runtime."""
+    """A runtime's local image store, which pulls missing images."""
 
     async def ensure(self, name: str, auth: RegistryAuth | None, find_login: FindLogin | None = None) -> Image_co:
-        """An image, pulled if missing; ExecutionError `pull` if that fails, `lost` if the machine is to blame.
+        """Return an image, pulling it if it is missing.
 
-        Without `auth` the credentials are those of `find_login`, which is asked only if they are needed.
+        Without `auth`, credentials come from `find_login`, which is called only if they are needed. Raises
+        ExecutionError `pull` on failure, or `lost` if the machine is at fault.
         """
 
     def progress_of(self, name: str) -> PullProgress:
-        """What `ensure` updates if it pulls the image, for as long as somebody keeps this."""
+        """Return the progress object that `ensure` updates during a pull. It exists only while a caller references it."""
 
     def forget(self, name: str) -> None:
-        """Look for the image anew when it is asked for next."""
+        """Discard cached information about the image, so that the next request checks for it again."""
 
 
 class AttemptImages(Generic[Image_co]):
-    """Images for the containers of one attempt. A login is fetched when a registry is asked, and not stored.
+    """Provides the images for one attempt's containers. Credentials are fetched per registry request and not stored.
 
-    `tags` pins their names. With `takes_ids`, `images` finds a local image by its id; otherwise it holds it by name.
+    `tags` pins the image names. With `takes_ids`, `images` can find a local image by its id. Otherwise it retains the
+    image by name.
     """
 
     def __init__(
@@ -58,7 +60,10 @@ class AttemptImages(Generic[Image_co]):
         self.pulls = AttemptPulls() if tags is None else tags.pulls
 
     async def resolve_tags(self) -> None:
-        """See `Executor`. A missing image is left to its first use, because an earlier step may push it."""
+        """Pin the tags of locally present images (see `Executor.resolve_tags`).
+
+        A missing image is resolved at its first use, because an earlier step may push it.
+        """
 
         async def resolve(tags: AttemptTags, name: str, auth: RegistryAuth | None) -> None:
             with suppress(ExecutionError):
@@ -69,7 +74,7 @@ class AttemptImages(Generic[Image_co]):
             await together(*(resolve(self._tags, name, auth) for name, auth in self._tags.used_images().items()))
 
     async def ensure(self, name: str, auth: RegistryAuth | None) -> Image_co:
-        """See `PulledImages`. Without credentials in `auth` those of the masters are used, if they have any."""
+        """Pin and return an image, pulling it if needed. If `auth` has no credentials, the masters' are used."""
         require_image(name)
         if self._tags is not None and not self._tags.pin_of(name):
             self._images.forget(name)
@@ -92,17 +97,17 @@ class AttemptImages(Generic[Image_co]):
                 raise logins.explained(failure) from None
 
     def forget(self, name: str) -> None:
-        """Forget an image that has been removed."""
+        """Discard cached information about an image that has been removed."""
         self._images.forget(self.reference_of(name))
 
 
 def require_image(name: str) -> None:
-    """ExecutionError `refused` for a step without an image."""
+    """Raise ExecutionError `refused` if a step has no image."""
     if not name:
         raise ExecutionError(FailureClass.REFUSED, "this agent runs steps in containers, and the step names no image")
 
 
 def failed_pull(name: str, why: str, auth: RegistryAuth | None, *, is_shortage: bool = False) -> ExecutionError:
-    """The error of a pull. If the machine is out of something, another may succeed."""
+    """Build the error for a failed pull. A resource shortage counts as lost, since another agent may succeed."""
     failure = FailureClass.LOST if is_shortage else FailureClass.PULL
     return ExecutionError(failure, f"image {name} could not be pulled: {mask_password(why, auth)}")

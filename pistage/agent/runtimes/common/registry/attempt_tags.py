@@ -1,4 +1,4 @@
-"""Pins each image name of an attempt once, so that all its steps, and all jobs of its matrix, get the same image."""
+"""Pins each image name once per attempt, so that all its steps and all jobs of its matrix get the same image."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from pistage.wire import Assign
 
 log = logging.getLogger(__name__)
 
-#: The journal key before an image name. Its value is the pin, or "" if a node resolves the name.
+#: The journal key prefix for an image name. The value is the pin, or "" if a Kubernetes node resolves the name.
 PIN: Final = "image:"
 
 
 class AttemptTags:
-    """The pins of one attempt. They are in its journal, so a restarted agent continues with them."""
+    """The pinned images of one attempt. They are stored in the journal, so a restarted agent uses the same images."""
 
     def __init__(self, resolver: TagResolver, assign: Assign, notebook: Notebook, fetch_login: FetchLogin) -> None:
         self._resolver, self._assign, self._notebook, self._fetch_login = resolver, assign, notebook, fetch_login
@@ -42,7 +42,7 @@ class AttemptTags:
         return self._pins.get(name, "")
 
     def used_images(self) -> dict[str, RegistryAuth | None]:
-        """Return the images of services and of steps that are not skipped, with their own credentials."""
+        """Return the images of all services and non-skipped steps, with the credentials that the task gives for each."""
         task = self._assign.task
         used = {step.context for step in task.steps() if step.skip_reason is None}
         containers = [one for one in task.containers if isinstance(one, Service) or one.id in used]
@@ -51,9 +51,9 @@ class AttemptTags:
     async def pin(
         self, name: str, auth: RegistryAuth | None, pull: Callable[[], Awaitable[object]] | None = None
     ) -> str:
-        """Return the pin of `name`, and choose it on first use. Raise ExecutionError if that fails.
+        """Return the pin of `name`, choosing it on first use. Raises ExecutionError on failure.
 
-        A missing image is fetched with `pull`. Without `pull`, the result for it is "".
+        A missing image is fetched with `pull`. Without `pull`, a missing image yields "".
         """
         async with self._locks[name]:
             if name not in self._pins:
@@ -63,7 +63,7 @@ class AttemptTags:
         return self.pin_of(name)
 
     async def note_pulled(self, name: str, digest: str) -> None:
-        """Record the digest that a node chose for a name without a pin."""
+        """Record the digest that a Kubernetes node chose for an unpinned name."""
         if self.policies[name] not in {PullPolicy.MISSING, PullPolicy.NEVER}:
             self._store(name, with_digest(name, digest))
         await self.pulls.record(name, digest, False)
@@ -98,7 +98,7 @@ class AttemptTags:
         raise ExecutionError(FailureClass.LOST, f"image {name} was pulled, but cannot be found on this agent")
 
     async def _record(self, name: str, pin: str) -> str:
-        """Report the pin. Return the one to use, which another job of the matrix may have chosen."""
+        """Report the pin to the masters. Return the pin to use, which another job of the matrix may have chosen."""
         is_local = bool(pin) and not digest_in(pin)
         follows_registry = self.policies[name] in {None, PullPolicy.ALWAYS} and not (is_local or digest_in(name))
         digest = await self.pulls.record(name, digest_in(pin), follows_registry and bool(self._assign.matrix))

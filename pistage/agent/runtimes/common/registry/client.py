@@ -1,4 +1,4 @@
-"""Asks registries how images want to be run, and what they are made of."""
+"""A container registry client that fetches the configurations, digests and layer lists of images."""
 
 from __future__ import annotations
 
@@ -39,17 +39,19 @@ T = TypeVar("T")
 
 _TRIES: Final = 3
 _HEADER_BYTES_MAX: Final = 65_536  # a signed URL in a redirect can exceed the default of 8 KiB
-_REQUESTS_AT_ONCE: Final = 100  # others wait for a connection, within their time
-_KNOWN_MAX: Final = 256  # beyond it, the one that was first asked for is forgotten
-#: A tag may be moved, and a login withdrawn. A failure is kept for those who waited for the same answer.
+_REQUESTS_AT_ONCE: Final = 100  # further requests wait for a connection, within their timeout
+_KNOWN_MAX: Final = 256  # cache size; the oldest entry is evicted first
+#: Cache lifetimes. They are finite because a tag may move and credentials may be revoked. A failure is cached just long
+#: enough for callers that waited for the same response.
 _TAG_KNOWN_S, _DIGEST_KNOWN_S, _FAILURE_KNOWN_S = 30.0, 600.0, 0.5
 
 
 class RegistryClient:
-    """The registries, as one agent asks them; close it at the end.
+    """The agent's client for container registries. Call `close` when done.
 
-    `mirrors` has URLs that are asked instead of registries, by their hosts, and get their logins. Other registries are
-    asked by HTTPS, those on loopback by plain HTTP. `timeout_s` is for one image, a quarter of it for one request.
+    `mirrors` maps registry hosts to URLs that are used instead, and that receive the registries' credentials. Other
+    registries are contacted over HTTPS, or plain HTTP on loopback. `timeout_s` applies to one image, and a quarter of
+    it to each request.
     """
 
     def __init__(self, mirrors: Mapping[str, str] | None = None, *, timeout_s: float = 120.0) -> None:
@@ -66,10 +68,10 @@ class RegistryClient:
     async def configuration(
         self, image: str, platform: ImagePlatform, auth: RegistryAuth | None = None
     ) -> ImageConfiguration:
-        """The configuration of an image; ExecutionError `pull` if it cannot be had.
+        """Return an image's configuration. Raises ExecutionError `pull` on failure.
 
-        What one login was told is never given to another. `platform` chooses from a list of manifests; an image that
-        has one manifest is taken as it is, since the machine may emulate its processor.
+        Results are cached per login, and never shared between different credentials. `platform` selects from a manifest
+        list. An image with a single manifest is accepted for any platform, since the machine may emulate its CPU.
         """
         reference = parse_reference(image)
         login = hashlib.sha256(repr(auth and (auth.username, auth.password)).encode()).digest()
@@ -88,7 +90,10 @@ class RegistryClient:
     async def contents(
         self, reference: ImageReference, platform: ImagePlatform, auth: RegistryAuth | None
     ) -> tuple[ImageContents, ImageRepository]:
-        """What an image is made of, and the repository that sends its layers. Nothing is remembered; RegistryError."""
+        """Return an image's layers and configuration, and the repository that serves the layers.
+
+        The result is not cached. Raises RegistryError on failure.
+        """
 
         async def fetch(repository: ImageRepository) -> tuple[ImageContents, ImageRepository]:
             digest, manifest, configuration = await _fetch_documents(repository, reference, platform)
@@ -100,7 +105,10 @@ class RegistryClient:
     async def fetch_digest(
         self, reference: ImageReference, auth: RegistryAuth | None, known: str, on_moved: Callable[[], None]
     ) -> str:
-        """Resolve a name, with one try and no cache. See `ImageRepository.fetch_digest`. Raise RegistryError."""
+        """Resolve a name to a digest, without retries or caching. Raises RegistryError on failure.
+
+        See `ImageRepository.fetch_digest` for `known` and `on_moved`.
+        """
         return await self._repository(reference, auth).fetch_digest(reference.digest or reference.tag, known, on_moved)
 
     def _repository(self, reference: ImageReference, auth: RegistryAuth | None) -> ImageRepository:
@@ -111,7 +119,7 @@ class RegistryClient:
     async def _find(
         self, reference: ImageReference, platform: ImagePlatform, auth: RegistryAuth | None
     ) -> ImageConfiguration | str:
-        """The configuration, or why there is none."""
+        """Fetch an image's configuration, or return the error message with the password masked."""
 
         async def fetch(repository: ImageRepository) -> ImageConfiguration:
             digest, _, configuration = await _fetch_documents(repository, reference, platform)
@@ -155,7 +163,7 @@ class RegistryClient:
 
 
 def registry_url(registry: str, mirrors: Mapping[str, str]) -> URL:
-    """Where a registry is asked; RegistryError if its name is no host's."""
+    """Return the base URL of a registry or its mirror. Raises RegistryError if the host name is invalid."""
     if registry in mirrors:
         return URL(mirrors[registry])
     try:
@@ -168,7 +176,7 @@ def registry_url(registry: str, mirrors: Mapping[str, str]) -> URL:
 async def _fetch_documents(
     repository: ImageRepository, reference: ImageReference, platform: ImagePlatform
 ) -> tuple[str, ImageManifest, bytes]:
-    """The digest that the name stands for, the manifest of the platform, and its configuration."""
+    """Return the digest that the name resolves to, the manifest for `platform`, and the image's configuration."""
     content = await repository.fetch_manifest(reference.digest or reference.tag)
     manifest = await resolve_manifest(content, platform, repository.fetch_manifest, repository.fetch_small_blob)
     configuration = await repository.fetch_small_blob(manifest.configuration().digest)

@@ -1,4 +1,4 @@
-"""What registries say about images (OCI Image Format Specification), read into values."""
+"""Parses image manifests and configurations (OCI Image Format Specification), and selects the image for a platform."""
 
 from __future__ import annotations
 
@@ -23,29 +23,30 @@ MANIFEST_TYPES: Final = (
 _CONFIGURATION_TYPES: Final = (
     "application/vnd.oci.image.config.v1+json",
     "application/vnd.docker.container.image.v1+json",
-    *("", "application/octet-stream", "application/json", "text/html"),  # of old registries; Docker takes them
+    *("", "application/octet-stream", "application/json", "text/html"),  # sent by old registries; Docker accepts them
 )
-#: Other names of architectures, and the variant that each implies.
+#: Aliases of architecture names, with the variant that each implies.
 _ALIASES: Final = {"x86_64": "amd64", "x86-64": "amd64", "aarch64": "arm64", "i386": "386"}
 _ALIASES.update({"armhf": "arm/v7", "armel": "arm/v6"})
-#: What else a machine runs, the best first.
+#: The older architectures that each architecture can also run, in order of preference.
 _OLDER: Final = {"amd64/v1": ("386/",), "arm64/v8": ("arm/v8", "arm/v7", "arm/v6", "arm/v5")}
 _OLDER.update({"arm/v7": ("arm/v6", "arm/v5"), "arm/v6": ("arm/v5",)})
-#: What an architecture means without a variant.
+#: The default variant of each architecture.
 _PLAIN_VARIANTS: Final = {"amd64": "v1", "arm64": "v8", "arm": "v7"}
-_MANIFESTS_MAX: Final = 16  # that are fetched to find one image
+_MANIFESTS_MAX: Final = 16  # the most manifests fetched to find one image
 
 Document = TypeVar("Document")
-#: Gives the content that has a digest.
+#: Fetches the content with a given digest.
 FetchBlob = Callable[[str], Awaitable[bytes]]
 _Count = Annotated[int, Meta(ge=0, lt=2**63), MAY_BE_UNKNOWN]
 _Digest = Annotated[str, Meta(pattern=f"^(?:{DIGEST})$")]
 
 
 class RegistryError(Exception):
-    """Why a registry did not give what was asked for, as the end of a sentence. `pause_s`: try again after that.
+    """A registry request failed. The message is a clause that callers append to their own message.
 
-    `status` is the HTTP status of a refusal, and 0 for any other failure.
+    If `pause_s` is set, the request can be retried after that delay. `status` is the HTTP status of a rejection, or 0
+    for any other failure.
     """
 
     def __init__(self, reason: str, *, pause_s: float | None = None, status: int = 0) -> None:
@@ -54,7 +55,7 @@ class RegistryError(Exception):
 
 
 class ImagePlatform(Frozen):
-    """A kind of machine, in Go's words: `amd64`, `arm64`, or `arm` with the variant `v7`."""
+    """An image platform, using Go's names: for example `amd64`, `arm64`, or `arm` with the variant `v7`."""
 
     architecture: str
     os: str = "linux"
@@ -65,7 +66,7 @@ class ImagePlatform(Frozen):
 
 
 class ImageHealthCheck(Frozen):
-    """An image's own check. `test` is ("CMD", words…) or ("CMD-SHELL", script); numbers are 0 where it says none."""
+    """An image's own health check. `test` is ("CMD", argv…) or ("CMD-SHELL", script). Unset numbers are 0."""
 
     test: tuple[str, ...]
     interval_s: float = 0.0
@@ -75,7 +76,7 @@ class ImageHealthCheck(Frozen):
 
 
 class ImageConfiguration(Frozen):
-    """How an image wants to be run. `digest` is what its name stood for: a manifest, or a list of them."""
+    """The runtime settings of an image. `digest` is the manifest or manifest list that its name resolved to."""
 
     digest: str
     entrypoint: tuple[str, ...] = ()
@@ -89,7 +90,7 @@ class ImageConfiguration(Frozen):
 
 
 class ImageLayer(Frozen):
-    """A layer as it is sent: `size` bytes with this `digest`, if that is known. `diff_id` is the digest of its tar."""
+    """An image layer. `size` and `digest` (if known) describe the downloaded blob, and `diff_id` the uncompressed tar."""
 
     digest: str
     size: int
@@ -97,7 +98,7 @@ class ImageLayer(Frozen):
 
 
 class ImageContents(Frozen):
-    """What an image is made of, the lowest layer first. `id` is the digest of its configuration."""
+    """An image's configuration and layers, lowest layer first. `id` is the digest of the configuration."""
 
     id: str
     configuration: ImageConfiguration
@@ -105,7 +106,7 @@ class ImageContents(Frozen):
 
 
 class BlobDescriptor(Model):
-    """Names a manifest, a configuration or a layer."""
+    """An OCI descriptor, which refers to a manifest, a configuration or a layer."""
 
     media_type: str = field(default="", name="mediaType")
     digest: _Digest
@@ -115,25 +116,25 @@ class BlobDescriptor(Model):
 
 
 class ImageManifest(Model):
-    """Either an image, with its `config` and `layers`, or a list of `manifests` for several platforms."""
+    """An OCI manifest: either an image with `config` and `layers`, or an index of `manifests` for several platforms."""
 
     config: BlobDescriptor | None = None
     layers: list[BlobDescriptor] | None = None
     manifests: list[BlobDescriptor] | None = None
 
     def manifest_for(self, wanted: ImagePlatform) -> BlobDescriptor:
-        """The best entry of the list for that platform."""
+        """Return the index entry that best matches the platform. Raises RegistryError if none does."""
         if found := self.candidates_for(wanted):
             return found[0]
         raise _not_built(wanted, [one.platform for one in self.manifests or () if one.platform])
 
     def candidates_for(self, wanted: ImagePlatform) -> list[BlobDescriptor]:
-        """The entries that the platform may run, the best first; those that name none come last."""
+        """Return the index entries that the platform can run, best first. Entries without a platform come last."""
         ranked = [(rank, one) for one in self.manifests or () if (rank := _rank_of(one.platform, wanted)) is not None]
         return [one for _, one in sorted(ranked, key=lambda pair: pair[0])]
 
     def configuration(self) -> BlobDescriptor:
-        """Where the image's configuration is."""
+        """Return the descriptor of the image's configuration. Raises RegistryError if this is not a container image."""
         if self.config is None:
             raise RegistryError("its manifest names no configuration; one of schema 1 must be pushed again")
         if self.config.media_type not in _CONFIGURATION_TYPES:
@@ -142,7 +143,7 @@ class ImageManifest(Model):
 
 
 def read_document(kind: type[Document], what: str, content: bytes) -> Document:
-    """JSON of that kind, read as Go reads it; RegistryError for anything else."""
+    """Parse JSON into `kind` with the semantics of Go's decoder. Raises RegistryError if it is invalid."""
     try:
         return validated(kind, decode_for(kind, content))
     except InvalidValueError as error:
@@ -150,7 +151,7 @@ def read_document(kind: type[Document], what: str, content: bytes) -> Document:
 
 
 def read_configuration(content: bytes, digest: str) -> ImageConfiguration:
-    """The configuration of the image that `digest` names."""
+    """Parse the configuration blob of the image with this `digest`."""
     said = read_document(_Configuration, "its configuration", content).config or _Execution()
     check, health = said.Healthcheck, None
     if check is not None and check.Test and check.Test[0] != "NONE":
@@ -176,7 +177,7 @@ def read_configuration(content: bytes, digest: str) -> ImageConfiguration:
 
 
 def read_contents(configuration: bytes, digest: str, blobs: Sequence[tuple[str, int]]) -> ImageContents:
-    """The image that `digest` names, from its configuration and the digests and sizes of its layers."""
+    """Build an image's contents from its configuration blob and the digests and sizes of its layers."""
     diff_ids = read_document(_Layered, "its configuration", configuration).rootfs.diff_ids or ()
     if len(diff_ids) != len(blobs):
         raise RegistryError(f"it is damaged: it has {len(blobs)} layers, and its configuration names {len(diff_ids)}")
@@ -193,16 +194,16 @@ def read_contents(configuration: bytes, digest: str, blobs: Sequence[tuple[str, 
 async def resolve_manifest(
     content: bytes, platform: ImagePlatform, fetch: FetchBlob, fetch_blob: FetchBlob | None = None
 ) -> ImageManifest:
-    """The manifest in `content`; of a list, or of the lists that it names, the best image that `platform` runs.
+    """Return the image manifest in `content`, or the best one for `platform` if it is a (nested) index.
 
-    As in containerd, the configuration tells the platform of an entry that names none. `fetch` gives manifests, and
-    configurations unless there is `fetch_blob`.
+    As in containerd, the platform of an entry that declares none is read from its configuration. `fetch` retrieves
+    manifests, and also configurations unless `fetch_blob` is given.
     """
     manifest, is_unsaid = read_document(ImageManifest, "its manifest", content), False
     waiting: list[BlobDescriptor] = []
     others: list[ImagePlatform] = []
     for _ in range(1 + _MANIFESTS_MAX):
-        if manifest.manifests and manifest.layers:  # engines would differ on what it means
+        if manifest.manifests and manifest.layers:  # engines would interpret this differently
             raise RegistryError("its manifest is both an image and a list of images")
         if manifest.manifests or (manifest.manifests is not None and manifest.config is None):
             others += [one.platform for one in manifest.manifests if one.platform]
@@ -223,12 +224,12 @@ async def resolve_manifest(
 
 
 def digest_of(content: bytes, algorithm: str = "sha256") -> str:
-    """The digest by which registries know this content."""
+    """Return the OCI digest of `content`."""
     return f"{algorithm}:{hashlib.new(algorithm, content).hexdigest()}"
 
 
 def verified(content: bytes, digest: str) -> bytes:
-    """The content, if it has this digest."""
+    """Return `content` after verifying its digest. Raises RegistryError on a mismatch."""
     found = digest_of(content, digest.partition(":")[0])
     if found != digest:
         raise RegistryError(f"it is damaged: what was sent for {digest} has the digest {found}")
@@ -236,7 +237,7 @@ def verified(content: bytes, digest: str) -> bytes:
 
 
 def _user_of(text: str) -> str:
-    """USER[:GROUP] without an empty part, which an unset variable leaves in `USER $UID:$GID`."""
+    """Normalize USER[:GROUP], removing the empty part that an unset variable leaves in `USER $UID:$GID`."""
     user, _, group = text.partition(":")
     if user.isdigit():  # /etc/passwd has the number without leading zeros
         user = user.lstrip("0") or "0"
@@ -244,7 +245,10 @@ def _user_of(text: str) -> str:
 
 
 def _rank_of(has: ImagePlatform | None, wanted: ImagePlatform) -> tuple[int, str] | None:
-    """Sorts images from the best for a machine; None if one does not suit. Unless a variant is wanted, any will do."""
+    """Return a sort key for an image's platform (best first), or None if the machine cannot run it.
+
+    If `wanted` has no variant, any variant of its architecture is acceptable.
+    """
     if has is not None and has.os.lower() not in {"", wanted.os}:
         return None
     best = _processor_of(wanted)
@@ -254,11 +258,12 @@ def _rank_of(has: ImagePlatform | None, wanted: ImagePlatform) -> tuple[int, str
     if (processor := _processor_of(has)) in suiting:
         return suiting.index(processor), ""
     is_same_family = processor.partition("/")[0] == best.partition("/")[0]
-    return (0, processor) if is_same_family and not wanted.variant else None  # the oldest asks least of the CPU
+    # The oldest variant needs the fewest CPU features.
+    return (0, processor) if is_same_family and not wanted.variant else None
 
 
 def _processor_of(platform: ImagePlatform) -> str:
-    """`ARCHITECTURE/VARIANT`, in one spelling for each."""
+    """Return the platform's canonical `ARCHITECTURE/VARIANT` string."""
     name = platform.architecture.lower()
     name, _, implied = _ALIASES.get(name, name).partition("/")
     number = (implied or platform.variant.lower() or _PLAIN_VARIANTS.get(name, "")).removeprefix("v").removesuffix(".0")
@@ -266,13 +271,14 @@ def _processor_of(platform: ImagePlatform) -> str:
 
 
 def _not_built(wanted: ImagePlatform, others: Sequence[ImagePlatform]) -> RegistryError:
-    names = ", ".join(sorted({str(one) for one in others if one.architecture not in {"", "unknown"}}))  # attestations
+    # "unknown" marks attestations.
+    names = ", ".join(sorted({str(one) for one in others if one.architecture not in {"", "unknown"}}))
     return RegistryError(f"the image is not built for {wanted}, only for {beginning_of(names, 300) or 'nothing'}")
 
 
 class _Check(Model):
     Test: tuple[str, ...] | None = None
-    Interval: _Count = 0  # nanoseconds, as the next two
+    Interval: _Count = 0  # nanoseconds, like the next two fields
     Timeout: _Count = 0
     StartPeriod: _Count = 0
     Retries: _Count = 0

@@ -1,7 +1,7 @@
-"""Reads JSON as Go's `encoding/json` does, with which engines read images and their makers test them.
+"""Decodes JSON like Go's `encoding/json`, which engines use to read images and image authors test against.
 
-A key matches a field in any case of letters. Of repeated keys the last counts, and objects are merged. `null` empties
-a list, a mapping or an optional object, and leaves other fields alone. What is missing has its zero value.
+Keys match fields case-insensitively. For repeated keys the last value wins, and objects are merged. `null` empties a
+list, a mapping or an optional object, and leaves other fields unchanged. Missing fields get their zero value.
 """
 
 from __future__ import annotations
@@ -16,16 +16,19 @@ from typing import Annotated, Any, Final, get_args, get_origin
 from pistage.validation import InvalidValueError
 from pistage.value import Frozen, fields
 
-#: In `Annotated`: a string stands for a list of one.
+#: An `Annotated` marker: a single string is accepted as a list with one element.
 OR_ONE: Final = object()
-#: In `Annotated`: -1, which Go programs write for a number that they do not know, stands for 0.
+#: An `Annotated` marker: -1, which Go programs write for an unknown number, is read as 0.
 MAY_BE_UNKNOWN: Final = object()
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 _ZERO: Final[dict[object, object]] = {str: "", int: 0}
 
 
 def decode_for(kind: object, content: bytes) -> object:
-    """Plain values with the keys of `kind`, for `validated`, which refuses wrong types. InvalidValueError."""
+    """Decode JSON into plain values with the keys of `kind`. Raises InvalidValueError for invalid JSON.
+
+    Pass the result to `validated`, which checks the types.
+    """
     try:
         return _shaped(kind, [json.loads(content.decode(errors="replace"), object_pairs_hook=tuple)])
     except (ValueError, RecursionError):
@@ -33,7 +36,7 @@ def decode_for(kind: object, content: bytes) -> object:
 
 
 def _shaped(hint: Any, values: Sequence[object]) -> object:
-    """What a field has after these values were decoded into it, one after the other. Objects are tuples of pairs."""
+    """Return a field's value after decoding each of `values` into it in turn. JSON objects are tuples of pairs."""
     origin, parts = get_origin(hint), get_args(hint)
     if origin is Annotated:
         values = [0 if MAY_BE_UNKNOWN in parts and one == -1 else one for one in values]

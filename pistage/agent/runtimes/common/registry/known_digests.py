@@ -1,4 +1,4 @@
-"""The digest that a registry last gave this agent for each image name."""
+"""Remembers the digest that a registry last returned to this agent for each image name."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ import msgspec
 
 log = logging.getLogger(__name__)
 
-_NAMES_MAX: Final = 2_000  # beyond it, the name that changed longest ago is dropped
+_NAMES_MAX: Final = 2_000  # beyond this, the least recently changed name is dropped
 
 
 class KnownDigests:
-    """A record that survives restarts in `file`, if one is given."""
+    """A map from image names to their last known digests. It is persisted in `file`, if one is given."""
 
     def __init__(self, file: Path | None = None) -> None:
         self._file = file

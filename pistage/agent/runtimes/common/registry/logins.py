@@ -1,4 +1,4 @@
-"""The logins with which one attempt may pull: those of its definition, and those that the masters keep."""
+"""Registry credentials for one attempt's pulls: those in its pipeline file, and those that the masters store."""
 
 from __future__ import annotations
 
@@ -14,19 +14,22 @@ from pistage.value import replace
 from pistage.wire import Assign
 from pistage.wire.secrets import RegistryLogin
 
-#: What engines know Docker Hub by, where credentials are concerned.
+#: The server address under which engines expect Docker Hub credentials.
 _ADDRESS_OF_DOCKER_HUB: Final = "https://index.docker.io/v1/"
 
 
 class AttemptLogins:
-    """Finds logins, and keeps none. `refusal` is why the masters last withheld one; "" if they never did."""
+    """Fetches an attempt's registry credentials on demand, and never stores them.
+
+    `refusal` is the masters' most recent reason for denying credentials, or "" if they never did.
+    """
 
     def __init__(self, assign: Assign, fetch_login: FetchLogin) -> None:
         self._assign, self._fetch_login = assign, fetch_login
         self.refusal = ""
 
     async def login_for(self, image: str, auth: RegistryAuth | None) -> RegistryAuth | None:
-        """The credentials in `auth`, else those of the masters for the image's registry, else None."""
+        """Return the credentials in `auth`, or else the masters' credentials for the image's registry, or None."""
         if auth is not None and auth.username:
             return await self._with_password(auth)
         try:
@@ -34,18 +37,18 @@ class AttemptLogins:
         except PistageError as error:
             if error.code is Code.STALE_FENCE:
                 raise ExecutionError(FailureClass.LOST, str(error)) from None
-            self.refusal = str(error)  # the image may be there for everybody
+            self.refusal = str(error)  # the image may be public
             return None
 
     def explained(self, failure: ExecutionError) -> ExecutionError:
-        """The failure of a pull, with the masters' refusal if there was one."""
+        """Return a pull failure with the masters' reason for denying credentials appended, if there is one."""
         if not self.refusal or failure.failure is not FailureClass.PULL:
             return failure
         reason = f"{failure.reason}; the stored registry login was not used: {self.refusal}"
         return ExecutionError(failure.failure, reason)
 
     async def _with_password(self, auth: RegistryAuth) -> RegistryAuth:
-        """The credentials of a definition, which may have the name of their password alone."""
+        """Return a pipeline file's credentials, fetching the password if `auth` only has a reference to it."""
         if not auth.password.startswith(KEPT_PASSWORD):
             return auth
         login = await self._fetch_login(self._assign, auth.password)
@@ -65,9 +68,10 @@ def auth_of(registry: str, login: RegistryLogin) -> RegistryAuth:
 
 
 def mask_password(message: str, auth: RegistryAuth | None) -> str:
-    """The message with the password masked, in case a registry repeats it or its header, which has the user too.
+    """Mask the password in a message, in case a registry echoes it or the Basic header derived from it.
 
-    The attempt cannot do that: a login is fetched only for a pull, and its password may be short.
+    The attempt's masks do not cover this, because credentials are fetched only for a pull and the password may be
+    short.
     """
     if auth is None or not auth.password:
         return message

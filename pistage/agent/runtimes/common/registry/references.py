@@ -1,4 +1,4 @@
-"""Names of images: `[REGISTRY/]REPOSITORY[:TAG][@DIGEST]`, completed as engines do."""
+"""Parses image references (`[REGISTRY/]REPOSITORY[:TAG][@DIGEST]`) and fills in the defaults that engines use."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _REPOSITORY_CHARS_MAX: Final = 255
 
 
 class ImageReference(Frozen):
-    """An image's full name. It has a tag, a digest or both; with a digest, the tag is not looked at."""
+    """A fully qualified image reference. It has a tag, a digest or both. With a digest, the tag is ignored."""
 
     registry: str
     repository: str
@@ -31,7 +31,7 @@ class ImageReference(Frozen):
 
 
 def parse_reference(name: str) -> ImageReference:
-    """The full name of an image; ExecutionError `pull` if it is none. No part of it needs an escape in a URL."""
+    """Parse an image name. Raises ExecutionError `pull` if it is invalid. The parts need no escaping in a URL."""
     shown = repr(beginning_of(name, 200))
     try:
         registry = registry_host(registry_of(name))

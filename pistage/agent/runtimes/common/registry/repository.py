@@ -1,4 +1,4 @@
-"""The requests to one repository with one login: tokens, redirects, limits and digests."""
+"""HTTP requests to one repository of a container registry: authentication, redirects, limits and digest checks."""
 
 from __future__ import annotations
 
@@ -33,46 +33,48 @@ from pistage.errors import PistageError
 from pistage.validation import InvalidValueError, Model
 from pistage.value import Frozen
 
-_ANSWER_BYTES_MAX: Final = 4 * limits.MIB  # the largest manifest that registries are expected to take
+_ANSWER_BYTES_MAX: Final = 4 * limits.MIB  # the largest manifest that registries are expected to accept
 _MANIFESTS: Final = ", ".join(MANIFEST_TYPES)
 _REDIRECTS_MAX: Final = 10
-_CHALLENGES_MAX: Final = 4  # that are answered for one request, each of another origin
-_RESUMES_MAX: Final = 4  # in a row that bring no byte
+_CHALLENGES_MAX: Final = 4  # auth challenges per request, each from a different origin
+_RESUMES_MAX: Final = 4  # consecutive resumes that receive no data
 _SILENCE_MAX_S: Final = 60.0
 _PAUSE_S, _PAUSE_MAX_S = 0.5, 20.0
-#: A parameter of a challenge, or without a value the scheme that begins one.
+#: Matches a parameter of a WWW-Authenticate challenge, or the scheme (which has no value) that starts one.
 _CHALLENGE_PART: Final = re.compile(r'([^\s,="]+)(\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,"]*)))?')
 _REPOSITORY_IN_PATH: Final = re.compile(r"/v2/(.+)/(?:manifests|blobs)/[^/]+")
 
-#: Takes the next piece of a blob. It may not raise OSError, which would count as a broken connection.
+#: Receives the next chunk of a blob. It must not raise OSError, which would be treated as a broken connection.
 WritePiece = Callable[[bytes], Awaitable[None]]
 
 
 class ImageRepository:
-    """A repository at `base`, the URL of its registry. Every failure is a RegistryError.
+    """A client for one repository of the registry at `base`. Every failure raises RegistryError.
 
-    The login answers only challenges of that origin. Another one, reached by a redirect, gets an anonymous token.
+    The credentials are used only for challenges from that origin. Any other origin, reached through a redirect, gets an
+    anonymous token.
     """
 
     def __init__(self, session: aiohttp.ClientSession, base: URL, name: str, auth: RegistryAuth | None) -> None:
         self._session, self._base, self._name = session, base, name
         self._basic = b64encode(f"{auth.username}:{auth.password}".encode()).decode() if auth and auth.username else ""
-        self._authorizations: dict[str, str] = {}  # headers, by the origins that have asked for them
+        self._authorizations: dict[str, str] = {}  # Authorization headers, keyed by the origin that requested them
 
     @property
     def origin(self) -> str:
-        """The registry that answers."""
+        """Return the base URL of the registry."""
         return str(self._base)
 
     async def fetch_manifest(self, tag_or_digest: str) -> bytes:
-        """A manifest or a list of them. If a digest is given, the content has it."""
+        """Fetch a manifest or manifest list. If a digest is given, the content is verified against it."""
         answer = await self._fetch(f"manifests/{tag_or_digest}", _Request(accepted=_MANIFESTS))
         return verified(answer.body, tag_or_digest) if ":" in tag_or_digest else answer.body
 
     async def fetch_digest(self, tag_or_digest: str, known: str, on_moved: Callable[[], None]) -> str:
-        """Resolve a name. If its digest is still `known`, that takes a HEAD request, which rate limits do not count.
+        """Resolve a tag or digest to the manifest's digest.
 
-        Call `on_moved` as soon as the registry has reported another digest.
+        If the digest is still `known`, only a HEAD request is needed, which does not count against rate limits.
+        `on_moved` is called as soon as the registry reports a different digest.
         """
         try:
             head = await self._fetch(f"manifests/{tag_or_digest}", _Request(method="HEAD", accepted=_MANIFESTS))
@@ -81,23 +83,23 @@ class ImageRepository:
             if digest:
                 on_moved()
         except RegistryError as error:
-            if error.status not in {400, 401, 403, 404, 405, 501}:  # GET may be supported, or explain the refusal
+            if error.status not in {400, 401, 403, 404, 405, 501}:  # a GET may still work, or explain the rejection
                 raise
         manifest = await self.fetch_manifest(tag_or_digest)
         read_document(ImageManifest, "its manifest", manifest)
         return tag_or_digest if ":" in tag_or_digest else digest_of(manifest)
 
     async def fetch_small_blob(self, digest: str) -> bytes:
-        """A blob that is no larger than a manifest can be."""
+        """Fetch and verify a blob that is within the size limit for manifests."""
         return verified((await self._fetch(f"blobs/{digest}", _Request())).body, digest)
 
     async def fetch_size(self, digest: str) -> int:
-        """The size of a blob, for manifests that leave it out; 0 if the registry does so too."""
+        """Fetch the size of a blob whose manifest omits it. Return 0 if the registry does not report it either."""
         length = (await self._fetch(f"blobs/{digest}", _Request(method="HEAD"))).headers.get("Content-Length", "")
         return int(length) if re.fullmatch(r"[0-9]{1,18}", length) else 0
 
     async def offers(self, layer: ImageLayer) -> bool:
-        """Whether the registry says that it would send this layer to this login."""
+        """Return whether the registry would serve this layer to these credentials, using a HEAD request."""
         try:
             await self._fetch(f"blobs/{layer.digest}", _Request(method="HEAD"))
         except RegistryError:
@@ -105,7 +107,10 @@ class ImageRepository:
         return True
 
     async def send(self, layer: ImageLayer, write: WritePiece) -> None:
-        """Give `write` exactly the layer's number of bytes, resuming where a connection broke. It checks the digest."""
+        """Download exactly `layer.size` bytes to `write`, resuming after broken connections.
+
+        The digest is not verified here, so `write` must check it.
+        """
         download, failures = _Download(layer, write), 0
         while download.received < layer.size:
             before = download.received
@@ -132,7 +137,10 @@ class ImageRepository:
         return answer
 
     async def _challenge_behind(self, refusal: _Answer) -> _Answer | None:
-        """The answer that says how to log in. Some registries say it only at `/v2/`, where Docker always asks first."""
+        """Return the response that contains the authentication challenge, or None.
+
+        Some registries send it only at `/v2/`, which Docker always requests first.
+        """
         if refusal.status == 401 and refusal.challenges:
             return refusal
         if refusal.status in {401, 403, 404} and not self._authorizations:
@@ -142,13 +150,13 @@ class ImageRepository:
         return None
 
     async def _authorize(self, challenge: _Answer) -> str:
-        """The header that answers a challenge: a token, or else the login itself; "" if there is none."""
+        """Return the Authorization header for a challenge: a bearer token, or else Basic credentials, or ""."""
         is_own = _origin_of(challenge.url) == _origin_of(self._base)
         basic = f"Basic {self._basic}" if self._basic and is_own else ""
         named = challenge.challenges.get("bearer", {})
         if "realm" not in named:
             return basic if "basic" in challenge.challenges else ""
-        moved = _REPOSITORY_IN_PATH.search(challenge.url.path)  # a redirect may lead to another name
+        moved = _REPOSITORY_IN_PATH.search(challenge.url.path)  # a redirect may lead to another repository
         scopes = dict.fromkeys([f"repository:{moved[1] if moved else self._name}:pull"])
         scopes |= dict.fromkeys(named.get("scope", "").split() if moved else ())
         asked = {"scope": list(scopes), "service": named.get("service", "")}
@@ -160,7 +168,7 @@ class ImageRepository:
         return f"Bearer {given.access_token or given.token}"
 
     async def _follow(self, first: URL, request: _Request, authorizations: Mapping[str, str]) -> _Answer:
-        """The answer at the end of redirects. Each of `authorizations` goes to its own origin alone."""
+        """Follow redirects and return the final response. Each of `authorizations` is sent only to its own origin."""
         url = first
         for _ in range(1 + _REDIRECTS_MAX):
             authorization = authorizations.get(_origin_of(url))
@@ -171,9 +179,13 @@ class ImageRepository:
         raise RegistryError(f"{first.host} redirects more than {_REDIRECTS_MAX} times")
 
     def _next(self, source: URL, text: str) -> URL:
-        """A URL that an answer names. Plain HTTP only leads from a registry that speaks it to the same machine."""
+        """Resolve and validate a URL from a response.
+
+        Plain HTTP is allowed only if the registry itself uses it and the URL points to the same machine.
+        """
         with suppress(ValueError):
-            url = source.join(URL(quote(text, punctuation), encoded=True))  # stores sign their URLs as they wrote them
+            # Object stores sign the URL's exact encoding.
+            url = source.join(URL(quote(text, punctuation), encoded=True))
             host, own = url.host or "", self._base.host or ""
             is_here = host == own or (is_loopback(host) and is_loopback(own))
             is_protected = url.scheme == "https" or (url.scheme == self._base.scheme and is_here)
@@ -194,7 +206,7 @@ class ImageRepository:
             ) as response:
                 if download is not None and response.status in request.successes:
                     await download.take(response)
-                # Object stores send a file as it was uploaded, whatever encoding is accepted.
+                # Object stores send a file as it was uploaded, regardless of Accept-Encoding.
                 is_packed, gzip = response.headers.get("Content-Encoding") == "gzip", zlib.decompressobj(wbits=31)
                 async for piece in response.content.iter_any():
                     body += gzip.decompress(piece, _ANSWER_BYTES_MAX + 1) if is_packed else piece
@@ -204,12 +216,13 @@ class ImageRepository:
                 return _Answer(url, response.status, response.headers, challenges, bytes(body))
         except (aiohttp.ClientError, OSError, TimeoutError, ValueError, zlib.error) as error:
             raise _silence(url, error) from None
-        except PistageError as error:  # about a proxy
+        except PistageError as error:  # a proxy error
             raise RegistryError(str(error)) from None
 
     def _refusal(self, answer: _Answer) -> RegistryError:
         reason = f"{answer.url.host} answered {answer.status}"
-        with suppress(InvalidValueError):  # other bodies are not shown: a definition can name any server
+        # Other bodies are not shown, since a pipeline file can name any server (SSRF).
+        with suppress(InvalidValueError):
             reason += f", {_Errors.model_validate_json(answer.body).errors[0].message[:2000]!r}"
         if answer.status in {401, 403}:
             advice = "the login may be wrong" if self._basic else "it may need a login: `pistage registry login`"
@@ -230,7 +243,7 @@ def _origin_of(url: URL) -> str:
 
 
 def _challenges_in(headers: Iterable[str]) -> dict[str, dict[str, str]]:
-    """The parameters of the first Bearer and Basic challenge. Each header is a list of them (RFC 9110 §11.6.1)."""
+    """Parse the first Bearer and Basic challenges. Each header may list several challenges (RFC 9110 §11.6.1)."""
     challenges: dict[str, dict[str, str]] = {}
     for header in headers:
         named: dict[str, str] = {}
@@ -244,7 +257,7 @@ def _challenges_in(headers: Iterable[str]) -> dict[str, dict[str, str]]:
 
 
 def _silence(url: URL, error: Exception) -> RegistryError:
-    """aiohttp's own texts may name a proxy, or quote the answer."""
+    """Convert a connection error to a RegistryError. aiohttp's own message may name a proxy or quote the response."""
     where = url.host_port_subcomponent
     match error:
         case aiohttp.ClientConnectorCertificateError():
@@ -260,7 +273,7 @@ def _silence(url: URL, error: Exception) -> RegistryError:
 
 
 class _Download:
-    """A layer on its way, over any number of connections."""
+    """The download of one layer, which can be resumed over any number of connections."""
 
     def __init__(self, layer: ImageLayer, write: WritePiece) -> None:
         self._layer, self._write = layer, write
@@ -292,7 +305,7 @@ class _Request(Frozen):
 
     @property
     def successes(self) -> tuple[int, ...]:
-        return (200, 203) if self.download is None else (200, 203, 206)  # 203 is from a proxy
+        return (200, 203) if self.download is None else (200, 203, 206)  # proxies send 203
 
 
 class _Answer(Frozen, kw_only=False):
@@ -305,7 +318,7 @@ class _Answer(Frozen, kw_only=False):
 
 class _Token(Model):
     token: Annotated[str, Meta(pattern="^[!-~]*$")] = ""
-    access_token: Annotated[str, Meta(pattern="^[!-~]*$")] = ""  # its name in OAuth 2
+    access_token: Annotated[str, Meta(pattern="^[!-~]*$")] = ""  # the field's name in OAuth 2
 
 
 class _Error(Model):

@@ -1,6 +1,6 @@
 """Resolves image tags for all runtimes: applies the pull policy, limits the wait, and remembers registry outages.
 
-The result is a pin, a reference that cannot move: `NAME@DIGEST`, or the id of an image that came from no registry.
+The result is a pin, which is an immutable reference: `NAME@DIGEST`, or the id of an image that is not from a registry.
 """
 
 from __future__ import annotations
@@ -21,41 +21,44 @@ from pistage.core.plans.registries import digest_in, registry_of
 from pistage.core.runtimes import PullPolicy
 from pistage.value import Frozen
 
-_ANSWER_S: Final = 1.9  # with the request's cancellation, an outage costs a task at most two seconds
+_ANSWER_S: Final = 1.9  # including cancellation, an outage delays a task by at most two seconds
 _OUTAGE_S: Final = 60.0
 _SLOW_ANSWER_S: Final = 30.0  # how long a lookup continues after its task has stopped waiting
 
-#: Finds credentials when a registry is asked; None if there are none.
+#: Returns the credentials for a registry request, or None if there are none.
 FindAuth = Callable[[], Awaitable[RegistryAuth | None]]
 
 
 class ImageSource(Protocol):
-    """Where a runtime finds images. Its methods raise ExecutionError unless documented."""
+    """A runtime's access to local images and to their registries. Methods raise ExecutionError unless noted otherwise."""
 
     #: Whether other machines pull and store the images, so that the agent cannot see which are present.
     is_remote: bool
-    #: The names whose local copy has no recorded origin. Their pins are ids, until `look_up` has found out more.
+    #: The names whose local copy has no recorded origin. They are pinned by id until `look_up` finds their digest.
     untraced: Container[str]
 
     async def find_local(self, name: str) -> str:
         """Return the pin of the local copy, or "" if there is none."""
 
     async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
-        """Return the pin that the registry has for `name`. Raise RegistryError if it gives none.
+        """Return the registry's current pin for `name`. Raises RegistryError if the registry provides none.
 
-        A source calls `on_answer` before it downloads anything for a tag that has moved, which lifts the deadline.
+        If the tag has moved, the source calls `on_answer` before it downloads anything, which removes the deadline.
         """
 
 
 class ResolvedTag(Frozen):
-    """`pin` is "" if the image has yet to be pulled by its name. `problem` is why the registry gave no digest."""
+    """The result of resolving a tag.
+
+    `pin` is "" if the image still has to be pulled by name. `problem` explains why the registry returned no digest.
+    """
 
     pin: str
     problem: str = ""
 
 
 class TagResolver:
-    """The resolver of one agent. `default` is the agent's pull policy. Set `background` before use."""
+    """Resolves image names to pins for one agent. `default` is the agent's pull policy. Set `background` before use."""
 
     background: asyncio.TaskGroup
 
@@ -63,12 +66,13 @@ class TagResolver:
         self.source = source
         self.default = None if default is None else PullPolicy(default)
         self._outages: dict[str, tuple[float, str]] = {}  # by registry: the monotonic end time and the reason
-        self._slow_answers: dict[str, tuple[str, str]] = {}  # by name: the local pin at that time, and the new one
+        # By name: the local pin at lookup time, and the registry's pin.
+        self._slow_answers: dict[str, tuple[str, str]] = {}
 
     async def resolve(
         self, name: str, policy: PullPolicy | None, find_auth: FindAuth, *, looks_up_missing: bool
     ) -> ResolvedTag:
-        """Find the image that a task gets for `name`. Raise ExecutionError if `always` gets no answer."""
+        """Find the image that a task gets for `name`. Raises ExecutionError if the registry fails under `pull: always`."""
         if policy in {PullPolicy.MISSING, PullPolicy.NEVER}:
             return ResolvedTag(pin="" if self.source.is_remote else await self.source.find_local(name))
         local = await self.source.find_local(name)
@@ -115,7 +119,10 @@ class TagResolver:
         return ResolvedTag(pin=fallback, problem=problem)
 
     async def _ask(self, name: str, auth: RegistryAuth | None, local: str, answered: asyncio.Event) -> str | Exception:
-        """Return the pin or the error. Keep the pin for later tasks, or a slow registry would never be followed."""
+        """Query the registry, and return the pin or the error.
+
+        The pin is saved for later tasks. Otherwise a tag in a slow registry would never be updated.
+        """
 
         def on_answer() -> None:
             if not deadline.expired():
@@ -125,7 +132,7 @@ class TagResolver:
         try:
             async with asyncio.timeout(_SLOW_ANSWER_S) as deadline:
                 pin = await self.source.look_up(name, auth, local, on_answer)
-        except Exception as error:  # it must not end the agent's task group
+        except Exception as error:  # must not cancel the agent's task group
             return error
         finally:
             answered.set()
@@ -135,14 +142,14 @@ class TagResolver:
 
 @runtime_checkable
 class ResolvingRuntime(Protocol):
-    """A runtime that runs images."""
+    """A runtime that uses container images, and can resolve their tags."""
 
     def tag_resolver(self) -> TagResolver:
-        """Return its resolver. Raise ExecutionError if the runtime is not open yet."""
+        """Return the runtime's tag resolver. Raises ExecutionError if the runtime is not open yet."""
 
 
 def _pause_after(status: int, spent_s: float) -> float:
-    """Return how long not to ask a registry. A failure that cost little, as during a restart, is retried soon."""
+    """Return how long to avoid a registry after a failure. A fast failure, as during a restart, is retried soon."""
     if status == HTTPStatus.TOO_MANY_REQUESTS:
         return _OUTAGE_S
     is_about_image = HTTPStatus.BAD_REQUEST <= status < HTTPStatus.INTERNAL_SERVER_ERROR

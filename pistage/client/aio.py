@@ -1,4 +1,4 @@
-"""The network for programs with an event loop, based on aiohttp."""
+"""The asyncio implementation of the client's HTTP layer, based on aiohttp."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ _FAILURES = (aiohttp.ClientError, ConnectionError)
 
 
 class AioNetwork:
-    """Sends requests through one aiohttp session; see `HttpNetwork`. `authorities` are as for `SocketNetwork`."""
+    """An `HttpNetwork` that sends requests through one aiohttp session.
+
+    `authorities` has the CA certificates to trust, as for `SocketNetwork`.
+    """
 
     def __init__(self, authorities: str = "") -> None:
         self._authorities = authorities
@@ -28,7 +31,7 @@ class AioNetwork:
     async def send(
         self, method: str, url: str, headers: Mapping[str, str], body: bytes | None, *, silence_s: float
     ) -> AioAnswer:
-        """See `HttpNetwork`."""
+        """Send a request, and return the response once its headers have arrived. See `HttpNetwork.send`."""
         if self._session is None:
             connector = aiohttp.TCPConnector(ssl=trusting(self._authorities)) if self._authorities else None
             self._session = aiohttp.ClientSession(connector=connector, middlewares=[through_proxy])
@@ -41,7 +44,7 @@ class AioNetwork:
                 allow_redirects=False,
                 timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S, sock_read=silence_s),
             )
-        except TimeoutError:  # aiohttp's timeouts are connection errors, too
+        except TimeoutError:  # aiohttp's timeouts are also connection errors, so catch them first
             raise
         except aiohttp.ClientConnectorCertificateError as error:
             known = error.certificate_error
@@ -51,36 +54,35 @@ class AioNetwork:
         return AioAnswer(response)
 
     async def sleep(self, seconds: float) -> None:
-        """See `HttpNetwork`."""
         await asyncio.sleep(seconds)
 
     async def aside(self, work: Callable[..., T], *arguments: Any) -> T:
-        """See `HttpNetwork`."""
+        """Run blocking `work` in a thread."""
         return await asyncio.to_thread(work, *arguments)
 
     def another(self) -> AioNetwork:
-        """See `HttpNetwork`."""
+        """Return a new network with the same CA certificates and its own session."""
         return AioNetwork(self._authorities)
 
     async def close(self) -> None:
-        """See `HttpNetwork`."""
+        """Close the aiohttp session."""
         if self._session is not None:
             await self._session.close()
 
 
 class AioAnswer:
-    """See `Response`."""
+    """A `Response` that wraps an aiohttp response, and converts its connection errors to `BrokenError`."""
 
     def __init__(self, response: aiohttp.ClientResponse) -> None:
         self._response = response
         self.status, self.reason = response.status, response.reason or ""
 
     def header(self, name: str, default: str = "") -> str:
-        """See `Response`."""
+        """Return the value of a response header, or `default`."""
         return self._response.headers.get(name, default)
 
     async def read(self) -> bytes:
-        """See `Response`."""
+        """Read the whole body."""
         try:
             return await self._response.read()
         except TimeoutError:
@@ -89,7 +91,7 @@ class AioAnswer:
             raise BrokenError(_reason(error)) from error
 
     async def pieces(self) -> AsyncIterator[bytes]:
-        """See `Response`."""
+        """Yield the body in chunks as they arrive."""
         content = self._response.content
         while True:
             try:
@@ -103,24 +105,25 @@ class AioAnswer:
             yield piece
 
     def close(self) -> None:
-        """See `Response`."""
+        """Release the connection."""
         self._response.close()
 
 
 async def through_proxy(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
-    """Middleware of a session: send a request through the proxy that the environment names for it.
+    """Send a request through the proxy that the environment configures for its URL. This is an aiohttp middleware.
 
-    aiohttp's own ways do not fit: `trust_env` reads .netrc, too, and `proxy=` shows the session's token to the proxy.
+    aiohttp's built-in options are unsuitable: `trust_env` also reads .netrc, and `proxy=` reveals the session's token
+    to the proxy.
     """
     if (proxy := proxy_for(str(request.url))) is not None:
-        request.update_proxy(URL(proxy.url), None, dict(proxy.headers))  # these headers go with CONNECT alone
+        request.update_proxy(URL(proxy.url), None, dict(proxy.headers))  # aiohttp sends these headers only with CONNECT
         if not request.is_ssl():
             request.headers.update(proxy.headers)
     return await send(request)
 
 
 def _reason(error: BaseException) -> str:
-    """The reason why a connection failed, as the system describes it; aiohttp's messages name its internals."""
+    """Describe a connection failure in the operating system's terms, because aiohttp's messages expose its internals."""
     match error:
         case aiohttp.ClientConnectorDNSError():
             return f"the name {error.host} is not known"

@@ -1,4 +1,4 @@
-"""Downloads artifacts into a directory: file by file as they arrive, and on from the same byte after a break."""
+"""Downloads an artifact into a directory, streaming file by file and resuming after a lost connection."""
 
 from __future__ import annotations
 
@@ -13,12 +13,15 @@ from pistage.client.transport import Request, Transport
 from pistage.client.value_base import ClientValue
 from pistage.errors import Code, PistageError
 
-_TRIES_MAX: Final = 5  # of an artifact that is stored anew while it is read
+_TRIES_MAX: Final = 5  # download attempts for an artifact that is replaced during the download
 
 
 @dataclass(frozen=True)
 class SavedArtifact(ClientValue):
-    """What was written. `left_out` has the links that would have led out of the directory."""
+    """The result of an artifact download: the number of files and their total size in bytes.
+
+    `left_out` lists the symbolic links that were skipped because they point outside the directory.
+    """
 
     files: int
     size: int
@@ -26,9 +29,10 @@ class SavedArtifact(ClientValue):
 
 
 async def save_artifact(transport: Transport, path: str, into: Path) -> SavedArtifact:
-    """Write the files of the artifact at the API's `path` below `into`, replacing those of the same names.
+    """Download the artifact at the API path `path` into the directory `into`, overwriting existing files.
 
-    PistageError `storage` if the disk refuses them, `unavailable` if no master goes on after a break.
+    Raises PistageError `storage` if a file cannot be written, and `unavailable` if an interrupted download cannot be
+    resumed.
     """
     tries = 0
     while True:
@@ -62,7 +66,7 @@ async def _save_once(transport: Transport, path: str, placed: PlacedFiles) -> Sa
 async def _content(
     transport: Transport, path: str, start: int, end: int, headers: Mapping[str, str]
 ) -> AsyncIterator[bytes]:
-    """The content of all files from byte `start` to `end`, whatever breaks meanwhile."""
+    """Yield bytes `start` to `end` of the artifact's concatenated files, resuming after connection errors."""
     patience = transport.patience()
     while start < end:
         part = {**headers, "Range": f"bytes={start}-{end - 1}"}

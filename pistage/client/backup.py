@@ -1,4 +1,4 @@
-"""Fetches the parts of a backup: a snapshot of the state, output and blocks, each complete or not at all."""
+"""Downloads the parts of a backup: the state snapshot, logs and artifact blocks. A broken transfer starts over."""
 
 from __future__ import annotations
 
@@ -13,20 +13,23 @@ from pistage.client.network import BROKEN, BrokenError
 from pistage.client.transport import Request, Transport
 from pistage.errors import Code, PistageError
 
-#: A snapshot ends with the SHA-256 of everything before it.
+#: A snapshot ends with the SHA-256 of all preceding bytes.
 TRAILER_BYTES: Final = hashlib.sha256().digest_size
 _NOTHING: Final = 204
 T = TypeVar("T")
 
 
 class BackupCalls:
-    """Requests of backups and restores, sent as those of `client` are."""
+    """The API requests for backup and restore, sent over the transport of an existing `client`."""
 
     def __init__(self, client: Calls) -> None:
         self._transport = client._transport
 
     async def save_output(self, run_id: str, path: Path) -> bool:
-        """Save the files with the output of a run as a tar archive; False if that was dropped. OSError of the disk."""
+        """Save a run's log files to `path` as a tar archive. Return False if its logs have been deleted.
+
+        Disk errors are raised as OSError.
+        """
         request = Request(method="GET", path=f"{API}/cluster/backup/output/{run_id}", is_for_leader=True)
 
         async def save() -> bool:
@@ -39,7 +42,7 @@ class BackupCalls:
         return await _unbroken(self._transport, save, "the backup")
 
     async def fetch_block(self, digest: bytes) -> bytes | None:
-        """Fetch a block of stored files; None if it is lost."""
+        """Fetch a content-addressed block of stored files and verify its digest. Return None if the block is lost."""
         request = Request(method="GET", path=f"{API}/cluster/backup/blocks/{digest.hex()}")
 
         async def fetch() -> bytes | None:
@@ -52,20 +55,20 @@ class BackupCalls:
         return await _unbroken(self._transport, fetch, "the backup")
 
     async def record_backup(self) -> None:
-        """Tell the masters that a complete backup has ended. PistageError `not_found` from older masters."""
+        """Report a completed backup to the masters. Older masters respond with PistageError `not_found`."""
         await self._transport.fetch_json(Request(method="POST", path=f"{API}/cluster/backup/complete", body=b""))
 
     async def confirm_restore(self, *, new_environments: bool = False) -> bool:
-        """Confirm a restore or a recovery; False if there is none to confirm."""
+        """Confirm a restore or a recovery. Return False if there is none to confirm."""
         given = {"new_environments": "true"} if new_environments else {}
         request = Request(method="POST", path=f"{API}/cluster/confirm", parameters=given, body=b"")
         return bool((await self._transport.fetch_json(request))["is_new"])
 
 
 async def save_snapshot(transport: Transport, request: Request, path: Path) -> int:
-    """Save the snapshot that `request` returns as `path`, replacing it; returns its size.
+    """Save the snapshot that `request` returns to `path`, replacing the file. Return its size in bytes.
 
-    PistageError `storage` if the disk refuses it or it arrives damaged.
+    Raises PistageError `storage` if it cannot be written or its checksum is wrong.
     """
     return await _unbroken(transport, lambda: _save_once(transport, request, path), "the snapshot")
 
@@ -75,7 +78,7 @@ async def _unbroken(transport: Transport, fetch: Callable[[], Awaitable[T]], wha
     while True:
         try:
             return await fetch()
-        except BROKEN as error:  # broken off: the next response may be another one, so begin anew
+        except BROKEN as error:  # start over, because the next response may have other content
             if patience.is_over():
                 raise PistageError(
                     Code.UNAVAILABLE, f"{what} broke off: {error or type(error).__name__}", hint="try again"
@@ -105,7 +108,7 @@ async def _save_once(transport: Transport, request: Request, path: Path) -> int:
 
 
 class _File:
-    """The file while it arrives. Its last bytes are held back, because they may be the checksum."""
+    """A snapshot file being downloaded. The last bytes received are not hashed yet, as they may be the checksum."""
 
     def __init__(self, path: Path) -> None:
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
@@ -123,12 +126,11 @@ class _File:
         self._tail = self._tail[-TRAILER_BYTES:]
 
     def finish(self) -> None:
-        """Verify the checksum and flush the file; PistageError `storage` if it is damaged."""
+        """Verify the checksum and sync the file to disk. Raise PistageError `storage` if the checksum is wrong."""
         if self._digest.digest() != self._tail:
             raise PistageError(Code.STORAGE, "the snapshot arrived damaged: its checksum is wrong", hint="try again")
         self._file.flush()
         os.fsync(self._file.fileno())
 
     def close(self) -> None:
-        """Close the file."""
         self._file.close()

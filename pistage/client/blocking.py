@@ -1,7 +1,7 @@
-"""Runs the client without an event loop, as commands do: every await completes immediately.
+"""Runs the async client without an event loop, as the CLI does.
 
-The client's code is asynchronous and the same for all users. On a `SocketNetwork` each of its awaits blocks instead of
-suspending, so that a coroutine runs through in one go. Concurrent work uses threads: see `workers`.
+There is only one client implementation, and it is asynchronous. On a `SocketNetwork`, every await blocks instead of
+suspending, so a coroutine runs to completion in a single step. Concurrent work uses threads: see `workers`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 def done(work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine that awaits only such a client and `pause`, and return its result."""
+    """Run a coroutine without an event loop and return its result. It may await only a blocking client and `pause`."""
     try:
         work.send(None)
     except StopIteration as end:

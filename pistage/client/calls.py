@@ -1,4 +1,4 @@
-"""The base of the client: requests to the routes of the API."""
+"""The base class of the API client, with its request helpers, URL quoting and pagination."""
 
 from __future__ import annotations
 
@@ -21,11 +21,14 @@ _PAGE = 500
 
 
 class Calls:
-    """A client for the masters at `servers`; one that answers is enough. An async context manager.
+    """The base of the API client: an async context manager that sends requests to the masters at `servers`.
 
-    Every method raises PistageError: the master's error, or `unavailable` once patience is over. It needs an event loop
-    unless another `network` is given. `tell` is called when a master goes away in the middle of a stream; by default
-    that is logged. Requests are in `project`; without one, in that of the token, else in `default`.
+    One reachable master is enough. Every method raises PistageError on failure: either the master's error, or
+    `unavailable` once the retry time (`first_patience_s`, `patience_s`) has run out.
+
+    The client needs an event loop unless a blocking `network` is given. `tell` is called with a message when a master
+    disconnects during a stream; by default the message is logged. Requests apply to `project`, which defaults to the
+    token's project, else to `default`.
     """
 
     def __init__(
@@ -55,12 +58,12 @@ class Calls:
 
     @property
     def server(self) -> str:
-        """The master that is tried first."""
+        """Return the URL of the master that is tried first."""
         return self._transport.server
 
     @property
     def network(self) -> HttpNetwork:
-        """The network that this client uses."""
+        """Return the HTTP implementation that this client uses."""
         return self._transport.network
 
     async def pause(self, seconds: float) -> None:
@@ -118,24 +121,24 @@ class Calls:
         await self._transport.fetch_text(Request(method="DELETE", path=API + path, parameters=parameters or {}))
 
     async def _delete_used(self, path: str, *, is_forced: bool) -> list[dict[str, Any]]:
-        """Delete something; unless `is_forced`, only if it is unused. Returns what used it."""
+        """Delete the object at `path`, and return the objects that used it. Unless `is_forced`, it must be unused."""
         parameters = {} if is_forced else {"unused": "1"}
         answer = await self._transport.fetch_json(Request(method="DELETE", path=API + path, parameters=parameters))
         return list((answer or {}).get("used_by", []))
 
 
 def quoted(text: str) -> str:
-    """Quote user text as one segment of a path: names may contain spaces, commas, slashes and `#`."""
-    return quote(text, safe="", errors="surrogateescape")  # an argument need not be UTF-8
+    """Percent-encode a name as one URL path segment. Names may contain spaces, commas, slashes and `#`."""
+    return quote(text, safe="", errors="surrogateescape")  # a command-line argument may not be valid UTF-8
 
 
 def fresh_key() -> str:
-    """A unique request key. Made here because importing `wire`, which makes ids, takes longer."""
+    """Return a random idempotency key. The id generator in `wire` is not used because it is slow to import."""
     return os.urandom(16).hex()
 
 
 async def all_items(fetch: Callable[..., Awaitable[Page]]) -> list[Any]:
-    """Fetch the items of all pages. `fetch` is a method with `limit` and `cursor`."""
+    """Fetch all pages of a list and return their items. `fetch` is a client method that takes `limit` and `cursor`."""
     page = await fetch(limit=_PAGE, cursor=None)
     items = list(page["items"])
     while (cursor := page["next"]) is not None:

@@ -1,6 +1,6 @@
-"""The client, with one method for each route of the API.
+"""The Python client for the Pistage HTTP API, with one method per endpoint.
 
-Methods import `values` when they need it: its dataclasses would add a tenth to the time of `pistage ps`.
+Methods import `values` lazily, because its dataclasses would make `pistage ps` about 10 % slower.
 """
 
 from __future__ import annotations
@@ -46,14 +46,16 @@ class Client(
     ShellCalls,
     StatisticsCalls,
 ):
-    """A client for the masters; see `Calls` for its arguments and errors."""
+    """The client for the Pistage HTTP API. See `Calls` for its constructor arguments and errors."""
 
     # --- runs ----------------------------------------------------------------------------------------------
 
     async def submit_run(self, body: Mapping[str, Any], *, request_key: str | None = None) -> Run:
-        """Submit {"definition": text} or {"action": name}, with optional `with`, `start_node` and `hold_s`.
+        """Start a run, and return it.
 
-        Returns the new run, or for a repeated `request_key` the same. By default a fresh key protects its retries.
+        `body` is {"definition": text} or {"action": name}, with optional `with`, `start_node` and `hold_s`.
+        `request_key` is an idempotency key: repeating a request with the same key returns the same run. By default a
+        random key is used, which makes the client's own retries safe.
         """
         headers = {"Idempotency-Key": request_key or fresh_key()}
         return cast("Run", await self._post("/runs", body, headers=headers, parameters={"now": "1"}))
@@ -61,9 +63,9 @@ class Client(
     async def submit(
         self, body: Mapping[str, Any], *, request_key: str | None = None, may_replace: bool = True
     ) -> Run | Triggers:
-        """As `submit_run`, but a definition with triggers is registered for them, and no run is started.
+        """Start a run like `submit_run`, or, if the pipeline has triggers, register them without starting a run.
 
-        Unless it `may_replace`, a change to existing triggers raises PistageError `conflict` with `details["changes"]`.
+        Unless `may_replace`, a change to existing triggers raises PistageError `conflict` with `details["changes"]`.
         """
         headers = {"Idempotency-Key": request_key or fresh_key()}
         made = await self._post("/runs", body, headers=headers, parameters={} if may_replace else {"create_only": "1"})
@@ -74,18 +76,19 @@ class Client(
         return Triggers(made["schedules"], made.get("after"), made.get("warnings", ()), made.get("changes"))
 
     async def submit_runs(self, body: Mapping[str, Any], *, request_key: str | None = None) -> dict[str, Any]:
-        """Submit up to 1,000 runs of one definition, all or none: `items` has the id and number of each.
+        """Start up to 1,000 runs of one pipeline atomically. The result's `items` has the id and number of each run.
 
-        `body` is {"definition": text} or {"action": name}, and `runs`, a list of {`with`, `start_node`}. `request_key`
-        is as for `submit_run`, one for all of them.
+        `body` is {"definition": text} or {"action": name}, plus `runs`, a list of {`with`, `start_node`}. `request_key`
+        is one idempotency key for the whole batch; see `submit_run`.
         """
         headers = {"Idempotency-Key": request_key or fresh_key()}
         return cast(dict[str, Any], await self._post("/runs/batch", body, headers=headers))
 
     async def submit_script(self, body: Mapping[str, Any], *, request_key: str | None = None) -> Run:
-        """Submit {"script": code} with the keys that go with `script` in a definition; returns the new run.
+        """Start a run of a script, and return the run.
 
-        `request_key` is as for `submit_run`.
+        `body` is {"script": code} plus the keys that accompany `script` in a pipeline file. For `request_key`, see
+        `submit_run`.
         """
         headers = {"Idempotency-Key": request_key or fresh_key()}
         return cast("Run", await self._post("/scripts", body, headers=headers))
@@ -98,18 +101,20 @@ class Client(
         at: str | None = None,
         parameters: Mapping[str, Any] | str | None = None,
     ) -> Run:
-        """Run now what a schedule runs; returns the new run. `request_key` is as for `submit_run`.
+        """Start a run of a schedule now, and return the run.
 
-        `at` is a past time of the schedule, or its date. `parameters` are for this run alone.
+        `at` is a past scheduled time or its date. `parameters` apply only to this run. For `request_key`, see
+        `submit_run`.
         """
         body = {key: value for key, value in (("at", at), ("with", parameters)) if value is not None}
         headers = {"Idempotency-Key": request_key or fresh_key()}
         return cast("Run", await self._post(f"/schedules/{quoted(name)}/run", body, headers=headers))
 
     async def run_pipeline(self, repository: str, body: Mapping[str, Any], *, request_key: str | None = None) -> Run:
-        """Start {"pipeline": name} of a repository by hand, with optional `branch`, `tag`, `commit` and `with`.
+        """Start a manual run of a repository's pipeline, and return the run.
 
-        `request_key` is as for `submit_run`.
+        `body` is {"pipeline": name}, with optional `branch`, `tag`, `commit` and `with`. For `request_key`, see
+        `submit_run`.
         """
         headers = {"Idempotency-Key": request_key or fresh_key()}
         return cast("Run", await self._post(f"/repositories/{quoted(repository)}/runs", body, headers=headers))
@@ -134,20 +139,22 @@ class Client(
         since: str | None = None,
         awaits_person: bool = False,
     ) -> Page:
-        """Fetch one page of runs, newest first. `git` may have repository, branch, tag, commit, pull_request, event.
+        """Fetch one page of runs, newest first.
 
-        `since` is the earliest time of creation, in RFC 3339.
+        `git` filters by repository, branch, tag, commit, pull_request or event. `since` is the earliest creation time,
+        in RFC 3339. `awaits_person` selects runs that await approval or are paused.
         """
         asked = {"since": since, "state": state, "name": name, "queue": queue, "limit": limit, "cursor": cursor}
         page = await self._page("/runs", {**(git or {}), **asked, "waiting": awaits_person or None})
         if awaits_person:  # an older master ignores this filter
             page["items"] = [run for run in page["items"] if run.get("awaits_approval") or run.get("held")]
         if any(value is not None for value in (git or {}).values()) and any("git" not in run for run in page["items"]):
-            return {**page, "items": [], "next": None}  # an older master ignores these filters, and has no such runs
+            # An older master ignores the Git filters, and has no runs that would match them.
+            return {**page, "items": [], "next": None}
         return page
 
     async def fetch_why(self, run: str, *, task: str | None = None) -> Why:
-        """Explain the state of the run's tasks that have not succeeded, or of the one named."""
+        """Fetch the explanation of the state of `task`, or of all the run's tasks that have not succeeded."""
         return cast("Why", await self._get(f"{_run_path(run)}/why", {} if task is None else {"task": task}))
 
     async def retry_run(
@@ -159,9 +166,10 @@ class Client(
         request_key: str | None = None,
         hold_s: int = 0,
     ) -> Run:
-        """Run an ended run again: all of it, only what failed, or from the task `start` on. Returns the new run.
+        """Rerun a finished run, and return the new run.
 
-        `request_key` is as for `submit_run`. With `hold_s` a step that fails is held for so many seconds.
+        By default all tasks run again. `is_failed_only` reruns only the unsuccessful ones, and `start` reruns from that
+        task on. With `hold_s`, a failed step is paused for that many seconds. For `request_key`, see `submit_run`.
         """
         body: dict[str, Any] = {"failed": True} if is_failed_only else {}
         body |= {"hold_s": hold_s} if hold_s else {}
@@ -172,29 +180,29 @@ class Client(
     async def resume_task(
         self, run: str, task: str, *, step: str | None = None, is_failed: bool = False, request_key: str | None = None
     ) -> Run:
-        """Run the held steps of a task again, or the one with the id `step`; with `is_failed` let them fail now.
+        """Rerun the paused steps of a task, or only the step with the id `step`. With `is_failed`, fail them instead.
 
-        PistageError `conflict` if none is held. `request_key` is as for `submit_run`.
+        Raises PistageError `conflict` if no step is paused. For `request_key`, see `submit_run`.
         """
         body = {"task": task, "step": step, "fail": is_failed}
         headers = {"Idempotency-Key": request_key or fresh_key()}
         return cast("Run", await self._post(f"{_run_path(run)}/resume", body, headers=headers))
 
     async def cancel_run(self, run: str, *, task: str | None = None, is_now: bool = False) -> Run:
-        """Cancel a run, or one task of it; tasks end once their processes are gone.
+        """Cancel a run or one of its tasks. A task finishes once its processes have exited.
 
-        Cleanup steps get their time, unless `is_now`, which also ends a cleanup that is under way.
+        Cleanup steps get time to run, unless `is_now`, which also stops a cleanup in progress.
         """
         parameters = {} if task is None else {"task": task}
         parameters |= {"now": "1"} if is_now else {}
         return cast("Run", await self._post(f"{_run_path(run)}/cancel", {}, parameters=parameters))
 
     async def set_run_priority(self, run: str, priority: int) -> Run:
-        """Change the priority of a run that has not ended."""
+        """Change the priority of an unfinished run."""
         return cast("Run", await self._post(f"{_run_path(run)}/priority", {"priority": priority}))
 
     def follow_events(self, run: str, *, after: str = "") -> AsyncGenerator[Event, None]:
-        """Follow the run's past and future events until it is over, across restarts of masters."""
+        """Yield the run's past and future events until it finishes, reconnecting if a master restarts."""
         from pistage.client import streams
 
         return streams.follow_events(self._transport, API + _run_path(run), after)
@@ -202,7 +210,7 @@ class Client(
     # --- output --------------------------------------------------------------------------------------------
 
     def output(self, run: str) -> Output:
-        """The run's output, as bytes, or as pieces and lines in the master's JSON."""
+        """Return a reader for the run's logs, which yields bytes, or chunks and lines as JSON objects."""
         from pistage.client.logs import Output
 
         return Output(self._transport, API + _run_path(run))
@@ -210,7 +218,7 @@ class Client(
     async def follow_chunks(
         self, run: str, selection: Selection | None = None, *, start: int = 0, is_followed: bool = True
     ) -> AsyncGenerator[Chunk | Gap, None]:
-        """Follow output as chunks with their step and stream, from chunk number `start` on, and gaps."""
+        """Yield the run's log chunks, each with its step and stream, and any gaps, from chunk number `start` on."""
         from pistage.client.logs import piece_of
         from pistage.client.values import Selection
 
@@ -229,7 +237,7 @@ class Client(
         limit: int | None = None,
         is_followed: bool = True,
     ) -> AsyncGenerator[Line | Gap, None]:
-        """Follow output as lines; see `Output.follow_lines`."""
+        """Yield the run's log lines and any gaps. See `Output.follow_lines` for the arguments."""
         from pistage.client.logs import line_of
         from pistage.client.values import Selection
 
@@ -243,7 +251,7 @@ class Client(
     def follow_bytes(
         self, run: str, selection: Selection | None = None, *, offset: int = 0, is_followed: bool = True
     ) -> AsyncGenerator[bytes, None]:
-        """Follow output as plain bytes: the fastest way, exact for a single stream."""
+        """Yield the run's logs as raw bytes. This is the fastest way to read them, and exact for a single stream."""
         from pistage.client.values import Selection
 
         return self.output(run).follow_bytes(selection or Selection(), offset=offset, is_followed=is_followed)
@@ -251,10 +259,10 @@ class Client(
     def search_output(
         self, pattern: Pattern, *, limit: int | None = None, cursor: str | None = None, **filters: str | None
     ) -> AsyncGenerator[dict[str, Any], None]:
-        """Search the output of many runs. Yields the master's JSON objects; the last one has `kind` "end".
+        """Search the logs of many runs, and yield the results as JSON objects. The last one has `kind` "end".
 
-        At most `limit` lines, by default limits.FOUND_DEFAULT. `filters` are those of the route: name, state, task,
-        stream, since, until.
+        Yields at most `limit` lines, by default `limits.FOUND_DEFAULT`. The `filters` are name, state, task, stream,
+        since and until.
         """
         from pistage.client.logs import search
 
@@ -269,17 +277,17 @@ class Client(
         return await self._page(f"{_run_path(run)}/artifacts", {"limit": limit, "cursor": cursor})
 
     async def fetch_test_reports(self, run: str) -> Page:
-        """Fetch what the test and coverage reports of a run say, for each attempt that has some."""
+        """Fetch the summaries of a run's test and coverage reports, one for each attempt that has reports."""
         return await self._page(f"{_run_path(run)}/tests", {})
 
     async def save_artifact(self, run: str, task: str, name: str, into: Path) -> SavedArtifact:
-        """Write the files of an artifact below the directory `into`, and nowhere else. Goes on after a break."""
+        """Download an artifact into the directory `into`, never writing outside it. Resumes after connection errors."""
         from pistage.client import artifacts
 
         return await artifacts.save_artifact(self._transport, API + _artifact_path(run, task, name), into)
 
     async def remove_artifact(self, run: str, task: str, name: str) -> None:
-        """Remove an artifact."""
+        """Delete an artifact."""
         await self._delete(_artifact_path(run, task, name))
 
     async def fetch_caches(
@@ -291,12 +299,12 @@ class Client(
         repository: str | None = None,
         ref: str | None = None,
     ) -> Page:
-        """Fetch one page of caches, in the order of their pipelines. A `ref` is such as `refs/heads/main`."""
+        """Fetch one page of caches, ordered by pipeline. `ref` is a full ref name such as `refs/heads/main`."""
         whose = {"pipeline": pipeline, "repository": repository, "ref": ref}
         return await self._page("/caches", whose | {"limit": limit, "cursor": cursor})
 
     async def remove_caches(self, pipeline: str, *, key: str | None = None, ref: str | None = None) -> int:
-        """Remove the caches of a pipeline, or those of one key or ref; returns how many there were."""
+        """Delete a pipeline's caches, optionally only those of one key or ref. Return how many were deleted."""
         parameters = {name: value for name, value in (("key", key), ("ref", ref)) if value is not None}
         request = Request(method="DELETE", path=f"{API}/caches/{quoted(pipeline)}", parameters=parameters)
         return int((await self._transport.fetch_json(request))["removed"])
@@ -304,11 +312,11 @@ class Client(
     # --- definitions ---------------------------------------------------------------------------------------
 
     async def lint(self, body: Mapping[str, Any]) -> dict[str, Any]:
-        """Check a definition; returns the cluster's findings."""
+        """Lint a pipeline file on the cluster, and return its diagnostics."""
         return cast(dict[str, Any], await self._post("/lint", body))
 
     async def plan(self, body: Mapping[str, Any]) -> dict[str, Any]:
-        """Plan a submission of `body` without running it: {plan, findings}."""
+        """Return {plan, findings} for the run that `body` would start, without starting it."""
         return cast(dict[str, Any], await self._post("/plan", body))
 
     async def fetch_actions(self) -> Page:
@@ -316,7 +324,7 @@ class Client(
         return cast("Page", await self._get("/actions"))
 
     async def fetch_action(self, name: str) -> dict[str, Any]:
-        """Fetch an action with its text."""
+        """Fetch an action, including its source."""
         return cast(dict[str, Any], await self._get(f"/actions/{quoted(name)}"))
 
     async def fetch_action_schema(self, name: str) -> dict[str, Any]:
@@ -324,9 +332,9 @@ class Client(
         return cast(dict[str, Any], await self._get(f"/actions/{quoted(name)}/schema"))
 
     async def put_action(self, name: str, text: str, *, allows_untrusted: bool | None = None) -> dict[str, Any]:
-        """Register `text` as action `name`: a new version, unless it equals the newest one.
+        """Register `text` as the action `name`. This creates a new version, unless `text` equals the newest version.
 
-        `allows_untrusted` says whether the definitions of strangers may use it; with None that stays as it is.
+        `allows_untrusted` sets whether untrusted runs may use the action. None leaves that setting unchanged.
         """
         query = {} if allows_untrusted is None else {"untrusted": str(int(allows_untrusted))}
         headers = {"Content-Type": "application/yaml"}
@@ -340,13 +348,16 @@ class Client(
         return cast(dict[str, Any], await self._transport.fetch_json(request))
 
     async def accept_action(self, name: str, sha256: str) -> None:
-        """Let the newest version of an action have bound secrets. PistageError `conflict` if it has another SHA-256."""
+        """Accept the newest version of an action, so that it can use bound secrets.
+
+        Raises PistageError `conflict` if that version's SHA-256 is not `sha256`.
+        """
         await self._send("POST", f"/actions/{quoted(name)}/accept", {"sha256": sha256})
 
     async def delete_action(self, name: str, *, is_forced: bool = True) -> list[dict[str, Any]]:
-        """Delete all versions of an action; existing runs keep their plans. Returns what used it: {kind, name}.
+        """Delete all versions of an action, and return the objects that used it, as {kind, name}.
 
-        PistageError `conflict` if it is used and not `is_forced`.
+        Existing runs keep their plans. Raises PistageError `conflict` if the action is in use and not `is_forced`.
         """
         return await self._delete_used(f"/actions/{quoted(name)}", is_forced=is_forced)
 
@@ -359,7 +370,7 @@ class Client(
     async def put_queue(
         self, name: str, *, priority: int, limit: int | None, placing: str, allows_untrusted: bool | None = None
     ) -> Queue:
-        """Configure a queue. `allows_untrusted` says whether strangers may name it; with None that stays as it is."""
+        """Configure a queue. `allows_untrusted` sets whether untrusted runs may use it; None leaves that unchanged."""
         body = {"priority": priority, "limit": limit, "placing": placing}
         body |= {} if allows_untrusted is None else {"allows_untrusted": allows_untrusted}
         return cast("Queue", await self._send("PUT", f"/queues/{quoted(name)}", body))
@@ -371,11 +382,11 @@ class Client(
     # --- secrets -------------------------------------------------------------------------------------------
 
     async def fetch_secrets(self, *, limit: int | None = None, cursor: str | None = None) -> Page:
-        """Fetch one page of secrets, by name, without their values."""
+        """Fetch one page of secrets, ordered by name, without their values."""
         return await self._page("/secrets", {"limit": limit, "cursor": cursor})
 
     async def put_secret(self, name: str, body: Mapping[str, Any]) -> dict[str, Any]:
-        """Set a secret: {value, actions, repositories, …} as the route takes them. Absent keys stay as they are."""
+        """Create or update a secret from {value, actions, repositories, …}. Omitted keys keep their values."""
         return cast(dict[str, Any], await self._send("PUT", f"/secrets/{quoted(name)}", body))
 
     async def delete_secret(self, name: str) -> None:
@@ -383,52 +394,52 @@ class Client(
         await self._delete(f"/secrets/{quoted(name)}")
 
     async def rotate_secret_key(self) -> int:
-        """Seal all secrets with a new key; returns how many there are."""
+        """Re-encrypt all secrets with a new data key, and return the number of secrets."""
         return int((await self._post("/secrets/rotate", {}))["sealed"])
 
     async def fetch_registries(self, *, limit: int | None = None, cursor: str | None = None) -> Page:
-        """Fetch one page of the registries for which a login is kept, by name, without passwords."""
+        """Fetch one page of the registries that have stored credentials, ordered by name, without passwords."""
         return await self._page("/registries", {"limit": limit, "cursor": cursor})
 
     async def put_registry(self, name: str, body: Mapping[str, Any]) -> dict[str, Any]:
-        """Keep the login of a registry: {username, password, untrusted}."""
+        """Store the credentials for a container registry. `body` is {username, password, untrusted}."""
         return cast(dict[str, Any], await self._send("PUT", f"/registries/{quoted(name)}", body))
 
     async def delete_registry(self, name: str) -> None:
-        """Forget the login of a registry."""
+        """Delete the stored credentials for a container registry."""
         await self._delete(f"/registries/{quoted(name)}")
 
     # --- retention -----------------------------------------------------------------------------------------
 
     async def fetch_retention(self) -> list[Retention]:
-        """Fetch how long output is kept, by default and for pipelines with their own setting."""
+        """Fetch the default log retention policy and the policies of individual pipelines."""
         return cast("list[Retention]", (await self._get("/retention"))["items"])
 
     async def put_retention(
         self, name: str, *, age_s: float | None, bytes_max: int | None, runs_max: int | None, **history: float | None
     ) -> Retention:
-        """Set how long output of a pipeline, or of all others ("*"), is kept; None means no limit.
+        """Set the log retention policy of a pipeline, or the default policy ("*"). None means no limit.
 
-        `history` may contain `history_age_s` and `history_runs_max`, for the runs themselves; omitted keys stay
-        unchanged.
+        `history` may contain `history_age_s` and `history_runs_max`, which limit how long the runs themselves are
+        retained. If omitted, these two stay unchanged.
         """
         body = {"age_s": age_s, "bytes_max": bytes_max, "runs_max": runs_max} | history
         return cast("Retention", await self._send("PUT", f"/retention/{quoted(name)}", body))
 
     async def delete_retention(self, name: str) -> None:
-        """Remove the setting of a pipeline, which then follows "*"."""
+        """Delete a pipeline's retention policy, so that the default policy ("*") applies."""
         await self._delete(f"/retention/{quoted(name)}")
 
     async def remove_run(self, run: str) -> None:
-        """Delete an ended run with its output."""
+        """Delete a finished run and its logs."""
         await self._delete(_run_path(run))
 
     async def pin_run(self, run: str) -> Run:
-        """Keep the output of a run regardless of retention."""
+        """Exempt a run's logs from retention."""
         return cast("Run", await self._post(f"{_run_path(run)}/pin", {}))
 
     async def unpin_run(self, run: str) -> Run:
-        """Let retention remove the output of a run again."""
+        """Make a pinned run's logs subject to retention again."""
         return cast("Run", await self._post(f"{_run_path(run)}/unpin", {}))
 
     # --- the cluster ---------------------------------------------------------------------------------------
@@ -443,26 +454,29 @@ class Client(
         projects: Sequence[str] = (),
         is_once: bool = False,
     ) -> AgentToken:
-        """Make a join token that grants this name, labels and projects; by default for one agent in ten minutes."""
+        """Create a join token that gives agents this name, these labels and these projects.
+
+        By default the token admits one agent and expires after ten minutes.
+        """
         body: dict[str, Any] = {"agents": agents} | ({} if age_s is None else {"age_s": age_s})
         body |= ({"name": name} if name else {}) | ({"labels": dict(labels)} if labels else {})
         body |= ({"projects": list(projects)} if projects else {}) | ({"is_once": True} if is_once else {})
         return cast("AgentToken", await self._post("/agents/invitations", body))
 
     async def fetch_invitations(self, *, with_ended: bool = False) -> list[dict[str, Any]]:
-        """Fetch the invitations that let agents in; `with_ended` also those by which agents are in."""
+        """Fetch the valid join tokens. With `with_ended`, also fetch invalid ones that agents have joined with."""
         parameters = {"all": "1"} if with_ended else {}
         request = Request(method="GET", path=f"{API}/agents/invitations", parameters=parameters)
         return list((await self._transport.fetch_json(request))["items"])
 
     async def revoke_invitation(self, invitation_id: str, *, with_agents: bool = False) -> dict[str, Any]:
-        """End an invitation; `with_agents` revokes the agents that came by it, whose ids are in {revoked}."""
+        """Revoke a join token. `with_agents` also revokes the agents that joined with it; `revoked` has their ids."""
         parameters = {"agents": "1"} if with_agents else {}
         path = f"{API}/agents/invitations/{quoted(invitation_id)}"
         return dict(await self._transport.fetch_json(Request(method="DELETE", path=path, parameters=parameters)))
 
     async def revoke_agent(self, agent_id: str) -> dict[str, Any]:
-        """Let an agent in no more that joined by such a line."""
+        """Revoke the credential of an agent that joined with a join token."""
         return cast(dict[str, Any], await self._post(f"/agents/{quoted(agent_id)}/revoke", {}))
 
     async def fetch_agents(self) -> Page:
@@ -470,47 +484,50 @@ class Client(
         return cast("Page", await self._get("/agents"))
 
     async def fetch_demand(self, *, labels: Mapping[str, str] | None = None) -> FleetDemand:
-        """Fetch the work that waits only for a machine; with `labels`, only what an agent with these could take."""
+        """Fetch the tasks that wait only for a machine. With `labels`, only those that such an agent could run."""
         parameters = {} if labels is None else {"labels": ",".join(f"{key}={text}" for key, text in labels.items())}
         request = Request(method="GET", path=f"{API}/demand", parameters=parameters)
         return cast("FleetDemand", await self._transport.fetch_json(request))
 
     async def drain_agent(self, agent_id: str, *, deadline_s: float | None = None) -> Agent:
-        """Give an agent no new work; work still running after `deadline_s` is stopped and retried elsewhere."""
+        """Stop assigning tasks to an agent. Tasks still running after `deadline_s` are stopped and retried elsewhere."""
         body = {} if deadline_s is None else {"deadline_s": deadline_s}
         return cast("Agent", await self._post(f"/agents/{quoted(agent_id)}/drain", body))
 
     async def resume_agent(self, agent_id: str) -> Agent:
-        """Let an agent take work again."""
+        """Let a drained agent accept tasks again."""
         return cast("Agent", await self._post(f"/agents/{quoted(agent_id)}/resume", {}))
 
     async def remove_agent(self, agent_id: str, *, is_forced: bool = False) -> dict[str, Any]:
-        """Remove an agent: {was_connected, attempts_lost}. One that is connected or busy only if `is_forced`."""
+        """Remove an agent, and return {was_connected, attempts_lost}. A connected or busy agent needs `is_forced`."""
         parameters = {"force": "1"} if is_forced else {}
         request = Request(method="DELETE", path=f"{API}/agents/{quoted(agent_id)}", parameters=parameters)
         return cast(dict[str, Any], await self._transport.fetch_json(request))
 
     async def fetch_cluster(self, *, asks_each: bool = False) -> dict[str, Any]:
-        """Fetch the state of the group of masters, as the answering master sees it.
+        """Fetch the cluster's status, as the responding master sees it.
 
-        With `asks_each` that master asks the others, and each has what it says of itself as `own`.
+        With `asks_each`, that master also queries the others, and includes each master's own report as `own`.
         """
         return cast(dict[str, Any], await self._get("/cluster", {"each": "1"} if asks_each else None))
 
     async def transfer_leadership(self, master: str = "") -> dict[str, Any]:
-        """Transfer leadership to a master (id, prefix of it, or URL), by default to the most advanced one."""
+        """Transfer leadership to a master, given by id, id prefix or URL. The default is the most up-to-date master."""
         return cast(dict[str, Any], await self._post("/cluster/transfer", {"master": master}))
 
     async def remove_master(self, master: str) -> dict[str, Any]:
-        """Remove a master, named by a prefix of its id or its URL, from the group: {removed, masters}."""
+        """Remove a master, given by id prefix or URL, from the cluster. Return {removed, masters}."""
         known = (await self.fetch_cluster())["masters"]
         found = [one["id"] for one in known if one["id"].startswith(master.lower()) or one["url"] == master.rstrip("/")]
-        # Use the whole id: if the first response is lost, the retry must not fail because the master is gone.
+        # Send the full id, so that a retry after a lost response does not fail because the master is already gone.
         named = found[0] if len(found) == 1 else master
         return cast(dict[str, Any], await self._post("/cluster/remove", {"master": named}))
 
     async def save_snapshot(self, path: Path, *, is_stale: bool = False) -> int:
-        """Save a snapshot of the state to a file; returns its size. `is_stale`: as known by the answering master."""
+        """Save a snapshot of the cluster's state to a file, and return its size in bytes.
+
+        With `is_stale`, use the responding master's state even if it is behind.
+        """
         from pistage.client import backup
 
         parameters = {"stale": "1"} if is_stale else {}
@@ -518,29 +535,30 @@ class Client(
         return await backup.save_snapshot(self._transport, request, path)
 
     async def make_login_link(self, path: str = "") -> LoginLink:
-        """Make a link that logs in a browser once, and opens `path` of the console, such as "/runs".
+        """Create a single-use login link that opens the console page `path`, such as "/runs".
 
-        With a user's token it is the plain address of that page.
+        With a user's token, the result is just the URL of that page.
         """
         link = await self._post("/session/links", {"path": path})
         if link.get("is_public_url"):
             return cast("LoginLink", link)
-        # Behind a proxy the master may not know how it is reached, but this client does.
+        # Behind a proxy, the master may not know its external URL, so use the one that this client connected to.
         page = "".join(link["url"].partition("/login#")[1:]) or path or "/"
         return {"url": self.server + page, "expires_at": link["expires_at"]}
 
     def at(self, server: str) -> Client:
-        """A client for this server alone, with the same token, that does not retry."""
+        """Return a client for only this server, with the same token and without retries."""
         network = self.network.another()
         return Client(
             (server,), self._token, first_patience_s=0.0, patience_s=0.0, network=network, project=self.project
         )
 
     def another(self) -> Client:
-        """A client for the same masters, for another thread or event loop."""
-        patience_s = transport.PATIENCE_S  # the masters have answered before
+        """Return a new client for the same masters, for use in another thread or event loop."""
+        patience_s = transport.PATIENCE_S  # use the longer retry time: the masters have responded before
         servers, network = self._transport.servers, self.network.another()
-        tell = self._transport.tell_of_loss  # so that streams of several threads that break together are reported once
+        # Shared, so that streams that break together in several threads are reported only once.
+        tell = self._transport.tell_of_loss
         return Client(
             servers,
             self._token,

@@ -1,4 +1,7 @@
-"""Reads output of runs as bytes, pieces or lines, and resumes after a break without loss or repetition."""
+"""Reads a run's logs as bytes, chunks or lines, and resumes after a disconnect without loss or duplication.
+
+A log chunk is called a "piece" in identifiers.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ _JSON_LINES = "application/x-ndjson"
 
 
 class _Position(Protocol):
-    """The position of a reader of JSON lines."""
+    """The interface of `PiecePosition` and `LinePosition`, which track a reader's position in a JSON lines stream."""
 
     @property
     def is_done(self) -> bool: ...
@@ -29,10 +32,11 @@ class _Position(Protocol):
 
 
 class Output:
-    """The output of the run at `path`. If followed, each stream continues until the run is over.
+    """A reader for the logs of the run at the API path `path`. When following, it continues until the run finishes.
 
-    A stream counts as complete only if the run is over and a request from the current position returns nothing more,
-    because a master that stops closes its streams in the same way as one that is done.
+    A stream counts as complete only when the run has finished and a request from the current position returns nothing
+    new. That check is needed because a master that shuts down closes its streams just as it does at the end of the
+    logs.
     """
 
     def __init__(self, transport: Transport, path: str) -> None:
@@ -48,9 +52,9 @@ class Output:
         limit: int | None = None,
         is_followed: bool = True,
     ) -> AsyncGenerator[bytes, None]:
-        """Follow the output as bytes in order of arrival, from byte `offset` on or from the last `tail` lines.
+        """Yield the logs as bytes in order of arrival, starting at byte `offset` or at the last `tail` lines.
 
-        At most `limit` lines.
+        Yields at most `limit` lines.
         """
         place = await self._byte_position(selection, offset, tail, limit)
         resumption = streams.Resumption(self._transport)
@@ -75,7 +79,7 @@ class Output:
     async def follow_pieces(
         self, selection: Selection, *, start: int = 0, is_followed: bool = True
     ) -> AsyncGenerator[dict[str, Any], None]:
-        """Follow pieces and gaps in the master's JSON, from number `start` on."""
+        """Yield log chunks and gaps as JSON objects, starting at chunk number `start`."""
         place = PiecePosition(start, is_by_time=selection.is_by_time)
         async with aclosing(self._follow(selection, place, {}, is_followed=is_followed)) as pieces:
             async for piece in pieces:
@@ -90,13 +94,14 @@ class Output:
         limit: int | None = None,
         is_followed: bool = True,
     ) -> AsyncGenerator[dict[str, Any], None]:
-        """Follow lines in the master's JSON: all, or from the last `tail` lines on; at most `limit`.
+        """Yield at most `limit` log lines as JSON objects, from the start or from the last `tail` lines.
 
-        With a `pattern` only matching lines: `tail` then says where the search begins, and `limit` counts matches.
+        With a `pattern`, only matching lines are yielded. `tail` then sets where the search starts, and `limit` counts
+        matches.
         """
         offset = -(tail or 0)
         if tail is not None and (is_followed or tail == 0 or selection.is_by_time):
-            # Resolved once, so that output arriving during a break does not move the beginning.
+            # Resolve `tail` once, so that logs that arrive during a reconnection do not move the starting point.
             offset = await self._first_line(selection, tail)
         place = LinePosition(offset, limit, come_again=selection.is_by_time)
         more = {} if pattern is None else pattern.parameters()
@@ -117,15 +122,15 @@ class Output:
         return BytePosition(by, offset, lines_max=limit, must_repeat=must_repeat)
 
     async def _first_line(self, selection: Selection, tail: int) -> int:
-        """The number of the first of the last `tail` lines at this moment."""
-        selection = selection.but(is_by_time=False)  # because lines are numbered in order of arrival
+        """Return the line number at which the last `tail` lines currently start."""
+        selection = selection.but(is_by_time=False)  # lines are numbered in order of arrival
         first = await self._fetch_one(selection, LinePosition(-max(tail, 1)))
         if first is None:
             return 0
         number = int(first["line"])
         if not first.get("is_open"):
             return number if tail else number + 1
-        # Open lines get new numbers as they end, so include all open lines before this one.
+        # Unterminated lines are renumbered when they end, so include all unterminated lines before this one.
         while number > 0 and (before := await self._fetch_one(selection, LinePosition(number - 1))) is not None:
             if not before.get("is_open"):
                 break
@@ -133,12 +138,12 @@ class Output:
         return number
 
     async def _next_piece(self, selection: Selection) -> int:
-        """The number of the next piece to arrive."""
+        """Return the number that the next log chunk will have."""
         last = await self._fetch_one(selection, PiecePosition(-1))
         return 0 if last is None else int(last["number"]) + 1
 
     async def _fetch_one(self, selection: Selection, place: PiecePosition | LinePosition) -> dict[str, Any] | None:
-        """Fetch the line or piece at a position, or its first part; None if there is none."""
+        """Fetch the line or chunk at a position, or its first part if it is split. Return None if there is none."""
         wanted = "line" if isinstance(place, LinePosition) else "number"
         async with aclosing(self._follow(selection, place, {"limit": "1"}, is_followed=False)) as found:
             async for value in found:
@@ -188,9 +193,9 @@ class Output:
 async def search(
     transport: Transport, path: str, parameters: Mapping[str, str], *, limit: int, cursor: str | None = None
 ) -> AsyncGenerator[dict[str, Any], None]:
-    """Search many runs: yields at most `limit` matching lines, then an "end" object with the cursor to continue.
+    """Search the logs of many runs. Yield at most `limit` matching lines, then an "end" object with the next cursor.
 
-    A master searches for a few seconds per request, so the request is repeated while there is more to search.
+    A master searches for only a few seconds per request, so the request is repeated while there is more to search.
     """
     runs = 0
     while True:
@@ -215,7 +220,7 @@ def _json_lines(path: str, parameters: Mapping[str, str]) -> Request:
 
 
 async def _searched(transport: Transport, request: Request) -> AsyncGenerator[dict[str, Any], None]:
-    """One complete response of a search, resumed if it breaks off."""
+    """Yield the objects of one search response, repeating the request without duplicates if it is interrupted."""
     resumption = streams.Resumption(transport)
     place = LinePosition(come_again=True)
     refused: set[object] = set()
@@ -235,13 +240,13 @@ async def _searched(transport: Transport, request: Request) -> AsyncGenerator[di
                         case "refused" if value["run"] not in refused:
                             refused.add(value["run"])
                             yield value
-            await resumption.pause()  # a response without its "end" object was cut off
+            await resumption.pause()  # the response was truncated: it had no "end" object
         except BROKEN as error:
             await resumption.pause(error)
 
 
 def piece_of(value: Mapping[str, Any]) -> Chunk | Gap:
-    """Convert the JSON of a piece or a gap."""
+    """Convert the JSON object of a log chunk or a gap into a `Chunk` or `Gap`."""
     common: dict[str, Any] = _source(value) | {"number": int(value["number"])}
     if value.get("kind") != "gap":
         return Chunk(**common, data=bytes_of(value))
@@ -249,7 +254,7 @@ def piece_of(value: Mapping[str, Any]) -> Chunk | Gap:
 
 
 def line_of(value: Mapping[str, Any]) -> Line | Gap:
-    """Convert the JSON of a line, or of a gap between lines."""
+    """Convert the JSON object of a log line or a gap into a `Line` or `Gap`."""
     common = _source(value)
     if value.get("kind") == "gap":
         return _gap(value, common | {"number": int(value.get("number") or 0)})
@@ -265,7 +270,7 @@ def line_of(value: Mapping[str, Any]) -> Line | Gap:
 
 
 def found_of(value: Mapping[str, Any]) -> Line | Unread | Searched:
-    """Convert the JSON of a search result."""
+    """Convert a log search result: a matching line, a run that could not be searched, or the end marker."""
     if value.get("kind") == "end":
         return Searched(runs=int(value.get("runs") or 0), next=value.get("next") or None)
     if value.get("kind") == "refused":

@@ -1,6 +1,6 @@
-"""Interfaces between the client and its surroundings: sending requests and sleeping, and how a connection fails.
+"""The client's HTTP layer as protocols for sending requests and sleeping, and its connection errors.
 
-There are two implementations: `aio` for programs with an event loop, and `sockets` for blocking ones.
+There are two implementations: `aio` for programs with an event loop, and `sockets` for blocking programs.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _SET_AUTHORITY: Final = (
 
 
 class BrokenError(ConnectionError):
-    """A connection that failed or broke off; the text is the reason, and `hint` says what to do if that is known."""
+    """A connection failed or was interrupted. The message is the reason, and `hint` is the remedy, if one is known."""
 
     def __init__(self, reason: str, hint: str = "") -> None:
         super().__init__(reason)
@@ -26,51 +26,54 @@ class BrokenError(ConnectionError):
 
 
 def untrusted(host: str, reason: str, advice: str = _SET_AUTHORITY) -> BrokenError:
-    """The error for a master whose certificate is not accepted. `advice` is for one of an unknown authority."""
+    """Build the error for a master's rejected TLS certificate. `advice` is the hint unless its dates are the problem."""
     if "expired" in reason or "not yet valid" in reason:
         advice = "compare the clocks here and there; then start the master again, or renew its tls_cert"
     return BrokenError(f"the certificate of {host} is not trusted: {reason}", advice)
 
 
-#: The errors of a broken connection.
+#: The exceptions that a failed or interrupted connection raises.
 BROKEN: Final = (BrokenError, TimeoutError)
 
 
 class Response(Protocol):
-    """The head of a response with its unread body; reading may raise one of `BROKEN`."""
+    """An HTTP response whose body has not been read yet. Reading may raise one of the `BROKEN` exceptions."""
 
     status: int
     reason: str
 
     def header(self, name: str, default: str = "") -> str:
-        """A header field."""
+        """Return the value of a response header, or `default`."""
 
     async def read(self) -> bytes:
         """Read the whole body."""
 
     def pieces(self) -> AsyncIterator[bytes]:
-        """The body in pieces, as they arrive."""
+        """Yield the body in chunks as they arrive."""
 
     def close(self) -> None:
         """Release the connection, whether or not the body was read."""
 
 
 class HttpNetwork(Protocol):
-    """A way to reach masters."""
+    """The HTTP implementation that a client uses to reach the masters, with or without an event loop."""
 
     async def send(
         self, method: str, url: str, headers: Mapping[str, str], body: bytes | None, *, silence_s: float
     ) -> Response:
-        """Send a request; one of `BROKEN` if no response begins or nothing arrives for `silence_s`."""
+        """Send a request, and return the response once its headers have arrived.
+
+        Raises one of `BROKEN` if no response starts, or if nothing arrives for `silence_s` seconds.
+        """
 
     async def sleep(self, seconds: float) -> None:
-        """Sleep."""
+        """Sleep in the way that suits this implementation: blocking, or on the event loop."""
 
     async def aside(self, work: Callable[..., T], *arguments: Any) -> T:
-        """Run slow work, such as writing to a disk, without blocking others."""
+        """Run slow work, such as a disk write, without blocking the event loop if there is one."""
 
     def another(self) -> HttpNetwork:
-        """A network of the same kind for another client."""
+        """Return a new network of the same kind, for another client."""
 
     async def close(self) -> None:
         """Close all connections."""

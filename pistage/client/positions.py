@@ -1,4 +1,4 @@
-"""Positions of readers of output: what to request after a break, and what of the response is new."""
+"""Tracks a log reader's position, so that it can resume after a disconnect and discard what it already received."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ _REPLACED: Final = ("text", "data")
 
 
 class PiecePosition:
-    """The position among the pieces of a run, from number `start` on.
+    """A reader's position in a run's log chunks ("pieces"), starting at chunk number `start`.
 
-    A large piece comes in parts, and none is marked as the last, so the last piece received is always requested again.
-    In order of time, numbers do not increase. Then everything is requested again, and the position in each stream tells
-    what is new.
+    A large chunk arrives in parts, and no part is marked as the last, so the latest chunk is always requested again
+    after a disconnect. When logs are sorted by time, chunk numbers are not increasing. In that case everything is
+    requested again, and the position within each stream determines what is new.
     """
 
     is_done = False
@@ -22,17 +22,17 @@ class PiecePosition:
     def __init__(self, start: int = 0, *, is_by_time: bool = False) -> None:
         self._next = start
         self._is_by_time = is_by_time
-        self._had: dict[object, tuple[int, int]] = {}  # per stream: the last piece, and where it ended
+        self._had: dict[object, tuple[int, int]] = {}  # per stream: the latest chunk's number and end offset
 
     def parameters(self) -> dict[str, str]:
-        """The query for the next request."""
+        """Return the query parameters for the next request."""
         return {"offset": str(self._next)}
 
     def begin(self) -> None:
-        """Begin a new connection."""
+        """Prepare for a new connection, which needs no change of state for chunks."""
 
     def fresh(self, piece: Mapping[str, Any]) -> dict[str, Any] | None:
-        """The new part of a piece or gap; None if nothing is new."""
+        """Return the part of a chunk or gap that has not been received before, or None."""
         number, start = int(piece["number"]), int(piece["offset"])
         is_gap = piece.get("kind") == "gap"
         end = start if is_gap else start + len(bytes_of(piece))
@@ -49,43 +49,45 @@ class PiecePosition:
 
 
 class LinePosition:
-    """The position among the lines of a selection: from `offset` on, at most `limit`. Negative: from the end.
+    """A reader's position in log lines, for at most `limit` lines from `offset`. A negative offset counts from the end.
 
-    If lines `come_again`, as in order of time or in a search of many runs, new ones are recognised by their numbers,
-    which increase within each stream. An open line has no final number. Its new part is determined by how much of the
-    stream was received since the last complete line. A gap ends an open line; what follows is another line. Searches
-    return no gaps: there, an open line that is not at the end of the response was broken off.
+    `come_again` means that every request repeats all lines, as with logs sorted by time or a search of many runs. New
+    lines are then recognized by their numbers, which increase within each stream.
+
+    An open (unterminated) line has no final number. Its new part is determined by how much of the stream was received
+    since the last complete line. A gap ends an open line, and what follows is a separate line. Searches return no gaps,
+    so there an open line that is not at the end of the response is treated as ended by a gap.
     """
 
     def __init__(self, offset: int = 0, limit: int | None = None, *, come_again: bool = False) -> None:
         self._next = offset
         self._left = limit
-        self._told_open = 0  # lines that were ended by a gap
+        self._told_open = 0  # number of open lines that a gap ended
         self._comes_again = come_again
-        self._ended: dict[object, int] = {}  # per stream, the last complete line
-        self._had: dict[object, _Received] = {}  # per stream, what was received since then
-        self._come: dict[object, int] = {}  # how many characters of that this connection has repeated
+        self._ended: dict[object, int] = {}  # per stream: the number of the last complete line
+        self._had: dict[object, _Received] = {}  # per stream: characters received since that line
+        self._come: dict[object, int] = {}  # per stream: how many of those characters this connection has sent
         self._gaps: set[object] = set()
-        self._opened: set[object] = set()  # streams whose open line came last on this connection
+        self._opened: set[object] = set()  # streams whose latest data on this connection is an open line
         self._broken_off: set[object] = set()  # streams with a gap since their last complete line
 
     @property
     def is_done(self) -> bool:
-        """Whether the limit has been reached."""
+        """Return whether the line limit has been reached."""
         return self._left is not None and self._left <= self._told_open
 
     def parameters(self) -> dict[str, str]:
-        """The query for the next request."""
+        """Return the query parameters for the next request."""
         asked = {"by": "line", "offset": str(self._next)}
         return asked if self._left is None else asked | {"limit": str(self._left)}
 
     def begin(self) -> None:
-        """Begin a new connection: a partly received line comes from its beginning."""
+        """Prepare for a new connection, on which a partly received line is sent again from its start."""
         self._come.clear()
         self._opened.clear()
 
     def fresh(self, line: Mapping[str, Any]) -> dict[str, Any] | None:
-        """The new part of a line or gap; None if nothing is new."""
+        """Return the part of a line or gap that has not been received before, or None."""
         origin = _origin(line)
         if line.get("kind") == "gap":
             return self._fresh_gap(origin, line)
@@ -93,7 +95,7 @@ class LinePosition:
         if number <= self._ended.get(origin, -1):
             return None
         if self._next < 0 and not self._comes_again:
-            self._next = number  # from now on "the last ten" means these lines
+            self._next = number  # pin a negative offset to these lines, for later requests
         if not line.get("is_open"):
             for other in self._opened:
                 self._break_off(other)
@@ -122,7 +124,7 @@ class LinePosition:
         return dict(gap)
 
     def _break_off(self, origin: object) -> None:
-        """End an open line: nothing more will be added to it."""
+        """Treat a stream's open line as ended, because a gap follows it."""
         self._broken_off.add(origin)
         had = self._had.setdefault(origin, _Received())
         self._told_open += had.behind_gap > 0 and not self._comes_again
@@ -136,7 +138,7 @@ class LinePosition:
             return
         self._left = None if self._left is None else self._left - 1
         self._next = max(self._next, number + 1)
-        for other in self._broken_off:  # output before the gap is not sent again from here on
+        for other in self._broken_off:  # from the new offset on, the text before a gap is not sent again
             before = self._had[other].all - self._had[other].behind_gap
             self._had[other].all -= before
             self._come[other] = max(0, self._come.get(other, 0) - before)
@@ -144,7 +146,7 @@ class LinePosition:
 
 
 class _Received:
-    """The number of characters received of a stream since its last complete line, and since its last gap."""
+    """The number of characters received on a stream since its last complete line, and since its last gap."""
 
     def __init__(self) -> None:
         self.all = 0
@@ -152,10 +154,11 @@ class _Received:
 
 
 class BytePosition:
-    """The position among the bytes of a selection. `offset` counts bytes, lines or pieces, as `by` says.
+    """A reader's position in raw log bytes, for at most `lines_max` lines.
 
-    At most `lines_max` lines. After a break, what follows is requested. If its beginning cannot be expressed
-    (`must_repeat`), everything is requested again, and what was received before is dropped.
+    `offset` counts bytes, lines or chunks, depending on `by`. After a disconnect, only the remainder is requested. If
+    its start cannot be expressed as an offset (`must_repeat`), everything is requested again and the bytes already
+    received are dropped.
     """
 
     def __init__(
@@ -169,26 +172,26 @@ class BytePosition:
 
     @property
     def is_done(self) -> bool:
-        """Whether the limit has been reached."""
+        """Return whether the line limit has been reached."""
         return self._left is not None and self._left <= 0
 
     def parameters(self) -> dict[str, str]:
-        """The query for the next request."""
+        """Return the query parameters for the next request."""
         asked = {"by": self._by, "offset": str(self._offset)}
         limit = self._lines_max if self._must_repeat else self._left
         return asked if limit is None else asked | {"limit": str(limit)}
 
     def begin(self) -> None:
-        """Begin a new connection."""
+        """Prepare for a new connection, which repeats the bytes received after `offset`."""
         self._drop = self._had
 
     def fresh(self, data: bytes) -> bytes:
-        """The new part of these bytes."""
+        """Return the part of `data` that has not been received before, and advance the position."""
         if self._drop:
             dropped = min(self._drop, len(data))
             self._drop -= dropped
             data = data[dropped:]
-        # Counted quickly, and only if `by` is lines: complete ones need not come again.
+        # Count newlines only if the offset is in lines, so that complete lines need not be requested again.
         newlines = data.count(b"\n") if self._by == "line" else 0
         self._left = None if self._left is None else self._left - newlines
         if self._by == "byte" and not self._must_repeat:
@@ -202,7 +205,7 @@ class BytePosition:
 
 
 def bytes_of(piece: Mapping[str, Any]) -> bytes:
-    """The bytes of a piece: text if they are UTF-8, else base64."""
+    """Return the bytes of a log chunk. Its JSON has them as `text` if they are UTF-8, else as base64 in `data`."""
     if "data" in piece:
         return base64.b64decode(piece["data"])
     return str(piece["text"]).encode("utf-8", "replace")
@@ -213,7 +216,7 @@ def _origin(value: Mapping[str, Any]) -> object:
 
 
 def _without(piece: Mapping[str, Any], count: int) -> dict[str, Any]:
-    """A piece without its first `count` bytes."""
+    """Return a copy of a log chunk without its first `count` bytes."""
     rest = bytes_of(piece)[count:]
     bare = {key: value for key, value in piece.items() if key not in _REPLACED}
     bare["offset"] = int(piece["offset"]) + count

@@ -1,4 +1,4 @@
-"""Which proxy of the environment a request goes through: HTTP_PROXY, HTTPS_PROXY and NO_PROXY, in either case."""
+"""Selects the HTTP proxy for a request from HTTP_PROXY, HTTPS_PROXY and NO_PROXY, in upper or lower case."""
 
 from __future__ import annotations
 
@@ -13,31 +13,34 @@ from urllib.parse import unquote, urlsplit
 
 from pistage.errors import Code, PistageError
 
-#: A proxy would take these for itself. Nobody should have to list them to use `pistage dev`.
+#: Never proxied: a proxy would take these hosts to mean itself, and `pistage dev` should work without NO_PROXY.
 _THIS_MACHINE: Final = frozenset({"localhost", "127.0.0.1", "::1", "0.0.0.0", "::"})
 _DIRECTLY: Final = "list the host in NO_PROXY to ask it directly"
 
 
 @dataclass(frozen=True)
 class Proxy:
-    """A proxy that speaks plain HTTP. `url` has no password and may be shown; `headers` are for the proxy alone."""
+    """A proxy that is reached over plain HTTP.
+
+    `url` has no password and is safe to display. `headers` must be sent only to the proxy.
+    """
 
     url: str
     headers: Mapping[str, str]
 
     @property
     def hint(self) -> str:
-        """For a request that failed."""
+        """Return the hint to add to the error when a request through this proxy fails."""
         return f"it is asked through the proxy {self.url}; {_DIRECTLY}"
 
 
 def proxy_for(url: str) -> Proxy | None:
-    """The proxy for a URL, None to connect directly. PistageError `usage` for one that cannot be used."""
+    """Return the proxy for a URL, or None to connect directly. Raise PistageError `usage` for an unsupported proxy."""
     target = urlsplit(url)
     variable, host = f"{target.scheme}_proxy", target.hostname or ""
     if host in _THIS_MACHINE or not any(name.lower() == variable for name in os.environ):
         return None
-    import urllib.request  # only now: it takes longer than most responses
+    import urllib.request  # imported here because the import takes longer than most requests
 
     named = urllib.request.getproxies()
     if target.scheme not in named or urllib.request.proxy_bypass(target.netloc.rpartition("@")[2]):
@@ -46,7 +49,10 @@ def proxy_for(url: str) -> Proxy | None:
 
 
 def _is_in_groups(host: str, listed: str) -> bool:
-    """Whether a host is in 10.0.0.0/8 or *.example.org, which Go takes in NO_PROXY and urllib does not."""
+    """Return whether a host matches a NO_PROXY entry such as 10.0.0.0/8 or *.example.org.
+
+    Go accepts these forms, but urllib does not.
+    """
     for entry in map(str.strip, listed.lower().split(",")):
         if entry.startswith("*.") and host.endswith(entry[1:]):
             return True

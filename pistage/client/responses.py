@@ -1,4 +1,4 @@
-"""Reads responses with `http.client`, from a connection that is used again; one that is cut off is never whole."""
+"""Parses HTTP responses from a reused connection with `http.client`, and always detects a truncated response."""
 
 from __future__ import annotations
 
@@ -9,15 +9,16 @@ from typing import Any, BinaryIO, Final, Self
 
 from pistage.client.network import BrokenError
 
-#: Maximum size of a piece of the body; larger chunks are split.
+#: Maximum size of a chunk yielded by `read_body`. Larger HTTP chunks are split.
 PIECE_BYTES_MAX: Final = 256 * 1024
 _CUT_OFF: Final = "the connection was cut off"
 
 
 def read_head(stream: BinaryIO) -> client.HTTPResponse:
-    """Read the next head, skipping interim ones; BrokenError if the stream ends or is not HTTP."""
+    """Read the next response's status and headers, skipping 1xx responses. Raise BrokenError on EOF or bad HTTP."""
     while True:
-        response = client.HTTPResponse(_BorrowedStream(stream))  # type: ignore[arg-type]  # it needs only `makefile`
+        # HTTPResponse only calls `makefile`.
+        response = client.HTTPResponse(_BorrowedStream(stream))  # type: ignore[arg-type]
         try:
             response.begin()
         except (client.BadStatusLine, client.UnknownProtocol):
@@ -31,12 +32,13 @@ def read_head(stream: BinaryIO) -> client.HTTPResponse:
 
 
 def read_body(response: client.HTTPResponse) -> Iterator[bytes]:
-    """Yield the body in pieces, each chunk as soon as all of it is here; BrokenError if it is cut off."""
-    # TLS gives 16 KiB at a time, and pieces that small double the CPU time: parts that are due are joined.
+    """Yield the body, passing on each HTTP chunk as soon as it is complete. Raise BrokenError if it is truncated."""
+    # TLS delivers 16 KiB at a time, and chunks that small double the CPU time, so join parts while more of the same
+    # chunk is expected.
     parts: list[bytes] = []
     room = PIECE_BYTES_MAX
     try:
-        while response.length != 0 and (part := response.read1(room)):  # 204 and 304 have none, even if chunked
+        while response.length != 0 and (part := response.read1(room)):  # 204 and 304 have no body, even if chunked
             parts.append(part)
             room -= len(part)
             if not (room and (response.chunk_left if response.chunked else response.length)):
@@ -52,9 +54,12 @@ def read_body(response: client.HTTPResponse) -> Iterator[bytes]:
 
 
 def _flaw_of(response: client.HTTPResponse) -> str:
-    """Why the end of the body is unknown, else "". `http.client` would guess, and take a part for the whole."""
+    """Return why the body's length cannot be determined from the headers, or "".
+
+    `http.client` would guess in these cases, and could mistake part of a body for all of it.
+    """
     if any(isinstance(one, MissingHeaderBodySeparatorDefect) for one in response.headers.defects):
-        return "a line of its head is no field"  # those after it are lost
+        return "a line of its head is no field"  # the headers after that line are lost
     if response.chunked:
         return ""
     if "chunked" in (encoding := response.getheader("Transfer-Encoding", "")).lower():
@@ -66,7 +71,7 @@ def _flaw_of(response: client.HTTPResponse) -> str:
 
 
 class _BorrowedStream:
-    """The stream of a connection as the socket of one response, which would close it at the end of its body."""
+    """Presents a connection's stream to `http.client` as the socket of one response, without letting it be closed."""
 
     def __init__(self, stream: BinaryIO) -> None:
         self._stream = stream
@@ -79,18 +84,19 @@ class _BorrowedStream:
 
     def readline(self, limit: int) -> bytes:
         line = self._stream.readline(limit)
-        if len(line) < limit and not line.endswith(b"\n"):  # `http.client` would take that for the end of a head
+        # `http.client` would mistake this EOF for the end of the headers.
+        if len(line) < limit and not line.endswith(b"\n"):
             raise BrokenError(_CUT_OFF)
         return line
 
     def read(self, count: int) -> bytes:
-        """The line end after a chunk, which `http.client` drops unseen. Bodies come by `read1`."""
+        """Read and verify the CRLF after an HTTP chunk, which `http.client` discards unchecked. Bodies use `read1`."""
         end = self._stream.read(count)
         if not b"\r\n".startswith(end):
             raise BrokenError("the response is malformed: a chunk has another length than it announces")
         return end
 
     def close(self) -> None:
-        """The connection closes the stream."""
+        """Do nothing: the connection owns the stream and closes it."""
 
     flush = close

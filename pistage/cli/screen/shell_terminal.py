@@ -1,6 +1,7 @@
-"""Joins the streams, the terminal and the signals of this process to a shell beside a step.
+"""Attaches this process's standard streams, terminal and signals to a debug shell in a step.
 
-The streams are shared with other processes, so none is made non-blocking: each is used only when it is ready.
+The streams are shared with other processes, so they are never set to non-blocking mode. Instead, each is read or
+written only when it is ready.
 """
 
 from __future__ import annotations
@@ -25,25 +26,27 @@ if TYPE_CHECKING:
 
 _READ_BYTES: Final = 65_536
 _ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
-#: Undoes what a program that was killed may have set: its screen, cursor, keys, mouse, pasting and colours.
+#: Resets the terminal modes that a killed program may have left set: alternate screen, cursor, cursor keys, mouse
+#: reporting, bracketed paste and colours.
 _RESET: Final = b"\x1b[?1047l\x1b[?25h\x1b[?1l\x1b[?1000l\x1b[?1002l\x1b[?1003l\x1b[?1006l\x1b[?2004l\x1b[0m\r\n"
 
 
 class ShellAttachment:
-    """One shell in the task that has this `title`."""
+    """Connects the local terminal to one debug shell. `title` names the task in the greeting."""
 
     def __init__(self, title: str, *, has_terminal: bool) -> None:
         self._title, self._has_terminal = title, has_terminal
 
     def run(self, client: Client, run_id: str, task: str, command: Sequence[str], step: str | None) -> int:
-        """Run it to its end, and return its exit code. KeyboardInterrupt after a signal that ends this process."""
+        """Run the shell until it exits, and return its exit code. Raise KeyboardInterrupt on a termination signal."""
         try:
             return asyncio.run(self._run(client, run_id, task, command, step))
         except asyncio.CancelledError:
             raise KeyboardInterrupt from None
 
     async def _run(self, client: Client, run_id: str, task: str, command: Sequence[str], step: str | None) -> int:
-        if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:  # the request blocks the loop, which cannot cancel it
+        # The request blocks the event loop, so Ctrl-C must raise directly instead of cancelling the task.
+        if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:
             signal.signal(signal.SIGINT, signal.default_int_handler)
         name = os.environ.get("TERM", "")
         name = name if re.fullmatch(r"[A-Za-z0-9._+-]{1,64}", name) else "xterm"
@@ -81,7 +84,7 @@ def _cancel_at_signals() -> None:
 
 @contextmanager
 def _raw_terminal() -> Iterator[None]:
-    """All keys go to the shell during the block, Ctrl-C too."""
+    """Put the terminal in raw mode during the block, so that all keys, including Ctrl-C, go to the shell."""
     before = termios.tcgetattr(0)
     try:
         tty.setraw(0, termios.TCSANOW)
@@ -91,7 +94,7 @@ def _raw_terminal() -> Iterator[None]:
             os.write(1, _RESET)
         raise
     finally:
-        with suppress(termios.error):  # it has hung up
+        with suppress(termios.error):  # the terminal has hung up
             termios.tcsetattr(0, termios.TCSAFLUSH, before)
 
 
@@ -103,7 +106,7 @@ def _size() -> tuple[int, int]:
 async def _pass_sizes(shell: ShellSession) -> None:
     has_changed = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGWINCH, has_changed.set)
-    while True:  # also at once: it may have changed since the request
+    while True:  # also send the size at the start: it may have changed since the request
         has_changed.clear()
         with suppress(OSError):
             await shell.resize(*_size())
@@ -111,7 +114,7 @@ async def _pass_sizes(shell: ShellSession) -> None:
 
 
 async def _pass_input(shell: ShellSession) -> None:
-    with suppress(OSError):  # it is closed, or its terminal has hung up
+    with suppress(OSError):  # stdin is closed, or its terminal has hung up
         while True:
             await _until_ready(0, is_written=False)
             if not (data := os.read(0, _READ_BYTES)):
@@ -135,7 +138,7 @@ async def _until_ready(fd: int, *, is_written: bool) -> None:
     add, remove = (loop.add_writer, loop.remove_writer) if is_written else (loop.add_reader, loop.remove_reader)
     try:
         add(fd, is_ready.set)
-    except OSError:  # a file is always ready, and cannot be waited for
+    except OSError:  # a regular file cannot be polled, and is always ready
         await asyncio.sleep(0)
         return
     try:

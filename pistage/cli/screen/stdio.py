@@ -1,4 +1,4 @@
-"""Data on stdout in the requested format: table, JSON, YAML or bare names. Messages go to stderr."""
+"""Output helpers for commands: data goes to stdout as a table, JSON, YAML or names, and messages go to stderr."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from pistage.core.values.sizes import size_text
 
 Item = Mapping[str, Any]
 Cell = Callable[[Any], str]
-_LAST_WIDTH_MIN: Final = 10  # below this the last column is not cut: it would say nothing, and the terminal may wrap it
+# If less width than this remains, the last column is not truncated, because too little would be left. The terminal may
+# wrap it instead.
+_LAST_WIDTH_MIN: Final = 10
 FORMATS: Final = ("table", "json", "yaml", "name")
 
 STATE_COLOURS: Final = {
@@ -34,7 +36,7 @@ STATE_COLOURS: Final = {
 
 
 def format_option(*formats: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Add the options `-o` and `--json`, which arrive as `fmt`; the first of `formats` is the default."""
+    """Return a decorator that adds `-o` and `--json`, passed as `fmt`. The first of `formats` is the default."""
     chosen = formats or FORMATS
     output = click.option("-o", "--output", "fmt", type=click.Choice(chosen), default=chosen[0], help="Output format.")
     shorthand = click.option("--json", "is_json", is_flag=True, help="Same as -o json.")
@@ -66,9 +68,10 @@ def print_result(value: Any, *, fmt: str, text: str | None = None) -> None:
 
 
 def print_items(items: Sequence[Item], columns: Mapping[str, Cell], *, fmt: str, name: str = "id") -> None:
-    """Print a list. `columns` maps headings to functions that make a cell; `name` is the key for `-o name`.
+    """Print a list of items in the format `fmt`.
 
-    Below a table stands why items have `stopped`: a cell would cut off the command in that.
+    `columns` maps each heading to a function that formats a cell, and `name` is the key that `-o name` prints. The
+    reasons of `stopped` items are printed below the table, because a cell would truncate the command that they suggest.
     """
     match fmt:
         case "table":
@@ -96,7 +99,7 @@ def print_value(value: Any, *, fmt: str) -> None:
 
 
 def print_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    """Print a table with aligned columns. On a terminal the last column is cut to fit."""
+    """Print a table with aligned columns. On a terminal, the last column is truncated to the remaining width."""
     cleaned = [[terminal.one_line(cell) for cell in row] for row in rows]
     widths = [max(map(terminal.width, column)) for column in zip(headings, *cleaned, strict=True)]
     room = terminal.columns() - sum(width + 2 for width in widths[:-1])
@@ -107,14 +110,14 @@ def print_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
 
 
 def state_of(item: Any) -> str:
-    """The state of a run, with its mark. "waiting" stands for any state of one that waits for a person."""
+    """Format a run's state, adding "(debugged)" if so marked. A run that waits for a user is shown as "waiting"."""
     state = "waiting" if item.get("awaits_person") else item.get("state", "")
     state = "not deployed" if item.get("is_undeployed") else state
     return f"{state}{' (debugged)' if item.get('debugged') else ''}"
 
 
 def age_of(key: str) -> Cell:
-    """A cell that says how long ago the time under `key` was."""
+    """Return a table cell function that formats the timestamp under `key` as an age, such as "4m07s ago"."""
 
     def cell(item: Any) -> str:
         at = parse_time(item.get(key))
@@ -124,25 +127,28 @@ def age_of(key: str) -> Cell:
 
 
 def elapsed_of(item: Any) -> str:
-    """The duration of an item, up to its end or to now."""
+    """Format the duration of a run, attempt or step, up to now if it is unfinished."""
     seconds = elapsed_s(item)
     return duration(seconds) if seconds is not None else "-"
 
 
 def elapsed_s(item: Any) -> float | None:
-    """Seconds from `started_at` to `finished_at` (or to now), without a run's idle time; None before the start."""
+    """Return the seconds from `started_at` to `finished_at` or now, or None before the start.
+
+    Time that a run spent waiting for approvals is excluded.
+    """
     started, finished = parse_time(item.get("started_at")), parse_time(item.get("finished_at"))
     end = finished or parse_time(item.get("idle_since")) or datetime.now(UTC)
     return (end - started).total_seconds() - float(item.get("idle_s") or 0) if started else None
 
 
 def parse_time(text: Any) -> datetime | None:
-    """An RFC 3339 time of the API; None for null."""
+    """Parse an RFC 3339 timestamp from the API. Return None for null."""
     return datetime.fromisoformat(text) if isinstance(text, str) and text else None
 
 
 def duration(seconds: float) -> str:
-    """Seconds for people: 0.24s, 12.3s, 4m07s, 2h05m, 3d04h."""
+    """Format seconds for display: 0.24s, 12.3s, 4m07s, 2h05m, 3d04h."""
     seconds = max(0.0, seconds)
     if seconds < 9.95:
         return f"{seconds:.2f}s"
@@ -164,7 +170,7 @@ def say(message: str, **style: Any) -> None:
 
 
 def say_removed(name: str, users: Sequence[Mapping[str, Any]]) -> None:
-    """Say that something was removed, and what had used it."""
+    """Print that the object `name` was removed, and list the objects that used it."""
     say(f"{name}: removed")
     for user in users:
         say(f"it was used by {user['kind']} {user['name']}", fg="yellow")

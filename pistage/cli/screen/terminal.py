@@ -1,7 +1,7 @@
-"""Foreign text made safe for a terminal: control sequences are removed, long lines are cut.
+"""Protects the terminal from escape sequence injection: strips control sequences and splits overlong lines.
 
-Output, names and reasons come from jobs and other users. A control sequence could overwrite what was printed, change
-the title or the clipboard, or make the terminal answer with input.
+Logs, names and reasons come from steps and other users, so they are untrusted. A control sequence could overwrite
+earlier output, change the window title or the clipboard, or make the terminal generate input.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Final
 
-#: Longer lines are cut into pieces of this many characters: a job may print a gigabyte without a newline.
+#: Longer lines are split at this many characters, because a step may print a gigabyte without a newline.
 LINE_CHARS_MAX: Final = 16 * 1024
 
-#: Also removed: separators of lines and paragraphs, and weak direction marks.
+#: Line and paragraph separators and implicit direction marks, which `clean` also removes.
 _MARKS: Final = "[\u061c\u200e\u200f\u2028\u2029]"
-#: Characters that JSON does not escape, but to which a terminal reacts.
+#: Characters that JSON leaves unescaped but that a terminal interprets.
 _UNESCAPED: Final = "[\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]"
-#: Colours and weights (SGR), and no other sequences.
+#: Matches only colour and font weight (SGR) sequences.
 _COLOUR: Final = r"(\x1b\[(?:[0-9]{1,3}(?:[;:][0-9]{0,3}){0,15})?m)"
 _COLOUR_OFF: Final = "\x1b[0m"
 _FOREGROUND: Final = {
@@ -36,17 +36,17 @@ _FOREGROUND: Final = {
 
 
 def clean(text: str) -> str:
-    """`text` without anything that a terminal reacts to; newlines and tabs stay."""
+    """Remove all control sequences and control characters from `text`, except newlines and tabs."""
     if text.isprintable():
         return text
-    from pistage.core.values.plaintext import to_plain_text  # imported here because most texts do not need it
+    from pistage.core.values.plaintext import to_plain_text  # imported here because most strings do not need it
 
     return re.sub(_MARKS, "", to_plain_text(text))
 
 
 def coloured(text: str) -> str:
-    """`text` cleaned except for its colours, which are reset at the end."""
-    parts = re.split(_COLOUR, text)  # text, colour, text, …
+    """Sanitize `text` like `clean`, but keep its colours and reset them at the end."""
+    parts = re.split(_COLOUR, text)  # alternates between text and colour sequences
     if len(parts) == 1:
         return clean(text)
     kept = "".join(part if place % 2 else clean(part) for place, part in enumerate(parts))
@@ -54,23 +54,23 @@ def coloured(text: str) -> str:
 
 
 def escaped(json_text: str) -> str:
-    """The same JSON with the characters escaped to which a terminal would react."""
+    """Return equivalent JSON in which the characters that a terminal would interpret are escaped."""
     return re.sub(_UNESCAPED, lambda found: f"\\u{ord(found[0]):04x}", json_text)
 
 
 def one_line(text: str) -> str:
-    """`text` cleaned, on one line."""
+    """Sanitize `text` like `clean`, and collapse all whitespace so that it forms one line."""
     return " ".join(clean(text).split())
 
 
 def styled(text: str, *, fg: str | None = None, bold: bool = False) -> str:
-    """`text` in a colour or bold; `echo` removes that if the output is not a terminal."""
+    """Add colour or bold to `text`. `echo` strips the styling if the output is not a terminal."""
     weight = "\x1b[1m" if bold else ""
     return f"{_FOREGROUND[fg] if fg else ''}{weight}{text}{_COLOUR_OFF}"
 
 
 def accept_all_characters() -> None:
-    """Let stdout take what its locale has no bytes for: as UTF-8 where none is set up, else as `?`."""
+    """Prevent encoding errors on stdout: use UTF-8 if the locale is ASCII, else print `?` for unsupported characters."""
     if isinstance(sys.stdout, io.TextIOWrapper) and (name := codecs.lookup(sys.stdout.encoding).name) != "utf-8":
         sys.stdout.reconfigure(encoding="utf-8" if name == "ascii" else name, errors="replace")
 
@@ -85,18 +85,18 @@ def echo(text: str = "", *, err: bool = False, nl: bool = True) -> None:
 
 
 def is_interactive() -> bool:
-    """Whether a person can be asked."""
+    """Return whether the user can be prompted, which requires that stdin and stderr are terminals."""
     return all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr))
 
 
 def confirms(question: str) -> bool:
-    """Ask on the terminal; the default is no."""
+    """Ask a yes/no question on the terminal, and return whether the answer is yes. The default is no."""
     echo(f"{question} [y/N] ", err=True, nl=False)
     return sys.stdin.readline().strip().lower() in {"y", "yes"}
 
 
 def columns() -> float:
-    """The width of the terminal; infinite if stdout is not one."""
+    """Return the width of the terminal, or infinity if stdout is not a terminal."""
     if not sys.stdout.isatty():
         return math.inf
     import shutil
@@ -105,7 +105,7 @@ def columns() -> float:
 
 
 def width(text: str) -> int:
-    """The number of terminal cells that `text` takes: 夜 takes two."""
+    """Return the number of terminal columns that `text` occupies. A wide character such as 夜 takes two."""
     if text.isascii():
         return len(text)
     from rich.cells import cell_len
@@ -114,7 +114,7 @@ def width(text: str) -> int:
 
 
 def fitted(text: str, room: float) -> str:
-    """`text`, cut to `room` cells if it is longer."""
+    """Truncate `text` with an ellipsis so that it occupies at most `room` terminal columns."""
     if width(text) <= room:
         return text
     kept = text[: int(room)]
@@ -124,14 +124,14 @@ def fitted(text: str, room: float) -> str:
 
 
 def _has_colours() -> bool:
-    """Whether to use colours: not with NO_COLOR (https://no-color.org) or a terminal without them."""
+    """Return whether to use colours: not with NO_COLOR (https://no-color.org) or on a dumb terminal."""
     return not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
 
 class TerminalLines:
-    """Turns chunks of bytes into whole lines of text, each passed through `shown`.
+    """Decodes chunks of bytes into complete lines, and sanitizes each line with the function `shown`.
 
-    A carriage return also ends a line, since progress bars use it.
+    A carriage return also ends a line, because progress bars use it.
     """
 
     def __init__(self, shown: Callable[[str], str] = clean) -> None:
@@ -140,11 +140,11 @@ class TerminalLines:
         self._rest = ""
 
     def feed(self, data: bytes) -> Iterator[str]:
-        """The lines that `data` completes."""
+        """Decode `data`, and return the lines that it completes."""
         return self.feed_text(self._decode(data))
 
     def feed_text(self, text: str) -> Iterator[str]:
-        """The lines that `text` completes."""
+        """Yield the lines that `text` completes."""
         text = self._rest + text
         held = "\r" if text.endswith("\r") else ""  # it may be the first half of a CRLF
         text = text[: len(text) - len(held)].replace("\r\n", "\n").replace("\r", "\n")
@@ -156,7 +156,7 @@ class TerminalLines:
             yield from (self._shown(part) for part in whole)
 
     def end(self) -> Iterator[str]:
-        """The last, unfinished line."""
+        """Yield the final line if it had no newline."""
         rest = (self._rest + self._decode(b"", True)).rstrip("\r")
         self._rest = ""
         if rest:
@@ -164,7 +164,7 @@ class TerminalLines:
 
 
 def cut(line: str) -> list[str]:
-    """Split a line into pieces of at most LINE_CHARS_MAX characters."""
+    """Split a line into parts of at most `LINE_CHARS_MAX` characters."""
     if len(line) <= LINE_CHARS_MAX:
         return [line]
     return [line[start : start + LINE_CHARS_MAX] for start in range(0, len(line), LINE_CHARS_MAX)]

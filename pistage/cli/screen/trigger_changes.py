@@ -1,4 +1,4 @@
-"""Shows what replacing the triggers of a definition changes."""
+"""Prints the changes to a pipeline's schedules and `after` rules when it is registered again."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _KINDS = {"schedule": "the schedule", "after": "the after rule"}
 
 
 def print_changes(changes: Sequence[TriggerChange] | None, verb: str = "changed") -> None:
-    """Print the changes of each trigger under its name. None stands for a first setup, which replaces nothing."""
+    """Print the changes, grouped by trigger. `changes` is None for a first registration, which prints nothing."""
     if changes is None:
         return
     if not changes:

@@ -1,4 +1,4 @@
-"""The actions that the core returns; the driver carries them out in the order given."""
+"""The actions that the Raft core returns. The driver must execute them in order."""
 
 from __future__ import annotations
 
@@ -10,22 +10,23 @@ from pistage.value import Frozen
 
 
 class HardState(Frozen):
-    """What a node must never forget (figure 2): the term it is in, and whom it voted for there."""
+    """The state that a node must persist (figure 2 of the Raft paper): its current term and its vote in that term."""
 
     term: int = 0
     vote: str | None = None
 
 
 class Persist(Frozen):
-    """Write all of this in one transaction, after every earlier one, sync, then say `Durable(seq, term, last_index)`.
+    """A request to write to stable storage, sync, and then report `Durable(seq, term, last_index)`.
 
-    In this order: `install` empties the log and makes its snapshot the state; `base` drops the entries it covers;
-    `truncate_from` drops that entry and all after it; `entries` follow. Several may share a transaction and a sync.
+    Each `Persist` must be written atomically, after all earlier ones. Several may share a transaction and a sync. The
+    fields apply in this order: `install` empties the log and makes its snapshot the state, `base` drops the entries
+    that it covers, `truncate_from` drops that entry and all later ones, and `entries` are appended.
     """
 
     seq: int
     term: int
-    last_index: int  # of the log once this is done
+    last_index: int  # the log's last index after this write
     hard_state: HardState | None = None
     install: Base | None = None
     base: Base | None = None
@@ -34,56 +35,63 @@ class Persist(Frozen):
 
 
 class Send(Frozen):
-    """Send once `Persist(after_seq)` is durable; at once if None. May be lost; must not be altered."""
+    """A request to send a message once `Persist(after_seq)` is durable, or at once if `after_seq` is None.
+
+    The message may be lost, but must not be altered.
+    """
 
     message: Message
     after_seq: int | None = None
 
 
 class Apply(Frozen):
-    """These are committed and durable here: apply them in order, all kinds, then say `Applied`."""
+    """A request to apply entries that are committed and locally durable.
+
+    The driver must apply entries of all kinds in order, and then report `Applied`.
+    """
 
     entries: tuple[Entry, ...]
 
 
 class ReadReady(Frozen):
-    """The read `token` may be served from a state at `index` or later, and from no older one."""
+    """A notification that the read `token` may be served once the state has reached `index`, and not before."""
 
     token: int
     index: int
 
 
 class Refusal(StrEnum):
-    """Why a request was not taken. Nothing has been done; trying again may help unless it says otherwise."""
+    """The reason why a request was rejected. The request had no effect, and a retry may succeed unless noted."""
 
     NOT_LEADER = "not_leader"
-    OVERLOADED = "overloaded"  # too much is uncommitted, or too many reads wait
-    TRANSFERRING = "transferring"  # another will be leader in a moment
-    NOT_READY = "not_ready"  # nothing of this term is committed yet
-    BUSY = "busy"  # another change of the membership is not committed yet
+    OVERLOADED = "overloaded"  # too many uncommitted entries or pending reads
+    TRANSFERRING = "transferring"  # a leadership transfer is in progress
+    NOT_READY = "not_ready"  # no entry of the current term is committed yet
+    BUSY = "busy"  # another membership change is not committed yet
     BEHIND = "behind"  # a learner must catch up before it is promoted
-    NO_MAJORITY = "no_majority"  # too few of the voters after the change have been heard of lately
-    UNKNOWN = "unknown"  # no such member, or the step makes no sense for it; trying again does not help
-    TIMED_OUT = "timed_out"  # the leader did not answer a forwarded read
+    NO_MAJORITY = "no_majority"  # too few voters of the new membership have responded recently
+    UNKNOWN = "unknown"  # no such member, or the change does not apply to it; a retry will not help
+    TIMED_OUT = "timed_out"  # the leader did not respond to a forwarded read
 
 
 class Reply(Frozen):
-    """The answer to a request. Taken: the first entry is at (`index`, `term`), and is done when that is applied.
+    """The core's response to a request.
 
-    If another term's entry is applied at `index`, the request is lost and was not done.
+    If the request was accepted, its first entry is at (`index`, `term`), and it completes when that entry is applied.
+    If an entry from another term is applied at `index`, the request was lost and had no effect.
     """
 
     token: int
     index: int = 0
     term: int = 0
     refusal: Refusal | None = None
-    leader: str | None = None  # the node to ask instead, if it is known
+    leader: str | None = None  # the leader to retry with, if known
 
 
 class InstallSnap(Frozen):
-    """Fetch a snapshot at `index` or later from `source`; then `SnapInstalled` or `SnapFailed`.
+    """A request to fetch a snapshot at `index` or later from `source`, then report `SnapInstalled` or `SnapFailed`.
 
-    It takes the place of an earlier one that has not ended: there is another leader.
+    It supersedes any unfinished earlier request, which happens when the leader changes.
     """
 
     source: str
@@ -91,7 +99,7 @@ class InstallSnap(Frozen):
 
 
 class RoleName(StrEnum):
-    """What a node is in its term. A learner is a follower that is not a voter."""
+    """A node's Raft role in the current term. A learner is a follower that is not a voter."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre_candidate"
@@ -100,7 +108,7 @@ class RoleName(StrEnum):
 
 
 class RoleChanged(Frozen):
-    """Role, term or known leader changed."""
+    """A notification that the node's role, term or known leader has changed."""
 
     role: RoleName
     term: int
@@ -108,10 +116,13 @@ class RoleChanged(Frozen):
 
 
 class Fatal(Frozen):
-    """Going on could break a promise: stop the process, and say why. The core is deaf from here on."""
+    """A request to stop the process and report `reason`, because continuing could violate Raft's safety guarantees.
+
+    The core ignores all further events.
+    """
 
     reason: str
-    is_state_damaged: bool = False  # it is this node's state that is wrong: not to be started on again
+    is_state_damaged: bool = False  # this node's state is corrupt and must not be used after a restart
 
 
 Action = Persist | Send | Apply | ReadReady | Reply | InstallSnap | RoleChanged | Fatal

@@ -1,10 +1,11 @@
-"""Detects damaged state: nodes compare digests of their states whenever both have one for the same index.
+"""Detects state corruption by comparing the digests of the nodes' states at the same log index.
 
-If two digests differ, the majority is right. A follower tells its leader up to which index their states were equal, and
-whether they ever differed; the leader tells up to which index a majority has its state. A follower that differs below
-that index is damaged, and stops. A leader that differs from so many that no majority can have its state stops itself.
-If this stays undecided for an election timeout, because a third node is away, the follower stops as well: no answer is
-better than two different ones. So damage stops one node, not the group.
+If two digests differ, the majority is right. A follower reports to its leader the index up to which their states
+matched, and whether they ever differed. The leader reports the index up to which a majority shares its state. A
+follower that differs below that index is corrupt and stops. A leader stops if so many followers differ that no majority
+can share its state. If the question remains undecided for an election timeout, because a third node is down, the
+follower also stops: no response is better than two conflicting ones. Corruption therefore stops one node, not the
+cluster.
 """
 
 from __future__ import annotations
@@ -13,34 +14,34 @@ from collections.abc import Sequence
 
 
 class Digests:
-    """The newest `kept` digests of our own state, and one of the leader's that is still to be compared.
+    """The latest `kept` digests of this node's state, and one digest from the leader that awaits comparison.
 
-    Under steady load a follower never reaches the index of the newest heartbeat. So it keeps the first digest that it
-    is shown until its own state gets there, and ignores later ones meanwhile. The other way round, our own digests are
-    kept for a leader that applies more slowly.
+    Under steady load, a follower never reaches the index in the latest heartbeat. It therefore holds the first digest
+    that it receives until its own state reaches that index, and ignores later ones meanwhile. Conversely, its own
+    digests are retained in case the leader applies entries more slowly.
     """
 
     __slots__ = ("_kept", "_ours", "_shown", "differs_at", "differs_tick", "same_at")
 
     def __init__(self, kept: int) -> None:
-        self.same_at = 0  # the newest index where our state was found to be this leader's
-        self.differs_at: int | None = None  # the first where it was found not to be
-        self.differs_tick = 0  # and when
+        self.same_at = 0  # the highest index at which our state matched this leader's
+        self.differs_at: int | None = None  # the first index at which it was found to differ
+        self.differs_tick = 0  # the tick at which the difference was found
         self._kept = kept
         self._ours: dict[int, bytes] = {}
         self._shown: tuple[int, bytes] | None = None
 
     def restart_at(self, index: int, digest: bytes) -> None:
-        """Our state was replaced by a snapshot."""
+        """Reset the digest history after a snapshot has replaced the state."""
         self._ours = {index: digest}
         self.differs_at = None
 
     def at(self, index: int) -> bytes:
-        """The digest of our state at `index`; b"" if it is not known, or not kept any more."""
+        """Return the digest of this node's state at `index`, or b"" if it is unknown or was discarded."""
         return self._ours.get(index, b"")
 
     def applied(self, index: int, digests: Sequence[bytes], tick: int) -> None:
-        """Our state went through these, the last of them at `index`."""
+        """Record the state's digest after each newly applied entry, the last of which is at `index`."""
         first = index + 1 - len(digests)
         self._ours.update(zip(range(first, index + 1), digests, strict=True))
         self._compare(tick)
@@ -48,13 +49,13 @@ class Digests:
             del self._ours[next(iter(self._ours))]
 
     def shown(self, index: int, digest: bytes, applied: int, tick: int) -> None:
-        """The leader's state at `index`, ours being at `applied`."""
+        """Record the leader's digest at `index` for comparison. This node has applied entries up to `applied`."""
         if digest and (self._shown is None or self._shown[0] <= applied):
             self._shown = index, digest
         self._compare(tick)
 
     def leader_changed(self) -> None:
-        """Begin anew: our state has not been compared with that of the next leader."""
+        """Reset the comparison results, because the state has not been compared with the new leader's yet."""
         self.differs_at = self._shown = None
         self.same_at = 0
 

@@ -1,1 +1,7 @@
-"""The group of masters: the replica of the state, the driver of the Raft core, links to other masters, membership."""
+"""Replicates the masters' state with Raft, by connecting the `pistage.raft` core to disk and network.
+
+The rest of the master uses `replica` to propose commands and order reads, and `pending` tracks those requests. `driver`
+executes the core's actions on `raft_log`, the state and `peers`, and `trimming` decides on log compaction. `bootstrap`,
+`handshake` and `members` form the cluster and change its membership. `clock` agrees on the time. See
+docs/internals/decisions/0005-a-group-of-masters.md.
+"""

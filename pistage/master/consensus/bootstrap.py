@@ -1,7 +1,8 @@
-"""Bootstrap of a group of masters: the founders learn each other's ids and begin with the same membership.
+"""Bootstraps a Raft cluster: the initial masters ("founders") exchange ids and start with the same membership.
 
-A master with an empty directory is a founder only if none of its configured peers has a group yet. A voter that lost
-its data could vote twice in a term (§4.4 of Ongaro's dissertation), so it must join under a new id instead.
+A master with an empty data directory is a founder only if none of its configured peers belongs to a cluster yet. A
+voter that lost its data could vote twice in a term (§4.4 of Ongaro's dissertation), so it must join under a new id
+instead.
 """
 
 from __future__ import annotations
@@ -40,11 +41,14 @@ from pistage.wire.peers import PeerHello, pack_hello
 log = logging.getLogger(__name__)
 
 _ASK_EVERY_S = 0.3
-_REMIND_EVERY = 30  # rounds
+_REMIND_EVERY = 30  # polling rounds between log messages
 
 
 class Founder(Frozen):
-    """The configuration of a founder. `peers` are the URLs of all founders, its own included."""
+    """The bootstrap settings of one of a cluster's initial masters.
+
+    `peers` holds the URLs of all initial masters, including this one.
+    """
 
     data_dir: Path
     listen: tuple[str, int]
@@ -52,14 +56,14 @@ class Founder(Frozen):
     peers: tuple[str, ...]
     token: str | None
     port_tls: PortTls | None = None
-    tls: ssl.SSLContext | None = None  # for connections to the others
+    tls: ssl.SSLContext | None = None  # for connections to the other masters
     cluster_keys: tuple[str, ...] = ()  # fingerprints
     key_proofs: Hidden[tuple[str, ...]] = ()
-    may_join: bool = False  # a group that the others have already
+    may_join: bool = False  # whether to join a cluster that the peers have already formed
 
 
 def advertised_url(settings: MasterConfig) -> str:
-    """The URL at which others reach this master. Its port is 0 if the system is to choose one."""
+    """Return the URL at which others reach this master. Its port is 0 if the OS is to choose one."""
     if settings.advertise:
         return _master_url(settings, "advertise", settings.advertise)
     host, port = split_address(settings.listen)
@@ -74,7 +78,10 @@ def advertised_url(settings: MasterConfig) -> str:
 
 
 def _master_url(settings: MasterConfig, key: str, text: str) -> str:
-    """Check and normalise the URL of a master: URLs are compared as text. With `tls: on` all masters speak TLS."""
+    """Validate and normalize a master's URL, because URLs are compared as strings.
+
+    With `tls: on`, an http URL is changed to https.
+    """
     try:
         url = URL(text)
         host = (url.host or "").encode("idna")
@@ -89,19 +96,19 @@ def _master_url(settings: MasterConfig, key: str, text: str) -> str:
 
 
 def peer_urls(settings: MasterConfig) -> frozenset[str]:
-    """The URLs in `peers`, normalised. PistageError `usage` for one that is none."""
+    """Return the normalized URLs in `peers`. Raise `PistageError` (`usage`) for an invalid one."""
     return frozenset(_master_url(settings, "peers", peer) for peer in settings.peers)
 
 
 def founder_of(
     settings: MasterConfig, token: str | None, port_tls: PortTls | None = None, tls: ssl.SSLContext | None = None
 ) -> Founder:
-    """The founder that the settings describe. PistageError `usage` if they contradict each other."""
+    """Build a `Founder` from the settings. Raise `PistageError` (`usage`) if they are inconsistent."""
     url = advertised_url(settings)
     peers = tuple(sorted({*peer_urls(settings), url}))
     is_founded = MasterPath.RAFT_LOG.within(
         settings.data_dir
-    ).exists()  # peers may have changed since, to let the group grow
+    ).exists()  # `peers` may have changed since bootstrap, to add masters
     if not is_founded and settings.bootstrap_expect not in (None, len(peers)):
         raise PistageError(
             Code.USAGE,
@@ -122,9 +129,10 @@ def founder_of(
 
 
 async def open_log(founder: Founder) -> RaftLog:
-    """Open the Raft log in the master's directory. If there is none, found the group first, which waits for the others.
+    """Open the master's Raft log. If there is none, first bootstrap the cluster, which waits for the peers.
 
-    PistageError: `storage` if the log is damaged, `conflict` if the others have a group that it may not join.
+    Raise `PistageError`: `storage` if the log is corrupt, or `conflict` if the peers already form a cluster that this
+    master may not join.
     """
     path = MasterPath.RAFT_LOG.within(founder.data_dir)
     candidacy = MasterPath.FOUNDER_ID.within(founder.data_dir)
@@ -135,17 +143,17 @@ async def open_log(founder: Founder) -> RaftLog:
                 raise damaged(path, f"it is gone, but {left} is there")
         _refuse_data_without_state(founder.data_dir)
         identity = await _found_group(founder, candidacy)
-        is_founder = identity.node_id in identity.founders  # else it has no vote until the leader gives it one
+        is_founder = identity.node_id in identity.founders  # otherwise it cannot vote until the leader promotes it
         base = raft.Base(config=raft.Membership(voters=tuple(identity.founders))) if is_founder else raft.Base()
         await asyncio.to_thread(RaftLog.create, path, identity, base)
-    # From here on this id may vote, so it must never be used again without its log.
+    # From here on this id may vote, so it must never be reused without its log.
     candidacy.unlink(missing_ok=True)
     opening = asyncio.get_running_loop().run_in_executor(None, RaftLog, path)
     return await finish_even_if_cancelled(opening, discard=RaftLog.close)
 
 
 def _refuse_data_without_state(data_dir: Path) -> None:
-    """A new cluster names no stored file, and would remove them all."""
+    """Raise if the data directory has logs or artifacts but no state, because a new cluster would delete them."""
     output, blocks = MasterPath.OUTPUT.within(data_dir), MasterPath.BLOCKS.within(data_dir)
     found = next(output.glob("*/index"), None) or next(blocks.glob("??/*"), None)
     if found is not None:
@@ -173,14 +181,17 @@ async def _found_group(founder: Founder, candidacy: Path) -> Identity:
 
 
 def _candidate_id(path: Path) -> str:
-    """The id to found with. Kept over a restart, since the others may have founded the group with it meanwhile."""
+    """Return this master's node id for bootstrap, creating it if necessary.
+
+    It is stored on disk, because the peers may form the cluster with it while this master restarts.
+    """
     if path.exists() and ids.is_id(known := path.read_text(encoding="ascii").strip()):
         return known
     made = wire.new_id()
     with path.open("w", encoding="ascii") as file:
         file.write(made + "\n")
         file.flush()
-        os.fsync(file.fileno())  # the others may use it at once
+        os.fsync(file.fileno())  # the peers may rely on it at once
     sync_directory(path.parent)
     return made
 
@@ -210,13 +221,19 @@ async def _agree_on_founders(founder: Founder, hello: PeerHello, session: aiohtt
 
 
 async def _fetch_founder(session: aiohttp.ClientSession, url: str, ours: PeerHello) -> PeerHello | PistageError:
-    """The hello of another founder, or why it does not count. Either of the two may have the wrong cluster key."""
+    """Return a peer's hello, or the error that makes it unusable.
+
+    A cluster key mismatch is returned instead of raised, because either master may have the wrong key.
+    """
     theirs = await fetch_hello(session, url)
     return theirs if isinstance(theirs, PistageError) else other_key_error(ours, theirs) or theirs
 
 
 def _group_of_another_founder(founder: Founder, hello: PeerHello, known: Mapping[str, PeerHello]) -> Identity | None:
-    """The group that another founder has already begun, if any: with this master in it, or for it to join."""
+    """Return this master's identity in a cluster that a peer has already formed, or None if there is none.
+
+    The master must be one of that cluster's founders, or be allowed to join it.
+    """
     if founder.may_join and len({one.group_id for one in known.values()} - {""}) > 1:
         raise PistageError(
             Code.CONFLICT,
@@ -237,7 +254,10 @@ def _group_of_another_founder(founder: Founder, hello: PeerHello, known: Mapping
 
 
 def _group_of_all_founders(founder: Founder, hello: PeerHello, known: Mapping[str, PeerHello]) -> Identity | None:
-    """The new group; None until every founder answers. PistageError if their configured peers differ."""
+    """Return this master's identity in a new cluster, or None until all founders have responded.
+
+    Raise `PistageError` if their `peers` settings differ.
+    """
     if len(known) < len(founder.peers) - 1:
         return None
     for url, one in known.items():
@@ -259,7 +279,7 @@ def _group_of_all_founders(founder: Founder, hello: PeerHello, known: Mapping[st
 
 @asynccontextmanager
 async def _placeholder_server(founder: Founder, hello: PeerHello) -> AsyncIterator[None]:
-    """Serve the master's port while it waits: answer the other founders, and tell everybody else to wait."""
+    """Listen on the master's port during bootstrap, serving hellos to peers and `unavailable` to clients."""
 
     async def introduce(request: web.Request) -> web.Response:
         return web.Response(body=pack_hello(hello), content_type="application/octet-stream")

@@ -1,7 +1,8 @@
-"""The master's clock: this process uses the time that the masters' clocks agree on, whatever this machine's shows.
+"""Clock skew protection: the master uses the time that the masters' clocks agree on, not just its own machine's.
 
-So a leader whose machine is an hour off still leads, by the others' time. If an uncorrected clock (in a group of one,
-or of masters of an earlier version) has put times into the log that are ahead, the next leader turns the log back.
+A leader whose clock is an hour off therefore keeps leading, using the others' time. An uncorrected clock, in a
+single-master cluster or on masters of an older version, may have written future timestamps to the Raft log. The next
+leader then turns the log's time back.
 """
 
 from __future__ import annotations
@@ -27,25 +28,26 @@ _UPDATE_EVERY_S = 1.0
 
 
 class Machine(Protocol):
-    """The clocks of the machine, and the time of this process. `wire.clock` is one."""
+    """The interface to the machine's clocks and to this process's time. The `wire.clock` module implements it."""
 
     def own_base_ms(self) -> int:
-        """When the machine started, according to its own clock; milliseconds UTC."""
+        """Return the machine's boot time according to its own clock, in UTC milliseconds."""
 
     def boottime_ms(self) -> int:
-        """Milliseconds since the machine started."""
+        """Return the milliseconds since the machine booted."""
 
     def boot_id(self) -> str:
-        """An id of this start of the machine."""
+        """Return an id that is unique to the machine's current boot."""
 
     def go_by(self, base_ms: int | None) -> None:
-        """Make this process count time from `base_ms`, when the machine started."""
+        """Make this process compute its time from the boot time `base_ms`, or from its own clock if None."""
 
 
 class MasterClock:
-    """Agrees on the time with the other masters. Run `serve` on every master; `correct_log` is for the leader.
+    """Agrees on the current time with the other masters.
 
-    `file` keeps the agreed time for the next master process on this machine.
+    Run `serve` on every master, and call `correct_log` only on the leader. `file` stores the agreed time across
+    restarts of the master.
     """
 
     def __init__(
@@ -68,7 +70,7 @@ class MasterClock:
         self.update()
 
     async def serve(self) -> None:
-        """Keep this process on the agreed time, until cancelled."""
+        """Keep this process on the agreed time, until canceled."""
         try:
             while True:
                 await asyncio.sleep(_UPDATE_EVERY_S)
@@ -77,7 +79,7 @@ class MasterClock:
             self._machine.go_by(None)
 
     def update(self) -> None:
-        """Agree anew, from this machine's clock and the latest readings of the others."""
+        """Recompute the agreed time from this machine's clock and the other masters' latest readings."""
         now = self._machine.boottime_ms()
         others = [one.base_ms for one in self._others().values()]
         self._base_ms = self._agreement.look(self._machine.own_base_ms(), others, now, witness=self._witness)
@@ -93,7 +95,7 @@ class MasterClock:
             self._log_is_wrong.set()
 
     def _load(self) -> int | None:
-        """The time that the master process before this one used, if the machine has not restarted since."""
+        """Return the time base that the previous master process saved, unless the machine has rebooted since."""
         with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
             known = json.loads(self._file.read_text(encoding="utf-8"))
             if known["boot_id"] == self._machine.boot_id() != "":
@@ -101,7 +103,7 @@ class MasterClock:
         return None
 
     def _save(self) -> None:
-        """Save the agreed time: a clock that is set while no master runs here must not be trusted at once either."""
+        """Save the agreed time base, so that a clock change while the master is down is not trusted at once."""
         self._saved_base_ms = self._base_ms
         with contextlib.suppress(OSError):  # without the file, the next master trusts the machine's clock at once
             self._file.write_text(json.dumps({"boot_id": self._machine.boot_id(), "base_ms": self._saved_base_ms}))
@@ -113,41 +115,44 @@ class MasterClock:
     # --- readings --------------------------------------------------------------------------------------
 
     def now_ms(self) -> int:
-        """The agreed time, milliseconds UTC."""
+        """Return the agreed time in UTC milliseconds."""
         return self._base_ms + self._machine.boottime_ms()
 
     @property
     def offset_ms(self) -> int:
-        """How far this machine's clock is ahead of the agreed time."""
+        """Return how far this machine's clock is ahead of the agreed time."""
         return self._machine.own_base_ms() - self._base_ms
 
     def offset_of(self, node_id: str) -> int | None:
-        """How far a master's clock is ahead of the agreed time; None if unknown."""
+        """Return how far a master's clock is ahead of the agreed time, or None if unknown."""
         if node_id == self._replica.node_id:
             return self.offset_ms
         reading = self._others().get(node_id)
         return None if reading is None else reading.base_ms - self._base_ms
 
     def earliest_ms(self) -> int:
-        """A time that has certainly passed, for what cannot be undone: a clock set ahead counts an hour later."""
+        """Return a time that has certainly passed, for irreversible work such as deletion.
+
+        A forward jump of the clock only affects the result after an hour.
+        """
         # The base is the difference of two clocks that were each rounded down, so it may be a millisecond too late.
         return self._sure.base_ms + self._machine.boottime_ms() - 1
 
     # --- on the leader -------------------------------------------------------------------------------------------
 
     async def correct_log(self) -> None:
-        """Turn the time of the log back if it is ahead."""
+        """Propose `TurnBack` if the Raft log's newest timestamp is in the future."""
         self._log_is_wrong.clear()
         if self._is_log_wrong():
             now, was = self.now_ms(), self._replica.newest_ms
             log.warning("a wrong clock put the time of the log %.0f s ahead: turning it back", (was - now) / 1000)
             try:
                 await self._replica.propose(TurnBack(at=now, was=was))
-            except PistageError as refusal:  # we do not lead any more
+            except PistageError as refusal:  # this master has lost leadership
                 log.info("the time of the log was not turned back: %s", refusal)
 
     async def until_log_is_wrong(self) -> None:
-        """Wait until `correct_log` has something to do."""
+        """Wait until the Raft log's time is wrong and `correct_log` should be called."""
         await self._log_is_wrong.wait()
 
     def _is_log_wrong(self) -> bool:

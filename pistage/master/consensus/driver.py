@@ -1,7 +1,8 @@
-"""The driver of the Raft core: executes its actions on this master's disk, state and links, in their order.
+"""Drives the Raft core: executes its actions, in order, on this master's log, state machine and peer connections.
 
-The docstring of `pistage.raft` defines that order. One event loop owns the node, and only `step` reaches it. The log
-and the state have a thread each for their disk: while one batch is synced or applied, the next one collects.
+The docstring of `pistage.raft` defines that order. One event loop owns the node, and only `step` passes events to it.
+The log and the state each have a thread for disk I/O, so the next batch accumulates while one is being synced or
+applied.
 """
 
 from __future__ import annotations
@@ -37,42 +38,45 @@ T = TypeVar("T")
 
 _SPACE_RETRY_S = 0.5
 _FETCH_RETRY_S = 1.0
-_LATE_TICKS = 4  # a tick later than this is reported: the event loop was blocked, not just busy
+_LATE_TICKS = 4  # a tick delayed by more than this is logged: the event loop was blocked, not just busy
 _ELECTION_TICKS = 16
-_SLICE_MIN_S, _SLICE_MAX_S = 0.005, 0.05  # of the event loop, in which entries are applied
+_SLICE_MIN_S, _SLICE_MAX_S = 0.005, 0.05  # bounds of an event loop time slice for applying entries
 
 
 class PeerTransport(Protocol):
     """Sends messages to the other masters and fetches their snapshots."""
 
     def send(self, message: raft.Message) -> None:
-        """Send a message without waiting; it may be lost."""
+        """Send a message without waiting. It may be lost."""
 
     async def fetch_snapshot(self, source: str, index: int, path: Path) -> None:
-        """Write a verified state at `index` or later to `path`. PistageError or OSError if that fails."""
+        """Download a verified snapshot at `index` or later to `path`, or raise `PistageError` or `OSError`."""
 
 
 class Observer(Protocol):
-    """Receives the results of steps. Called on the event loop; must not call `step`."""
+    """Receives callbacks from the Raft driver. They run on the event loop and must not call `step`."""
 
     def replied(self, reply: raft.Reply) -> None:
-        """The core accepted or refused a request."""
+        """Handle the Raft core's acceptance or rejection of a request."""
 
     def read_ready(self, ready: raft.ReadReady) -> None:
-        """A read may be served."""
+        """Handle the Raft core's confirmation that a linearizable read may be served."""
 
     def applied(self, entries: Sequence[raft.Entry], outcomes: Sequence[Outcome]) -> None:
-        """These entries are applied to the state."""
+        """Handle entries that were just applied to the state, with their outcomes."""
 
     def installed(self, index: int) -> None:
-        """Another master's snapshot replaced the state, which is at `index` now."""
+        """Handle the installation of another master's snapshot, which brought the state to `index`."""
 
     def role_changed(self) -> None:
-        """Role, term, leader or the applied membership changed, or a new leader's state has caught up with its log."""
+        """Handle a change of role, term, leader or applied membership.
+
+        This is also called when a new leader's state has caught up with its log.
+        """
 
 
 class RaftTiming(Frozen):
-    """The length of a tick in seconds, and the core's settings, which count in ticks."""
+    """The length of a Raft tick in seconds, and the core's settings, which are measured in ticks."""
 
     tick_s: float = 0.6 / _ELECTION_TICKS
     settings: raft.RaftSettings = field(
@@ -81,12 +85,18 @@ class RaftTiming(Frozen):
 
     @staticmethod
     def of(*, election_timeout_s: float) -> RaftTiming:
-        """An election begins after one to two timeouts without a leader. A timeout has eight heartbeats."""
+        """Return the timing for an election timeout.
+
+        An election starts after one to two timeouts without a leader. The leader sends eight heartbeats per timeout.
+        """
         return RaftTiming(tick_s=election_timeout_s / _ELECTION_TICKS)
 
 
 class Driver:
-    """Use as `async with driver.running()`. If the disk or the state fails, the block is cancelled with that error."""
+    """Runs a Raft node, and performs its disk writes, state updates and network sends.
+
+    Use it as `async with driver.running()`. If the disk or the state fails, the block is canceled with that error.
+    """
 
     def __init__(
         self,
@@ -102,14 +112,14 @@ class Driver:
         self._transport, self._observer = transport, observer
         self._timing, self._trimming = timing, LogTrimming(entries_kept)
         self._writes: deque[raft.Persist] = deque()
-        self._writing = 0  # how many of them the log's thread is writing
+        self._writing = 0  # number of `_writes` that the log thread is writing
         self._deferred_calls: list[Callable[[], None]] = []
         self._sends_after_write: deque[raft.Send] = deque()
         self._applies: deque[raft.Entry] = deque()
         self._is_applying = self._is_installing = False
         self._applying_since = 0.0
         self._led_at_s = -math.inf
-        self._apply_idle = asyncio.Event()  # set while the state's thread has no batch
+        self._apply_idle = asyncio.Event()  # set while no batch is being applied
         self._apply_idle.set()
         self._durable_seq = 0
         self._durable = asyncio.Event()  # set and replaced after each write
@@ -123,14 +133,14 @@ class Driver:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Open the state, apply the rest of the log, and take part in the group until the block ends."""
+        """Open the state, apply the rest of the log, and participate in Raft until the block exits."""
         self._failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         with (
             ThreadPoolExecutor(1, "log") as self._log_thread,
             ThreadPoolExecutor(1, "apply") as self._apply_thread,
             ExitStack() as files,
         ):
-            # Closed on the thread that may still be using the file; leaving the block waits for it.
+            # Close the file on the thread that may still be using it. Leaving the block waits for that.
             files.callback(self._log_thread.submit, self._log.close)
             self.state = await self._run_on(self._apply_thread, self._open_state)
             files.callback(lambda: self._apply_thread.submit(self.state.close))
@@ -156,7 +166,7 @@ class Driver:
         return StateDatabase(path, membership=self._log.base.config.encode().decode())
 
     def _remove_other_generations(self) -> None:
-        """Remove snapshots that were fetched and not installed, and states that a snapshot has replaced."""
+        """Remove snapshots that were fetched but not installed, and states that a snapshot has replaced."""
         for directory in MasterPath.STATE.within(self._data_dir).iterdir():
             if directory != self.state.path.parent:
                 shutil.rmtree(directory, ignore_errors=True)
@@ -194,12 +204,12 @@ class Driver:
 
     @property
     def _needs_ticks(self) -> bool:
-        """The leader of a group of one has nobody to hear from, and only a write to wait for."""
+        """Return whether ticks are needed. A leader without followers needs them only while a write is pending."""
         return bool(self._writes) or self.node.leadership is None or bool(self.node.leadership.followers)
 
     @property
     def lag_s(self) -> float:
-        """The longest delay of a tick in the last ten seconds."""
+        """Return the longest tick delay of the last ten seconds."""
         return self._lag_s if time.monotonic() < self._lag_until else 0.0
 
     async def _tick(self) -> None:
@@ -209,14 +219,14 @@ class Driver:
                 self._wants_ticks.clear()
                 await self._wants_ticks.wait()
                 due = time.monotonic()
-            due = max(due, time.monotonic() - self._timing.tick_s) + self._timing.tick_s  # missed ticks are not made up
+            due = max(due, time.monotonic() - self._timing.tick_s) + self._timing.tick_s  # missed ticks are skipped
             await asyncio.sleep(due - time.monotonic())
             late_s = time.monotonic() - due
             if late_s > _LATE_TICKS * self._timing.tick_s:
                 log.log(
                     logging.INFO if self._is_alone else logging.WARNING, "the event loop was blocked for %.2f s", late_s
                 )
-                # Answers that arrived meanwhile are still in the sockets. Read them before counting anybody as silent.
+                # Responses that arrived meanwhile are still in the sockets. Read them before treating a peer as silent.
                 for _ in range(3):
                     await asyncio.sleep(0)
             if late_s >= self.lag_s:
@@ -233,7 +243,7 @@ class Driver:
             self.state.mark_damaged(fatal.reason)
 
     def fail(self, error: BaseException) -> None:
-        """Stop taking part in the group; the block of `running` raises this error."""
+        """Stop participating in Raft, and make the `running` block raise `error`."""
         self.is_closed = True
         if not self._failed.done():
             self._failed.set_exception(error)
@@ -247,7 +257,7 @@ class Driver:
 
     @property
     def leader_contact_s(self) -> float | None:
-        """Seconds since the last message of a leader; None if there was none since the start."""
+        """Return the seconds since the last message from a leader, or None if there was none since startup."""
         if self.node.leadership is not None:
             return 0.0
         if self.node.heard_tick < 0:
@@ -256,19 +266,19 @@ class Driver:
 
     @property
     def leaderless_s(self) -> float:
-        """Seconds since this master has heard a leader or was one; infinite if neither since the start."""
+        """Return the seconds since this master last heard from a leader or was one, or infinity if never."""
         contact_s = self.leader_contact_s
         return min(math.inf if contact_s is None else contact_s, time.monotonic() - self._led_at_s)
 
     @property
     def apply_s(self) -> float:
-        """How long the current batch has been applying; 0 if there is none."""
+        """Return how long the current batch has been applying, or 0 if there is none."""
         return time.monotonic() - self._applying_since if self._is_applying else 0.0
 
     # --- events in, actions out ----------------------------------------------------------------------------------
 
     def step(self, event: raft.Event) -> None:
-        """Pass an event to the node and execute the actions that follow."""
+        """Pass an event to the Raft node and execute the resulting actions."""
         if self.is_closed:
             return
         with self._stop_on_error():
@@ -282,7 +292,7 @@ class Driver:
 
     @contextmanager
     def _stop_on_error(self) -> Iterator[None]:
-        """Stop this master if a step raises: its state may be half updated."""
+        """Stop this master if the block raises, because its in-memory state may be partly updated."""
         try:
             yield
         except Exception as error:
@@ -317,7 +327,7 @@ class Driver:
                     assert_never(action)
 
     def call_when_log_idle(self, call: Callable[[], None]) -> None:
-        """Call `call` soon; on the leader not before the log's thread is idle, so that proposals share a write."""
+        """Schedule `call`. On the leader, wait until the log thread is idle, so that proposals share one write."""
         self._deferred_calls.append(call)
         if not self._writing or self.node.leadership is None:
             self._run_deferred_calls()
@@ -383,9 +393,10 @@ class Driver:
         asyncio.get_running_loop().call_soon(self._prepare, batch, self._applying_since)
 
     def _prepare(self, batch: Sequence[raft.Entry], queued_at: float) -> None:
-        """Small commands run on the loop: on the thread, each statement would hand the GIL over and back.
+        """Apply small commands of a batch on the event loop, then pass the batch to the apply thread.
 
-        A slice is as long as it had to wait, so that new requests cannot starve those that wait for their outcome.
+        On the thread, every SQL statement would hand over the GIL and back. Each time slice is about as long as the
+        wait before it, so that new requests cannot starve those that are waiting for their outcome.
         """
         if self.is_closed:
             return
@@ -420,7 +431,7 @@ class Driver:
         self._compact(batch)
 
     def _compact(self, applied: Sequence[raft.Entry]) -> None:
-        """Drop entries that the durable state covers, except the newest ones, which a follower may still need."""
+        """Compact the log up to the durable state, except for the newest entries, which a follower may need."""
         durable = self.state.durable_index
         self._log.forgotten_to = forgotten = min(self.state.log_forgotten_to, durable)
         if (through := self._trimming.cut(self.node.log, applied, durable=durable, forgotten=forgotten)) is not None:
@@ -457,7 +468,7 @@ class Driver:
             return None
 
     async def _install(self, path: Path, fetched: raft.SnapInstalled) -> None:
-        """Offer the snapshot to the node. If the node accepts it, switch to it once the log says so durably."""
+        """Offer a fetched snapshot to the node. If it accepts, switch to it once the log durably records that."""
         self._is_installing = True
         try:
             await self._apply_idle.wait()
@@ -467,12 +478,12 @@ class Driver:
             if not taken:
                 await asyncio.to_thread(shutil.rmtree, path.parent, ignore_errors=True)
                 return
-            self._applies.clear()  # the snapshot holds them, or the node sends them again once this is durable
+            self._applies.clear()  # the snapshot covers them, or the node emits them again once it is durable
             while self._durable_seq < taken[0]:
                 await self._durable.wait()
             state = await self._run_on(self._apply_thread, lambda: StateDatabase.open_fetched(path))
             await self.reader.move(path)
-            # Only after the reader has moved: `applied_index` must never be ahead of what a read finds.
+            # Switch only after the reader has, because `applied_index` must never be ahead of what a read sees.
             former, self.state = self.state, state
             await self._run_on(self._apply_thread, former.close)
             await asyncio.to_thread(shutil.rmtree, former.path.parent, ignore_errors=True)

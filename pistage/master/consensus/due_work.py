@@ -1,4 +1,7 @@
-"""Work that the state makes due, such as runs to start: done by the leader at once, and again after a refusal."""
+"""Leader-only background loops for work that becomes due in the replicated state, such as starting runs.
+
+The work is done at once, and retried if a proposal is rejected.
+"""
 
 from __future__ import annotations
 
@@ -15,16 +18,16 @@ from pistage.master.consensus.replica import Replica
 log = logging.getLogger(__name__)
 K = TypeVar("K")
 
-_CHECK_EVERY_S: Final = 5.0  # a safety net: every change also wakes the loop
+_CHECK_EVERY_S: Final = 5.0  # a fallback, since every relevant change also wakes the loop
 _RETRY_S: Final = 0.5
 _NO_SPACE_S: Final = 5.0
 
 
 class DueWork:
-    """Run `serve` while this master leads.
+    """A loop that performs work as soon as it becomes due. Run `serve` while this master is the leader.
 
-    `do` does what is due, or a part of it, and returns whether there was anything. `is_new` tells whether a command has
-    made something due. `waiting` is the subject of the log's line when a refusal delays it.
+    `do` performs some or all of the due work, and returns whether there was any. `is_new` returns whether a command's
+    outcome made work due. `waiting` is the log message for a delay caused by a rejected proposal.
     """
 
     def __init__(
@@ -39,7 +42,7 @@ class DueWork:
             self._has_new.set()
 
     async def serve(self) -> None:
-        """Do what is due, until cancelled."""
+        """Perform work as it becomes due, until canceled."""
         while True:
             self._has_new.clear()
             try:
@@ -54,9 +57,10 @@ class DueWork:
 
 
 class DueWorkers(Generic[K]):
-    """Run `serve` while this master leads. Each subject with due tasks has a worker, so a slow one stalls no other.
+    """Performs due work with one worker per subject, so that a slow subject does not delay the others.
 
-    `due` lists the subjects. `do` does what is due for one, and returns whether to look again at once.
+    Run `serve` while this master is the leader. `due` lists the subjects that have due work. `do` performs the work for
+    one subject, and returns whether to check again at once.
     """
 
     def __init__(
@@ -69,12 +73,12 @@ class DueWorkers(Generic[K]):
         is_new: Callable[[Outcome], bool] = lambda outcome: outcome.has_due_tasks,
     ) -> None:
         self._due, self._do, self._waiting = due, do, waiting
-        self._busy: dict[K, bool] = {}  # with whether more may have become due since its last round began
+        self._busy: dict[K, bool] = {}  # subject -> whether more work may have become due since its last round started
         self._start: Callable[[K], object] = lambda _: None
         self._work = DueWork(replica, self._start_due, is_new=is_new, waiting=waiting)
 
     async def serve(self) -> None:
-        """Until cancelled."""
+        """Start workers for subjects as their work becomes due, until canceled."""
         self._busy.clear()
         async with asyncio.TaskGroup() as group:
             self._start = lambda subject: group.create_task(self._follow(subject))
@@ -100,9 +104,9 @@ class DueWorkers(Generic[K]):
 
 
 async def wait_after(refusal: PistageError, waiting: str) -> None:
-    """Log that something waits, and return when it is worth another try.
+    """Log that work is delayed by a rejected proposal, and sleep until a retry makes sense.
 
-    A command is refused because this master no longer leads, or has no majority or no disk space.
+    Proposals are rejected when this master has lost leadership or its quorum, or has no disk space.
     """
     log.warning("%s: %s", waiting, refusal)
     await asyncio.sleep(_NO_SPACE_S if refusal.code is Code.STORAGE else _RETRY_S)

@@ -1,4 +1,4 @@
-"""Waits until the state of this master holds every change that was answered before."""
+"""A linearizable read barrier that retries during leader elections."""
 
 from __future__ import annotations
 
@@ -14,15 +14,16 @@ _RETRY_S = 0.05
 
 
 async def until_fresh(replica: Replica) -> None:
-    """Wait until this master's state holds every answered change.
+    """Wait until this master's state includes every acknowledged change.
 
-    PistageError `unavailable` without a leader, `storage` if the only master cannot lead because its disk is full.
+    Raise `PistageError`: `unavailable` if there is no leader, or `storage` if the only master cannot lead because its
+    disk is full.
     """
     until = time.monotonic() + _FRESH_WAIT_S
     while True:
         try:
             return await replica.read_barrier()
-        except PistageError as refusal:  # during an election
+        except PistageError as refusal:  # expected during an election
             if replica.is_disk_full and replica.is_alone:
                 raise disk_full() from None
             if refusal.code is not Code.UNAVAILABLE or time.monotonic() > until:

@@ -1,4 +1,4 @@
-"""Hellos: how masters introduce themselves, and how they find two processes with the same id."""
+"""The handshake ("hello") between masters, and the detection of two processes with the same node id."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from pistage.wire.peers import PeerHello, unpack_hello
 HELLO_PATH: Final = "/raft/v1/hello"
 _ANSWER_S = 2.0
 _SAME_KEY: Final = "give every master the same cluster_key_file"
-#: The errors of a URL at which no master answers. ValueError: its host is no valid name (IDNA), or the answer is no
-#: text. A wrong URL in one master's configuration must not stop the others.
+#: The exceptions raised for a URL at which no master responds. `ValueError` covers an invalid host name (IDNA) and a
+#: response that is not text. A wrong URL in one master's configuration must not stop the others.
 UNREACHABLE: Final = (aiohttp.ClientError, OSError, ValueError)
 
 
@@ -31,7 +31,7 @@ def hello_of(
     incarnation: str = "",
     cluster_keys: tuple[str, ...] = (),
 ) -> PeerHello:
-    """The hello of a master; `incarnation` identifies its process."""
+    """Build a master's hello message. `incarnation` identifies its process."""
     return PeerHello(
         node_id=identity.node_id,
         group_id=identity.group_id,
@@ -47,7 +47,7 @@ def hello_of(
 
 
 async def fetch_hello(session: aiohttp.ClientSession, url: str) -> PeerHello | PistageError:
-    """The hello of the master at `url`, or why there is none."""
+    """Return the hello of the master at `url`, or the error that prevented fetching it."""
     try:
         async with session.get(url + HELLO_PATH, timeout=aiohttp.ClientTimeout(total=_ANSWER_S)) as response:
             if response.status in {401, 403}:
@@ -64,7 +64,7 @@ async def fetch_hello(session: aiohttp.ClientSession, url: str) -> PeerHello | P
 
 
 def why_unreachable(error: Exception) -> str:
-    """Why another master did not take a connection, and what to do if that is known."""
+    """Describe why a connection to another master failed, with a remedy if one is known."""
     match error:
         case aiohttp.ClientConnectorCertificateError(certificate_error=ssl.SSLCertVerificationError() as cause):
             refusal = untrusted(error.host, cause.verify_message, f"with `tls`, {_SAME_KEY}")
@@ -74,7 +74,10 @@ def why_unreachable(error: Exception) -> str:
 
 
 def other_key_error(ours: PeerHello, theirs: PeerHello) -> PistageError | None:
-    """The error if both masters have cluster keys, and none in common. Masters get their first one in turn."""
+    """Return an error if both masters have cluster keys but share none.
+
+    A master without a key is accepted, because masters get their first key one at a time.
+    """
     if not ours.cluster_keys or not theirs.cluster_keys or set(ours.cluster_keys) & set(theirs.cluster_keys):
         return None
     return PistageError(
@@ -86,7 +89,10 @@ def other_key_error(ours: PeerHello, theirs: PeerHello) -> PistageError | None:
 
 
 async def has_duplicate(session: aiohttp.ClientSession, hello: PeerHello, url: str) -> bool:
-    """Whether a different process with the id of `hello` answers at `url`: one directory is a copy of the other."""
+    """Return whether another process with the node id of `hello` responds at `url`.
+
+    That means that one data directory is a copy of the other.
+    """
     found = await fetch_hello(session, url) if hello.incarnation else None
     return isinstance(found, PeerHello) and (
         found.node_id == hello.node_id and found.incarnation not in {"", hello.incarnation}
@@ -94,7 +100,7 @@ async def has_duplicate(session: aiohttp.ClientSession, hello: PeerHello, url: s
 
 
 def duplicate_id_error(url: str) -> PistageError:
-    """Why a master stops if another process has its id."""
+    """Return the error with which a master stops when the process at `url` has the same node id."""
     return PistageError(
         Code.CONFLICT,
         f"the master at {url} has the same id: one of the two data directories is a copy of the other",

@@ -1,7 +1,7 @@
-"""Membership: how a master joins and leaves; on the leader, the members' URLs, versions and promotions.
+"""Cluster membership: adding and removing masters, promoting learners, and tracking members' URLs and versions.
 
-A master joins as a learner: it receives the log and does not vote until it has caught up. A new master at the URL of a
-member replaces it: the former one is gone, with its data.
+A master joins as a learner, which receives the log but does not vote until it has caught up. A new master at the URL of
+an existing member replaces that member, which is assumed to be gone along with its data.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _DUPLICATE_EVERY_S = 2.0
 
 
 class Registration(Frozen, kw_only=False):
-    """A master as the state has it."""
+    """A master's URL and versions, as recorded in the replicated state."""
 
     url: str
     version: str
@@ -52,15 +52,15 @@ class Registration(Frozen, kw_only=False):
 
 
 class Members:
-    """The members of the group. Run `serve` on every master and `lead` on the leader."""
+    """Manages the membership of the Raft cluster. Run `serve` on every master, and `lead` on the leader."""
 
     def __init__(self, replica: Replica, peers: Peers, data_dir: Path, *, seeds: Sequence[str]) -> None:
         self._replica, self._peers, self._seeds = replica, peers, {seed.rstrip("/") for seed in seeds}
         self._joining = asyncio.Lock()
-        self._is_introduced = asyncio.Event()  # set for good once this master has led for a moment
+        self._is_introduced = asyncio.Event()  # set permanently soon after this master first leads
         self.registered: Mapping[str, Registration] = {}
-        self.is_removed = False  # whether the group has removed this master, as far as it knows
-        self._moved_from = ""  # where it was registered before this start
+        self.is_removed = False  # whether this master knows that it was removed from the cluster
+        self._moved_from = ""  # the URL at which it was registered before this start, if different
         self._duplicate_path = MasterPath.DUPLICATE_URL.within(
             data_dir
         )  # holds the URL of another process with this master's id
@@ -69,7 +69,7 @@ class Members:
     # --- on every master -----------------------------------------------------------------------------------------
 
     async def serve(self) -> None:
-        """Keep the other masters' URLs up to date; join the group if this master is not a member yet."""
+        """Keep the other masters' URLs up to date, and join the cluster if this master is not a member yet."""
         while True:
             index = self._replica.applied_index
             await self._refresh()
@@ -87,7 +87,11 @@ class Members:
                 await self._pause(index)
 
     async def _pause(self, index: int) -> None:
-        """Wait after a look at the state at `index`. A group of one has no news until that changes."""
+        """Wait before the next membership check, after the state was checked at `index`.
+
+        The leader of a single-master cluster whose state is unchanged waits for a role or membership change instead of
+        polling.
+        """
         replica = self._replica
         if replica.is_leading and len(replica.membership.members) == 1 and replica.applied_index == index:
             await replica.until_role_changes()
@@ -99,9 +103,9 @@ class Members:
         return self._replica.leader is None and (contact_s is None or contact_s > _ASK_EVERY_S)
 
     async def _query_known_masters(self) -> None:
-        """Ask every URL that this master knows where the others are, and whether it is still a member.
+        """Query every known URL to find the other masters and to check that this one is still a member.
 
-        The others may all have moved. And a removed master may never receive the entry that removes it (§4.2.2).
+        The others may all have moved, and a removed master may never receive the entry that removes it (§4.2.2).
         """
         urls = ({one.url for one in self.registered.values()} | self._seeds) - {self._peers.hello().url}
         hellos = await asyncio.gather(*(fetch_hello(self._peers.http, url) for url in sorted(urls)))
@@ -125,7 +129,7 @@ class Members:
         self._peers.connect(self._replica.membership.members)
 
     async def _key_refusal(self) -> PistageError | None:
-        """Why this master must not join: others have cluster keys, and none of them has one of its own."""
+        """Return an error if peers have cluster keys but none shares one with this master, which must not join."""
         ours = self._peers.hello()
         if not ours.cluster_keys:
             return None
@@ -146,7 +150,7 @@ class Members:
                 log.warning("%s cannot be reached to add this master: %s", url, why_unreachable(error))
 
     async def refuse_duplicate(self) -> None:
-        """PistageError `conflict` if another process has this master's id, at the URL where it was before it moved."""
+        """Raise `PistageError` (`conflict`) if a process with this master's id runs at its previous URL."""
         await self._refresh()
         ours, registered = self._peers.hello(), self.registered.get(self._replica.node_id)
         known = self._replica.identity.founders.get(ours.node_id, "") if registered is None else registered.url
@@ -158,7 +162,7 @@ class Members:
         self._duplicate_path.unlink(missing_ok=True)
 
     async def watch_for_duplicate(self) -> None:
-        """Stop this master if the one that its directory was copied from starts later."""
+        """Stop this master if the master from which its data directory was copied starts later."""
         while self._moved_from:
             await asyncio.sleep(_DUPLICATE_EVERY_S)
             if await has_duplicate(self._peers.http, self._peers.hello(), self._moved_from):
@@ -169,7 +173,7 @@ class Members:
     # --- on the leader -------------------------------------------------------------------------------------------
 
     async def lead(self) -> None:
-        """Keep URLs and versions up to date and promote learners that have caught up, until cancelled."""
+        """Keep members' URLs and versions up to date and promote caught-up learners, until canceled."""
         began = asyncio.get_running_loop().time()
         while True:
             index = self._replica.applied_index
@@ -180,14 +184,14 @@ class Members:
                 if self._common_version() or asyncio.get_running_loop().time() > began + _INTRODUCTION_S:
                     self._is_introduced.set()
                 await self._promote()
-            except PistageError as refusal:  # a change of leader, or of the membership by somebody else
+            except PistageError as refusal:  # the leader changed, or another membership change is in progress
                 log.debug("members: %s", refusal)
                 await asyncio.sleep(_REFRESH_EVERY_S)
             else:
                 await self._pause(index)
 
     async def found_cluster(self) -> None:
-        """Give the cluster its id if it has none, and let a single master use the newest commands at once."""
+        """Assign the cluster id if there is none, and enable the newest command version on a single master."""
         async with self._replica.reader.snapshot() as snapshot:
             is_founded = bool(await cluster_queries.cluster_id(snapshot))
         if not is_founded:
@@ -216,7 +220,7 @@ class Members:
             self.registered = {**self.registered, node_id: current}
 
     async def until_known(self) -> None:
-        """On a new leader: wait until it knows what the other masters can do, but not for long."""
+        """Wait briefly until a new leader knows the command versions of all members."""
         if self._is_introduced.is_set():
             return
         with suppress(TimeoutError):
@@ -224,12 +228,12 @@ class Members:
                 await self._is_introduced.wait()
 
     async def until_news(self) -> None:
-        """Wait until a master that died just now counts as gone."""
+        """Wait until this master has run for one election timeout, long enough to detect a dead peer."""
         node = self._replica.node
         await asyncio.sleep(self._replica.elapsed_ms(node.now - node.settings.election_ticks) / 1000)
 
     def _common_version(self) -> int | None:
-        """The newest version of commands that every member knows; None before all of them have said theirs."""
+        """Return the newest command version that all members support, or None until all are registered."""
         members = self._replica.membership.members
         if not all(node_id in self.registered for node_id in members):
             return None
@@ -248,9 +252,10 @@ class Members:
                 log.info("master=%s has caught up and votes", learner)
 
     async def join(self, hello: PeerHello) -> None:
-        """Add a master as a learner. It replaces the member at its URL, if there is one. Idempotent.
+        """Add a master as a learner, replacing any member at its URL. This is idempotent.
 
-        PistageError `conflict` for another group, for an older version, or if the member at that URL is alive.
+        Raise `PistageError` (`conflict`) if it belongs to another cluster, if its version is too old, or if the member
+        at that URL is alive.
         """
         if hello.group_id != self._replica.identity.group_id:
             raise PistageError(Code.CONFLICT, "that master belongs to another cluster", hint="see pistage cluster join")
@@ -275,7 +280,7 @@ class Members:
             log.info("master=%s at %s joins", hello.node_id, hello.url)
 
     def _refuse_to_replace_live_member(self, hello: PeerHello, replaced: Sequence[str]) -> None:
-        """A wrong URL in a configuration must not remove a master that is alive."""
+        """Raise if a member to be replaced is alive, so that a misconfigured URL cannot remove a working master."""
         if any(node_id in self._replica.live_followers or node_id == self._replica.node_id for node_id in replaced):
             raise PistageError(
                 Code.CONFLICT,
@@ -284,7 +289,7 @@ class Members:
             )
 
     async def remove(self, node_id: str) -> None:
-        """Remove a master. PistageError `conflict` if the others would have no majority."""
+        """Remove a master. Raise `PistageError` (`conflict`) if the others would have no quorum."""
         if node_id == self._replica.node_id:
             voters = [voter for voter in self._replica.membership.voters if voter != node_id]
             if not voters:
@@ -294,15 +299,15 @@ class Members:
         log.info("master=%s was removed", node_id)
 
     def _url_of(self, node_id: str) -> str | None:
-        """The URL of a member: the registered one, else the one from its hello."""
+        """Return a member's registered URL, or else the URL from its hello."""
         if node_id == self._replica.node_id:
             return self._peers.hello().url
         return self.registered[node_id].url if node_id in self.registered else self._peers.url_of(node_id)
 
     def resolve(self, reference: str) -> str:
-        """The node id for an id, a unique prefix of one, a URL or its address.
+        """Return the node id for an id, a unique id prefix, a URL or a host and port.
 
-        PistageError `not_found` or `conflict` otherwise.
+        Raise `PistageError`: `not_found` if no master matches, or `conflict` if several do.
         """
         members, place = self._replica.membership.members, reference.rstrip("/")
         urls = {node_id: self._url_of(node_id) or node_id for node_id in members}

@@ -1,7 +1,7 @@
-"""Links between masters: each master opens one WebSocket to every other one, and sends its messages on that.
+"""The Raft transport: each master opens one WebSocket ("link") to every other master and sends its messages on it.
 
-Raft tolerates messages that are lost, late, repeated or out of order. So a link that is down or too slow drops them,
-and `send` never waits.
+Raft tolerates lost, delayed, duplicated and reordered messages. A link that is down or too slow therefore drops them,
+and `send` never blocks.
 """
 
 from __future__ import annotations
@@ -59,18 +59,19 @@ _CONNECT_S = 1.0
 _HELLO_S = 5.0
 _BACKOFF_FIRST_S, _BACKOFF_MAX_S = 0.05, 1.0
 _CLOCK_EVERY_S = 2.0
-_IDLE_S = 60.0  # after that, a link to a master that is no member is closed
-_UNANSWERED_MS = 3_000  # undelivered data closes the connection after this, so that a cut link is dialled again
-_SNAPSHOT_S = 600.0  # copying a large state takes the other master a while
+_IDLE_S = 60.0  # a link to a non-member is closed after being idle this long
+_UNANSWERED_MS = 3_000  # TCP_USER_TIMEOUT, so that a severed link is detected and reconnected
+_SNAPSHOT_S = 600.0  # the other master may need a long time to copy a large state
 _PART_S = 30.0
 _PART_TRIES = 5
 _LINK_ERRORS: Final = (*UNREACHABLE, PistageError, TypeError)
 
 
 class Peers:
-    """The links to the other masters, open while `serve` runs. Sends Raft messages and fetches snapshots.
+    """Manages the connections to the other masters, sends Raft messages and fetches snapshots.
 
-    `tls` is the context for those that speak TLS, and `key_proofs` show them that this one has the cluster key.
+    The connections are open while `serve` runs. `tls` is the client context for masters that use TLS, and `key_proofs`
+    prove to them that this master has the cluster key.
     """
 
     def __init__(
@@ -80,7 +81,7 @@ class Peers:
         tls: ssl.SSLContext | None = None,
         key_proofs: Sequence[str] = (),
     ) -> None:
-        self.hello = hello  # how this master introduces itself
+        self.hello = hello  # returns this master's hello
         self._node_id = hello().node_id
         self._headers = headers_of_master(token, key_proofs)
         self._tls = tls
@@ -90,21 +91,21 @@ class Peers:
         self._receive: Callable[[raft.Message], None] = lambda message: None
         self._accepted: set[web.WebSocketResponse] = set()
         self._is_closing = False
-        self.hellos: dict[str, PeerHello] = {}  # the newest from each master that has dialled this one
+        self.hellos: dict[str, PeerHello] = {}  # the latest hello from each master that connected to this one
         self.clocks: dict[str, Reading] = {}  # the best reading of each master's clock
         self._clock_read: Callable[[], None] = lambda: None
         self._on_duplicate: Callable[[str], None] = lambda url: None
 
     def on_message(self, receive: Callable[[raft.Message], None]) -> None:
-        """Call `receive` with each Raft message from now on."""
+        """Set the callback for incoming Raft messages."""
         self._receive = receive
 
     def url_of(self, node_id: str) -> str | None:
-        """The URL of that master, if known."""
+        """Return a master's URL, or None if it is unknown."""
         return self._urls.get(node_id)
 
     def learn_urls(self, urls: Mapping[str, str]) -> None:
-        """Note the URLs of masters, by node id."""
+        """Record the URLs of masters, given by node id."""
         for node_id, url in urls.items():
             if node_id != self._node_id and url and self._urls.get(node_id) != url:
                 self._urls[node_id] = url
@@ -124,15 +125,15 @@ class Peers:
             await asyncio.Event().wait()
 
     def send(self, message: raft.Message) -> None:
-        """Send a message if there is a link with room for it, else drop it."""
+        """Queue a Raft message, or drop it if its link is down or full."""
         if link := self._link_to(message.dst):
             link.send(pack_peer_message(message))
 
     def connect(self, members: Iterable[str]) -> None:
-        """Open a link to each member before it is needed: a candidate's first request must not wait for one.
+        """Open a link to each member in advance, so that a candidate's first vote request is not delayed.
 
-        Links to other masters stay while they are used: to a leader that this master's log does not know yet, or to a
-        removed master that still sends requests.
+        Links to non-members stay open while they are in use. They may lead to a leader that is not in this master's log
+        yet, or to a removed master that still sends requests.
         """
         wanted = frozenset(members)
         for node_id in wanted:
@@ -152,11 +153,11 @@ class Peers:
         return link
 
     def on_duplicate(self, listener: Callable[[str], None]) -> None:
-        """Call `listener` with the URL of another process that has this master's id, if a master reports one."""
+        """Set the callback for a peer's report that another process has this master's id. It receives the URL."""
         self._on_duplicate = listener
 
     def on_clock(self, listener: Callable[[], None]) -> None:
-        """Call `listener` when `clocks` has a new reading."""
+        """Set the callback for new readings in `clocks`."""
         self._clock_read = listener
 
     def _note_duplicate(self, url: str) -> None:
@@ -167,12 +168,12 @@ class Peers:
         self._clock_read()
 
     def close_links_except(self, members: frozenset[str]) -> None:
-        """Close the links to all masters but these."""
+        """Close the links to all masters except `members`."""
         for node_id in [node_id for node_id in self._links if node_id not in members]:
             self._links.pop(node_id).is_unwanted.set()
 
     async def accept(self, request: web.Request) -> web.WebSocketResponse:
-        """Serve the link of another master: its hello, ours, then its messages."""
+        """Serve an incoming link from another master: exchange hellos, then receive its Raft messages."""
         if self._is_closing:
             raise PistageError(Code.UNAVAILABLE, "this master is stopping")
         stream = web.WebSocketResponse(compress=False, max_msg_size=limits.PEER_MESSAGE_BYTES_MAX, timeout=1.0)
@@ -209,20 +210,20 @@ class Peers:
         return stream
 
     async def _duplicate_of(self, theirs: PeerHello) -> str:
-        """The URL of another living process with the same id; "" if that master only restarted or moved."""
+        """Return the URL of another live process with a peer's id, or "" if the peer only restarted or moved."""
         known = self.hellos.get(theirs.node_id)
         is_other = known is not None and known.incarnation != theirs.incarnation
         return known.url if known is not None and is_other and await has_duplicate(self.http, theirs, known.url) else ""
 
     async def close_incoming(self) -> None:
-        """Close the links from the other masters: a server that stops would wait for them."""
+        """Close the incoming links, which would otherwise delay the HTTP server's shutdown."""
         self._is_closing = True
         await asyncio.gather(*(stream.close() for stream in self._accepted))
 
     async def fetch_snapshot(self, source: str, index: int, path: Path) -> None:
-        """Write the state of master `source`, at `index` or later, to `path`. Checks every part.
+        """Download a snapshot at `index` or later from master `source` to `path`, verifying each part.
 
-        PistageError `unavailable` if that master cannot be reached; `storage` for a damaged part.
+        Raise `PistageError`: `unavailable` if that master is unreachable, or `storage` for a corrupt part.
         """
         url = self._urls.get(source)
         if url is None:
@@ -267,7 +268,7 @@ class Peers:
 
 
 class _Link:
-    """The outgoing link to one master; reconnects until `is_unwanted` is set."""
+    """The outgoing WebSocket connection to one master. It reconnects until `is_unwanted` is set."""
 
     def __init__(
         self,
@@ -289,7 +290,7 @@ class _Link:
         self.used_at = time.monotonic()
 
     def send(self, raw: bytes) -> None:
-        """Queue a message. Drops it while the link is down or the queue is full."""
+        """Queue a message, or drop it if the link is down or the queue is full."""
         self.used_at = time.monotonic()
         if self._is_up and self._queued_bytes + len(raw) <= limits.PEER_QUEUE_BYTES_MAX:
             self._queue.append(raw)
@@ -297,7 +298,7 @@ class _Link:
             self._has_queued.set()
 
     async def run(self, http: aiohttp.ClientSession, hello: Callable[[], PeerHello]) -> None:
-        """Keep the link open until it is unwanted."""
+        """Keep the link connected until `is_unwanted` is set."""
         wait_s = _BACKOFF_FIRST_S
         while not self.is_unwanted.is_set():
             try:
@@ -310,7 +311,7 @@ class _Link:
             except _LINK_ERRORS as error:
                 self._warn_once(f"no link to master={self.node_id} at {self.url}: {why_unreachable(error)}")
                 if self._knows_tls and isinstance(error, aiohttp.WSServerHandshakeError) and error.status == 400:
-                    # Both may have changed to TLS while they did not see each other. Never the other way round.
+                    # Both masters may have switched to TLS while disconnected. Never downgrade from TLS.
                     self.url = self.url.replace("http://", "https://", 1)
             finally:
                 self._is_up = False
@@ -320,7 +321,7 @@ class _Link:
             wait_s = min(wait_s * 2, _BACKOFF_MAX_S)
 
     async def _handshake(self, stream: aiohttp.ClientWebSocketResponse, ours: PeerHello) -> bool:
-        """Exchange hellos. Returns whether the other master answers questions about its clock."""
+        """Exchange hellos, and return whether the other master supports clock queries."""
         sent_ms = clock.boottime_ms()
         await stream.send_bytes(pack_hello(ours))
         theirs = unpack_hello(await stream.receive_bytes(timeout=_HELLO_S))
@@ -333,7 +334,8 @@ class _Link:
         if (connection := stream.get_extra_info("socket")) is not None:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNANSWERED_MS)
         log.info("linked to master=%s at %s", self.node_id, self.url)
-        if (other_key := other_key_error(ours, theirs)) is not None:  # no refusal: a lost key is replaced in turn
+        # Only warn, because a lost key is replaced on one master at a time.
+        if (other_key := other_key_error(ours, theirs)) is not None:
             log.warning("master=%s cannot decrypt what this one encrypts: %s", self.node_id, other_key)
         self._last_warning = ""
         if theirs.clock_ms is None:
@@ -381,14 +383,14 @@ class _Link:
             self._has_queued.set()
 
     def _warn_once(self, text: str) -> None:
-        """Log a warning unless it repeats the last one: a master that is down all night must not fill the disk."""
+        """Log a warning unless it repeats the last one, so that a long outage does not fill the disk."""
         if text != self._last_warning:
             log.warning(text)
         self._last_warning = text
 
 
 def _enable_keepalive(connection: Any) -> None:
-    """Detect a cut connection within a minute: on a link that only receives, nothing but probes shows one."""
+    """Enable TCP keepalive to detect a severed connection within a minute, even if it only receives."""
     if connection is not None:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 30)

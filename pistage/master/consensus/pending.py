@@ -1,4 +1,4 @@
-"""Requests that wait for the group: proposals by their position in the Raft log, reads by the index they need."""
+"""Tracks requests that are waiting for Raft: proposals by their log index, and reads by the index that they need."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _WAITERS_MIN: Final = 64
 
 
 class Proposal(Mutable, kw_only=False):
-    """A command on its way into the log; `answer` is done when it is applied or known to be lost."""
+    """A command that is being proposed. `answer` completes when it is applied or known to be lost."""
 
     payload: bytes
     answer: asyncio.Future[Outcome]
@@ -35,7 +35,7 @@ class _Waiter(Mutable, kw_only=False, order=True):
 
 
 class PendingRequests:
-    """Matches answers of the Raft core to their requests. Owned by one event loop."""
+    """Matches the Raft core's replies and applied entries to waiting requests. Use it from one event loop only."""
 
     def __init__(self) -> None:
         self._tokens = 0
@@ -43,37 +43,37 @@ class PendingRequests:
         self._reads: dict[int, asyncio.Future[int]] = {}
         self._logged: dict[int, _LoggedProposal] = {}
         self._waiters: list[_Waiter] = []
-        self._waiters_max = _WAITERS_MIN  # cancelled waiters are removed at this length
+        self._waiters_max = _WAITERS_MIN  # canceled waiters are purged when the heap reaches this size
         self._numbers = 0
 
     def register(self, answered: Callable[[raft.Reply], None]) -> int:
-        """Return the token for a request to the core; `answered` is called with its reply."""
+        """Return a new token for a request to the core. `answered` is called with the reply."""
         self._tokens += 1
         self._reply_handlers[self._tokens] = answered
         return self._tokens
 
     def register_read(self) -> tuple[int, asyncio.Future[int]]:
-        """Return the token for a read, and a future of the index that the state must have reached to serve it."""
+        """Return a new token for a read, and a future for its read index."""
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         token = self.register(lambda reply: _refuse(future, reply))
         self._reads[token] = future
         return token, future
 
     def on_reply(self, reply: raft.Reply) -> None:
-        """The core accepted or refused a request."""
+        """Pass the core's reply to the handler of its request."""
         self._reads.pop(reply.token, None)
         if answered := self._reply_handlers.pop(reply.token, None):
             answered(reply)
 
     def on_read_ready(self, ready: raft.ReadReady) -> None:
-        """The core allows a read."""
+        """Complete a pending read with its read index."""
         self._reply_handlers.pop(ready.token, None)
         future = self._reads.pop(ready.token, None)
         if future is not None and not future.done():
             future.set_result(ready.index)
 
     def record_log_position(self, proposals: Sequence[Proposal], reply: raft.Reply) -> None:
-        """Note where these proposals stand in the log, in order from `reply.index` on; fail them if refused."""
+        """Record that `proposals` occupy consecutive log entries from `reply.index`, or fail them if rejected."""
         if reply.refusal is not None:
             refusal = refusal_of(reply)
             for proposal in proposals:
@@ -85,7 +85,7 @@ class PendingRequests:
             self._logged[reply.index + n] = _LoggedProposal(reply.term, proposal)
 
     def settle(self, entries: Sequence[raft.Entry], outcomes: Iterable[Outcome]) -> None:
-        """Answer the proposers of applied entries, and everybody who waited for the state to reach that index."""
+        """Complete the proposals of applied entries, and wake everything that waits for those indexes."""
         for entry, outcome in zip(entries, outcomes, strict=True):
             placed = self._logged.pop(entry.index, None)
             if placed is None:
@@ -97,7 +97,7 @@ class PendingRequests:
         self._wake_through(entries[-1].index)
 
     def installed(self, index: int) -> None:
-        """A snapshot brought the state to `index`. The outcomes of the proposals up to there are unknown."""
+        """Handle a snapshot installed at `index`, which leaves the outcomes of earlier proposals unknown."""
         self._wake_through(index)
         for passed in [at for at in self._logged if at <= index]:
             fail_future(self._logged.pop(passed).proposal.answer, outcome_unknown())
@@ -109,15 +109,15 @@ class PendingRequests:
                 waiter.future.set_result(None)
 
     def fail_unapplied(self, term: int) -> None:
-        """Answer "outcome unknown" to proposals up to `term`, which ended: they may still be committed."""
+        """Fail proposals from terms up to `term` as "outcome unknown", because they may still be committed."""
         for index in [index for index, placed in self._logged.items() if placed.term <= term]:
             fail_future(self._logged.pop(index).proposal.answer, outcome_unknown())
 
     def wait_for_index(self, index: int) -> asyncio.Future[None]:
-        """Return a future that is done once the state has reached `index`."""
+        """Return a future that completes once the state has reached `index`."""
         self._numbers += 1
         waiter = _Waiter(index, self._numbers, asyncio.get_running_loop().create_future())
-        if len(self._waiters) >= self._waiters_max:  # many may be cancelled ones that wait for a distant index
+        if len(self._waiters) >= self._waiters_max:  # canceled waiters for a distant index would otherwise accumulate
             self._waiters = [one for one in self._waiters if not one.future.done()]
             heapq.heapify(self._waiters)
             self._waiters_max = max(_WAITERS_MIN, 2 * len(self._waiters))
@@ -125,7 +125,7 @@ class PendingRequests:
         return waiter.future
 
     def fail_all(self, refusal: PistageError) -> None:
-        """Fail every request: this master answers nothing more."""
+        """Fail every pending request with `refusal`, because this master is stopping."""
         for placed in self._logged.values():
             fail_future(placed.proposal.answer, refusal)
         for future in self._reads.values():
@@ -159,14 +159,14 @@ _REFUSALS: Final[dict[raft.Refusal, tuple[Code, str, str]]] = {
 
 
 def refusal_of(reply: raft.Reply) -> PistageError:
-    """The refusal of the core as an error; nothing has been changed."""
+    """Convert the core's rejection of a request into a `PistageError`. The request had no effect."""
     assert reply.refusal is not None, "the request was accepted"
     code, message, hint = _REFUSALS[reply.refusal]
     return PistageError(code, message, hint=hint)
 
 
 def outcome_unknown() -> PistageError:
-    """For a proposal whose leader is gone: it may have been committed, or still be."""
+    """Return the error for a proposal whose leader is gone, and which may or may not be committed."""
     return PistageError(
         Code.UNAVAILABLE,
         "the leader changed before the result of this request was known",

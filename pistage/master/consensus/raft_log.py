@@ -1,7 +1,7 @@
-"""The Raft log on disk, `raft.db`: this master's identity, term and vote, and the entries. One fsync a batch.
+"""The durable Raft log, `raft.db`: this master's identity, term, vote and entries, with one fsync per batch.
 
-`raft.mark` beside it counts the durable writes. SQLite silently drops the end of its write-ahead log from the first
-damaged byte on; the count reveals that a vote or an entry was lost that way.
+The file `raft.mark` counts the durable writes. SQLite silently drops its write-ahead log from the first corrupt byte
+onward, and the count reveals whether a vote or an entry was lost that way.
 """
 
 from __future__ import annotations
@@ -50,12 +50,14 @@ CREATE TABLE IF NOT EXISTS entries (
   crc INTEGER NOT NULL -- of the previous entry's crc, and of all of this one
 );
 """
-_PAGES_FILLED = 4_000  # with zeros, before they are moved into the file
-_CHECKPOINT_BYTES = 4 << 20  # of SQLite's write-ahead log; pages that change often are moved once a checkpoint
+_PAGES_FILLED = 4_000  # pages to fill with zeros between checkpoints
+# Checkpoint when SQLite's write-ahead log reaches about this size. A frequently changed page is copied only once per
+# checkpoint.
+_CHECKPOINT_BYTES = 4 << 20
 
 
 class Identity(Frozen):
-    """This master's id, which is never used twice, the id of its group, and the founders' ids and URLs."""
+    """A master's node id, which is never reused, with the id of its Raft group and the founders' ids and URLs."""
 
     node_id: str
     group_id: str
@@ -63,15 +65,18 @@ class Identity(Frozen):
 
 
 class RaftLog:
-    """The durable Raft log. Not thread-safe: call it from one thread at a time.
+    """The durable Raft log. It is not thread-safe: call it from one thread at a time.
 
-    If the disk is full, a write raises PistageError `storage` and changes nothing. Any other failure of the disk raises
-    sqlite3.OperationalError; the process must end then, since nobody knows what the kernel has written (ATC '20, "Can
-    Applications Recover from fsync Failures?").
+    If the disk is full, a write raises `PistageError` (`storage`) and changes nothing. Any other disk failure raises
+    `sqlite3.OperationalError`. The process must then exit, because it is unknown what the kernel has written (ATC '20,
+    "Can Applications Recover from fsync Failures?").
     """
 
     def __init__(self, path: Path) -> None:
-        """Open a log that `create` made. PistageError `storage`; DamagedError if it is damaged or has lost its end."""
+        """Open and verify an existing log, or raise `PistageError` (`storage`).
+
+        The error is a `DamagedError` if the log is corrupt or has lost its last writes.
+        """
         self._sums = PageSums(path)
         self._mark_path = path.with_suffix(".mark")
         self._sums.verify()
@@ -88,14 +93,14 @@ class RaftLog:
                 hint="start the version that wrote it, or a later one",
             ) from None
         self._mark_fd = os.open(self._mark_path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o640)
-        self.forgotten_to = 0  # of entries up to this index nothing may be left in the file once they are removed
+        self.forgotten_to = 0  # entries up to this index must be securely erased when they are removed
         self._has_traces = self._db.execute("SELECT 1 FROM sqlite_master WHERE name = 'zeros'").fetchone() is not None
-        (self._secure_delete,) = self._db.execute("PRAGMA secure_delete").fetchone()  # as SQLite was built
+        (self._secure_delete,) = self._db.execute("PRAGMA secure_delete").fetchone()  # the default of this SQLite build
         self._unmoved_bytes = _CHECKPOINT_BYTES  # unknown, so the first write makes a checkpoint
 
     @staticmethod
     def create(path: Path, identity: Identity, base: raft.Base, *, term: int = 0, generation: int = 1) -> None:
-        """Create the log of a master that has none, atomically."""
+        """Atomically create the log for a master that has none."""
         fresh = path.with_suffix(".new")
         for leftover in path.parent.glob(f"{fresh.name}*"):
             leftover.unlink()
@@ -148,7 +153,7 @@ class RaftLog:
         return entries
 
     def release_entries(self) -> None:
-        """Free the memory of `entries` once the Raft core has them."""
+        """Free the memory of `entries` once the Raft core has loaded them."""
         self.entries = []
 
     def write(self, writes: Sequence[raft.Persist]) -> None:
@@ -177,14 +182,14 @@ class RaftLog:
             self._checkpoint()
 
     def _overwrite_free_pages(self) -> None:
-        """Fill the free pages of the file with zeros: removed entries are still in them.
+        """Overwrite the file's free pages with zeros, because they still contain removed entries.
 
-        If the disk is full, or the process ends, the next write goes on with it.
+        If the disk is full or the process exits, the next write resumes this work.
         """
         db = self._db
         (page_bytes,) = db.execute("PRAGMA page_size").fetchone()
         try:
-            db.execute("PRAGMA secure_delete = ON")  # or the last page of a row would keep what is behind its end
+            db.execute("PRAGMA secure_delete = ON")  # otherwise a row's last page would retain old data after its end
             while free := db.execute("PRAGMA freelist_count").fetchone()[0]:
                 db.execute("INSERT INTO zeros VALUES (zeroblob(?))", (min(free, _PAGES_FILLED) * page_bytes,))
                 self._checkpoint()
@@ -197,7 +202,10 @@ class RaftLog:
         self._has_traces, self._unmoved_bytes = False, _CHECKPOINT_BYTES
 
     def _leave_no_trace(self) -> None:
-        """Overwrite what this transaction removes, and after it what earlier ones did. The table says so until then."""
+        """Securely erase what this transaction deletes, and schedule the erasure of earlier deletions.
+
+        The `zeros` table marks that erasure as pending until it is done.
+        """
         self._db.execute("PRAGMA secure_delete = ON")
         self._db.execute("CREATE TABLE IF NOT EXISTS zeros (filling BLOB NOT NULL)")
         self._has_traces = True
@@ -206,7 +214,7 @@ class RaftLog:
         try:
             os.pwrite(self._mark_fd, self._writes.to_bytes(8, "little"), 0)
         except OSError as error:
-            # The write itself is durable. A mark that is behind may miss a loss, but never reports a false one.
+            # The write itself is durable. An outdated mark may miss a loss, but never reports a false one.
             if not is_disk_full(error, self._path):
                 raise
 
@@ -215,7 +223,7 @@ class RaftLog:
         if write.hard_state is not None:
             db.execute("UPDATE node SET term = ?, vote = ?", (write.hard_state.term, write.hard_state.vote))
         if write.install is not None:
-            self._leave_no_trace()  # the state that is installed may say that these entries are to be forgotten
+            self._leave_no_trace()  # the installed state may require these entries to be erased
             db.execute("DELETE FROM entries")
             self._set_base(write.install, 0)
             self.last_index, self._last_crc = write.install.index, 0
@@ -264,7 +272,7 @@ class RaftLog:
         self._unmoved_bytes = 0
 
     def close(self) -> None:
-        """Close the file. Every write is durable already."""
+        """Close the log. All writes are already durable."""
         self._sums.close(self._db, 0)
         os.close(self._mark_fd)
 

@@ -1,7 +1,8 @@
-"""This master's replica of the state: `propose` is the only way to change it, `read_barrier` makes reads linearizable.
+"""This master's replica of the replicated state machine.
 
-A proposal becomes an entry of the Raft log, is durable on a majority, is applied to the state in the same order on
-every master, and only then answered.
+`propose` is the only way to change the state, and `read_barrier` makes reads linearizable. A proposal becomes a Raft
+log entry, is made durable on a majority, and is applied in the same order on every master. It is acknowledged only
+after this master has applied it.
 """
 
 from __future__ import annotations
@@ -31,34 +32,37 @@ from pistage.wire.entries import pack_command
 
 log = logging.getLogger(__name__)
 
-#: After this long without a majority the proposer is told that the outcome is unknown.
+#: A proposal that is not applied within this time fails with an unknown outcome.
 OUTCOME_WAIT_S: Final = 15.0
-#: A read that no majority confirms in this time is refused.
+#: A read fails if no quorum confirms it within this time.
 READ_WAIT_S: Final = 5.0
 _HANDOVER_WAIT_S = 3.0
-_APPLY_WAIT_S = 10.0  # a batch of the largest submissions takes half of this
+_APPLY_WAIT_S = 10.0  # a batch of the largest submissions takes half this time
 _HEARD_TICKS = 8  # four heartbeats
 _DOUBT_AFTER_S = 1.0
-#: How far the newest time in the log may be ahead of the clock, since the clocks of masters differ. More is an error.
+#: How far the log's newest timestamp may be ahead of the clock because of normal clock skew. More is an error.
 AHEAD_MAX_MS: Final = 10_000
-_HALF_PACE: Final = 500  # milliseconds a second
+_HALF_PACE: Final = 500  # milliseconds per second
 Listener = Callable[[Outcome], None]
 
 
 class LogClock:
-    """Timestamps for commands: monotonic, and close to the clock.
+    """Generates monotonic timestamps for commands that stay close to the wall clock.
 
-    If the newest timestamp in the log is ahead of the clock, time runs at half speed until the clock has caught up.
+    If the log's newest timestamp is ahead of the clock, time advances at half speed until the clock has caught up.
     """
 
     def __init__(self, wall_ms: Callable[[], int], monotonic_s: Callable[[], float]) -> None:
         self._wall_ms, self._monotonic_s = wall_ms, monotonic_s
         self._newest_ms, self._since_s = 0, monotonic_s()
         self._least_ms = 0
-        self._void_ms = math.inf  # timestamps from here on were wrong, and have been turned back
+        self._void_ms = math.inf  # timestamps at or after this were wrong and have been turned back
 
     def now_ms(self, least_ms: int) -> int:
-        """The time, never below `least_ms` (the newest in the log) or an earlier answer, except after `turn_back`."""
+        """Return the next timestamp.
+
+        Except after `turn_back`, it is never below an earlier result or `least_ms`, the log's newest timestamp.
+        """
         wall_ms, now_s = self._wall_ms(), self._monotonic_s()
         if wall_ms >= self._void_ms:
             self._void_ms = math.inf
@@ -75,34 +79,37 @@ class LogClock:
         return newest_ms
 
     def turn_back(self, to_ms: int, was_ms: int) -> None:
-        """Continue from `to_ms`, although the newest time in the log is `was_ms`."""
+        """Continue from `to_ms`, although the log's newest timestamp is the later `was_ms`."""
         self._newest_ms, self._since_s, self._least_ms = to_ms, self._monotonic_s(), to_ms
         self._void_ms = (to_ms + was_ms) // 2
 
 
 class Witness(Protocol):
-    """Has the row of the audit trail for the commands of one task."""
+    """Supplies the audit log entry for the commands that one asyncio task proposes."""
 
     def entry_for(self, command: Command) -> AuditEntry | None:
-        """The row that goes into the log with this command."""
+        """Return the audit log entry to replicate together with `command`, if any."""
 
     def applied(self, index: int) -> None:
-        """That command was carried out at this index of the log."""
+        """Record that the audited command was applied at this Raft log index."""
 
 
 class NoPeers:
-    """The transport of a group of one."""
+    """The `PeerTransport` of a single-master cluster, which has no peers to send to."""
 
     def send(self, message: raft.Message) -> None:
         """Drop the message."""
 
     async def fetch_snapshot(self, source: str, index: int, path: Path) -> None:
-        """Raise PistageError: there is no other master."""
+        """Raise `PistageError`, because there is no other master."""
         raise PistageError(Code.UNAVAILABLE, f"no master {source}")
 
 
 class Replica:
-    """Use as `async with Replica(log, data_dir).running() as replica`. Answered proposals survive its end."""
+    """The local replica of the cluster's state, through which changes are proposed and reads are ordered.
+
+    Use it as `async with Replica(log, data_dir).running() as replica`. Acknowledged proposals are durable.
+    """
 
     def __init__(
         self,
@@ -126,15 +133,15 @@ class Replica:
         self._queued: list[Proposal] = []
         self._waiting_bytes = 0
         self._clock = LogClock(wire.now_ms, time.monotonic)
-        self._led_term = 0  # the newest term in which this master led, until it has given up what it proposed
+        self._led_term = 0  # the last term in which this master led, until its proposals are abandoned
         self._listeners: list[Listener] = []
         self._snapshot_listeners: list[Callable[[], None]] = []
-        self._witnesses: dict[object, Witness] = {}  # by task
+        self._witnesses: dict[object, Witness] = {}  # keyed by asyncio task
         self._role_changed = asyncio.Event()
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[Replica]:
-        """Open the files, apply the rest of the log, and take part in the group until the block ends."""
+        """Open the files, apply the rest of the log, and participate in Raft until the block exits."""
         try:
             async with self._driver.running(), running(self._hand_over_if_apply_stalls()):
                 yield self
@@ -145,7 +152,7 @@ class Replica:
 
     @property
     def node(self) -> raft.Node:
-        """The Raft core, to read only: the driver alone may step it."""
+        """Return the Raft node for inspection only. Only the driver may step it."""
         return self._driver.node
 
     @property
@@ -158,7 +165,7 @@ class Replica:
 
     @property
     def digest(self) -> bytes:
-        """The digest of the state at `applied_index`."""
+        """Return the digest of the state at `applied_index`."""
         return self._driver.state.position.digest
 
     @property
@@ -167,16 +174,16 @@ class Replica:
 
     @property
     def leader(self) -> str | None:
-        """The node id of the leader, if known."""
+        """Return the leader's node id, or None if it is unknown."""
         return self.node.leader
 
     @property
     def role_name(self) -> str:
-        """The role of this master, for people."""
+        """Return this master's Raft role for display."""
         return self.role_of(self.node_id)
 
     def role_of(self, node_id: str) -> str:
-        """The role of a master, as far as this one knows."""
+        """Return a master's Raft role, as far as this master knows it."""
         if node_id == self.leader:
             return "leader"
         if node_id in self.membership.learners:
@@ -187,44 +194,44 @@ class Replica:
 
     @property
     def live_followers(self) -> dict[str, int]:
-        """On the leader: the members that answered recently, each with the last log index it has. {} on a follower."""
+        """Return the match index of each follower that responded recently. The result is empty on a follower."""
         leadership = self.node.leadership
         followers = leadership.followers if leadership else {}
         return {peer: one.match for peer, one in followers.items() if one.heard_tick > self.node.now - _HEARD_TICKS}
 
     def elapsed_ms(self, tick: int) -> int:
-        """Milliseconds since the node was at `tick`."""
+        """Return the milliseconds since the node's tick counter was at `tick`."""
         return round((self.node.now - tick) * self._driver.tick_s * 1000)
 
     @property
     def membership(self) -> raft.Membership:
-        """The membership in force here, committed or not."""
+        """Return the latest membership in the local log, which is in effect even if it is not committed."""
         return self.node.log.config
 
     @property
     def is_leading(self) -> bool:
-        """Whether this master leads and its state holds everything committed in earlier terms."""
+        """Return whether this master is the leader and has applied everything committed in earlier terms."""
         leadership = self.node.leadership
         return leadership is not None and self.applied_index >= leadership.first_index and not self._driver.is_closed
 
     @property
     def is_serving(self) -> bool:
-        """Whether this master, or the leader that it knows, can accept changes."""
+        """Return whether this master can accept changes, either as the leader or through a known leader."""
         return not self._driver.is_closed and self.node.leader is not None and not self.is_disk_full
 
     @property
     def is_disk_full(self) -> bool:
-        """Whether the Raft log waits for free space on this master's disk."""
+        """Return whether the Raft log is waiting for free space on this master's disk."""
         return self.node.writes.is_disk_full
 
     @property
     def is_alone(self) -> bool:
-        """Whether this is the only voter."""
+        """Return whether this master is the only voter."""
         return self.membership.voters == (self.node_id,)
 
     @property
     def command_version(self) -> int:
-        """The newest version of commands that may be proposed."""
+        """Return the newest command version that may be proposed."""
         return self._driver.state.command_version
 
     @property
@@ -233,40 +240,46 @@ class Replica:
 
     @property
     def leader_contact_s(self) -> float | None:
-        """Seconds since the last message of a leader: 0 on the leader, None if there was none since the start."""
+        """Return the seconds since the last message from a leader.
+
+        The result is 0 on the leader, and None if there was no such message since startup.
+        """
         return self._driver.leader_contact_s
 
     def is_cut_off(self, for_s: float) -> bool:
-        """Whether other masters may have made changes for that long, or since the start, that this one lacks."""
+        """Return whether this master's state may be stale because it has no contact with a leader.
+
+        That is the case after `for_s` seconds without contact, or if there was none since startup.
+        """
         return not self.is_alone and self._driver.leaderless_s > for_s
 
     @property
     def lag_s(self) -> float:
-        """The longest delay of the event loop in the last ten seconds."""
+        """Return the longest event loop delay of the last ten seconds."""
         return self._driver.lag_s
 
     def on_applied(self, listener: Listener) -> None:
-        """Call `listener` with each outcome, in order, on the event loop. It must not block.
+        """Register `listener` to be called with each applied outcome, in order, on the event loop.
 
-        After a snapshot it gets an empty outcome with the index of that.
+        It must not block. After a snapshot is installed, it receives an empty outcome with the snapshot's index.
         """
         self._listeners.append(listener)
 
     def on_installed(self, listener: Callable[[], None]) -> None:
-        """Call `listener` when another master's snapshot has replaced the state, before those of `on_applied`."""
+        """Register `listener` to be called when a snapshot has replaced the state, before `on_applied` listeners."""
         self._snapshot_listeners.append(listener)
 
     async def until_role_changes(self) -> None:
-        """Wait until role, term, leader, `is_leading` or the applied membership may have changed."""
+        """Wait until the role, term, leader, `is_leading` or applied membership may have changed."""
         await self._role_changed.wait()
 
     async def until_leading(self) -> None:
-        """Wait until `is_leading`."""
+        """Wait until this master is the leader and its state has caught up."""
         while not self.is_leading:
             await self.until_role_changes()
 
     async def until_deposed(self) -> None:
-        """Wait until not `is_leading`."""
+        """Wait until `is_leading` is false."""
         while self.is_leading:
             await self.until_role_changes()
 
@@ -278,10 +291,13 @@ class Replica:
     # --- requests ----------------------------------------------------------------------------------------
 
     async def propose(self, command: Command) -> Outcome:
-        """Change the state. Returns once the command is committed and applied here.
+        """Propose a command, and return its outcome once it is committed and applied on this master.
 
-        Sets the command's `at`. PistageError: the command's own refusal; `unavailable` if this master does not lead, if
-        64 MiB of proposals already wait, or if the outcome is unknown; `storage` if the disk is full.
+        This sets the command's `at`. Raise `PistageError`:
+
+        - the command's own error, if the state machine rejects it;
+        - `unavailable` if this master is not the leader, 64 MiB of proposals are waiting, or the outcome is unknown;
+        - `storage` if the disk is full.
         """
         self._refuse_unless_possible(command)
         if isinstance(command, TurnBack):
@@ -293,13 +309,14 @@ class Replica:
             witness.entry_for(command) if witness and self.command_version >= versions.SINCE[RecordAudit] else None
         )
         payload = pack_command(command, audited)
-        if len(payload) > limits.PEER_MESSAGE_BYTES_MAX - limits.MIB:  # it would not fit into a message to a follower
+        # It would exceed the size limit of a message to a follower.
+        if len(payload) > limits.PEER_MESSAGE_BYTES_MAX - limits.MIB:
             raise PistageError(Code.TOO_LARGE, f"a change of {len(payload) / limits.MIB:.0f} MiB is too large")
         if self._waiting_bytes + len(payload) > limits.UNCOMMITTED_BYTES_MAX:
             raise PistageError(Code.UNAVAILABLE, "too many changes wait for the disk", hint="try again in a second")
         proposal = Proposal(payload, asyncio.get_running_loop().create_future())
         self._waiting_bytes += len(payload)
-        # Released when it is answered, not when the proposer is cancelled: until then it stays in the queue.
+        # Release the bytes when the proposal completes. It stays queued even if the proposer is canceled.
         proposal.answer.add_done_callback(lambda _: self._release_bytes(len(payload)))
         if not self._queued:
             self._driver.call_when_log_idle(self._propose_queued)
@@ -317,9 +334,10 @@ class Replica:
 
     @contextmanager
     def witnessed_by(self, witness: Witness) -> Iterator[None]:
-        """What this task proposes in the block takes its row of the audit trail along, in the same entry of the log.
+        """Attach an audit log entry to each command that the current asyncio task proposes within the block.
 
-        Not a context variable, which the tasks that a request wakes or begins would inherit.
+        Both are stored in the same Raft log entry. A context variable would not work, because tasks that a request
+        starts or wakes would inherit it.
         """
         task = asyncio.current_task()
         outer, self._witnesses[task] = self._witnesses.get(task), witness
@@ -331,7 +349,7 @@ class Replica:
                 self._witnesses[task] = outer
 
     def now_ms(self) -> int:
-        """The time for commands, milliseconds UTC. It never goes back, except by a `TurnBack`.
+        """Return the timestamp for commands in UTC milliseconds. Only a `TurnBack` can make it decrease.
 
         If an earlier leader's clock was ahead, time continues from there until this clock has caught up.
         """
@@ -339,7 +357,7 @@ class Replica:
 
     @property
     def newest_ms(self) -> int:
-        """The newest time among the applied commands; 0 before the first one."""
+        """Return the newest timestamp among the applied commands, or 0 if there are none."""
         return self._driver.state.position.at
 
     def _refuse_unless_possible(self, command: Command) -> None:
@@ -361,9 +379,9 @@ class Replica:
         self._driver.step(raft.Propose(token=token, payloads=tuple(proposal.payload for proposal in proposals)))
 
     async def read_barrier(self) -> None:
-        """Wait until this master's state holds every change that any master answered before this call.
+        """Wait until this master's state includes every change that was acknowledged before this call.
 
-        PistageError `unavailable` without a majority.
+        Raise `PistageError` (`unavailable`) if there is no quorum.
         """
         ready = self._begin_read()
         try:
@@ -375,9 +393,9 @@ class Replica:
             ) from None
 
     async def confirm_leadership(self) -> None:
-        """Wait until a majority confirms the leader. Unlike `read_barrier` it does not wait for the state to catch up.
+        """Wait until a quorum confirms the leader, or raise `PistageError` (`unavailable`).
 
-        PistageError `unavailable` without a majority.
+        Unlike `read_barrier`, this does not wait for the local state to catch up.
         """
         ready = self._begin_read()
         try:
@@ -392,7 +410,7 @@ class Replica:
         return ready
 
     async def change_membership(self, change: raft.Change) -> None:
-        """Add, promote or remove one member. Returns once that is committed; PistageError if it is refused."""
+        """Add, promote or remove one member, and wait for the commit. Raise `PistageError` if it is rejected."""
         reply = self._request(lambda token: raft.Conf(token=token, change=change))
         try:
             async with asyncio.timeout(OUTCOME_WAIT_S):
@@ -401,7 +419,7 @@ class Replica:
             raise outcome_unknown() from None
 
     async def transfer(self, target: str) -> None:
-        """Transfer leadership to that node. Returns once it leads; PistageError if it does not in time."""
+        """Transfer leadership to `target` and wait until it leads. Raise `PistageError` on a timeout."""
         self._request(lambda token: raft.Transfer(token=token, target=target))
         try:
             async with asyncio.timeout(_HANDOVER_WAIT_S):
@@ -413,7 +431,7 @@ class Replica:
             ) from None
 
     async def hand_over(self) -> None:
-        """Transfer leadership to the most advanced follower: quicker than letting an election time out."""
+        """Transfer leadership to the most up-to-date follower, which is faster than an election timeout."""
         heard = self.live_followers
         voters = [voter for voter in self.membership.voters if voter in heard]
         if voters and not self._driver.is_closed:
@@ -423,7 +441,7 @@ class Replica:
                 log.warning("leadership was not handed over: %s", error)
 
     async def _hand_over_if_apply_stalls(self) -> None:
-        """Hand over leadership if the state cannot be written. The core itself watches only the Raft log."""
+        """Transfer leadership if applying entries stalls. The Raft core only detects stalls of the log."""
         while True:
             await asyncio.sleep(_APPLY_WAIT_S / 2)
             if self.node.leadership is not None and self._driver.apply_s > _APPLY_WAIT_S:
@@ -431,10 +449,10 @@ class Replica:
                 await self.hand_over()
 
     def _request(self, event_with: Callable[[int], raft.Conf | raft.Transfer]) -> raft.Reply:
-        """Step the core with a request that it answers at once, and return the reply."""
+        """Pass the core a request to which it replies at once, and return the reply. Raise if it is rejected."""
         replies: list[raft.Reply] = []
         self._driver.step(event_with(self._pending.register(replies.append)))
-        if not replies:  # the driver has failed and answers nothing any more
+        if not replies:  # the driver has failed and ignores all events
             raise _stopping()
         (reply,) = replies
         if reply.refusal is not None:
@@ -442,32 +460,32 @@ class Replica:
         return reply
 
     def stop(self, error: PistageError) -> None:
-        """Stop this master with an error that it found in itself."""
+        """Stop this master because of a fatal error that it detected itself."""
         self._driver.fail(error)
 
     def receive(self, message: raft.Message) -> None:
-        """Handle a message of another master."""
+        """Handle a Raft message from another master."""
         self._driver.step(raft.Recv(message=message))
 
     # --- callbacks of the driver ------------------------------------------------------------------------------------
 
     def replied(self, reply: raft.Reply) -> None:
-        """The core accepted or refused a request."""
+        """Handle the Raft core's acceptance or rejection of a request."""
         self._pending.on_reply(reply)
 
     def read_ready(self, ready: raft.ReadReady) -> None:
-        """A read may be served."""
+        """Handle the Raft core's confirmation that a linearizable read may be served."""
         self._pending.on_read_ready(ready)
 
     def applied(self, entries: Sequence[raft.Entry], outcomes: Sequence[Outcome]) -> None:
-        """Entries were applied: answer their proposers and call the listeners."""
+        """Complete the proposals of newly applied entries, and call the listeners."""
         self._pending.settle(entries, outcomes)
         for outcome in outcomes:
             for listener in self._listeners:
                 listener(outcome)
 
     def installed(self, index: int) -> None:
-        """Another master's snapshot brought the state to `index`."""
+        """Notify waiters and listeners that another master's snapshot brought the state to `index`."""
         self._pending.installed(index)
         for snapshot_listener in self._snapshot_listeners:
             snapshot_listener()
@@ -475,11 +493,11 @@ class Replica:
             listener(Outcome(index=index))
 
     def role_changed(self) -> None:
-        """Wake everybody who waits for a change of role, term or leader."""
+        """Wake all waiters for a change of role, term or leader."""
         if self.node.leadership is not None:
             self._led_term = self.node.term
         elif self._led_term and not self._driver.is_closed:
-            # Most outcomes are known within a moment. After that, proposers had better ask the next leader.
+            # Most outcomes become known within a moment. After that, proposers should retry with the next leader.
             asyncio.get_running_loop().call_later(_DOUBT_AFTER_S, self._pending.fail_unapplied, self._led_term)
             self._led_term = 0
         self._role_changed.set()

@@ -1,4 +1,7 @@
-"""How much of the log is kept behind the durable state, for masters that are behind. All of it is in memory."""
+"""Raft log compaction policy: how many applied entries to retain for lagging followers.
+
+All retained entries are held in memory.
+"""
 
 from __future__ import annotations
 
@@ -9,21 +12,28 @@ from pistage import raft
 from pistage.core import limits
 from pistage.raft.log import Log
 
-#: What the kept entries may have on average. Those of single runs have half of it, that of a batch can have megabytes.
+#: The average size budget of a retained entry. The entry for a single run needs half of this, but one for a batch can
+#: have megabytes.
 _ENTRY_BYTES: Final = 2 * limits.KIB
 
 
 class LogTrimming:
-    """Keeps `entries_kept` entries, and fewer if they are large. The log grows by half of that between two trims."""
+    """Decides when to compact the Raft log.
+
+    It retains `entries_kept` entries, or fewer if they are large. The log grows by half that amount between
+    compactions.
+    """
 
     def __init__(self, entries_kept: int) -> None:
         self._entries_kept, self._bytes_kept = entries_kept, entries_kept * _ENTRY_BYTES
-        self._grown_bytes = self._bytes_kept  # since the last trim; what an earlier process left is not known
+        # Bytes applied since the last compaction. The initial value forces one, because the size after a restart is
+        # unknown.
+        self._grown_bytes = self._bytes_kept
 
     def cut(self, log: Log, applied: Sequence[raft.Entry], *, durable: int, forgotten: int) -> int | None:
-        """The index through which to drop the log once these entries are applied; None if it stays as it is.
+        """Return the index through which to compact the log after applying `applied`, or None to leave it.
 
-        The state is `durable` up to that index, and nothing up to `forgotten` may be kept.
+        The state is durable up to index `durable`. Entries up to index `forgotten` must not be retained.
         """
         self._grown_bytes += sum(len(entry.payload) for entry in applied)
         base, through = log.base.index, durable - self._entries_kept

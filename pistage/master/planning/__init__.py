@@ -1,1 +1,9 @@
-"""Makes the plan of a run from a submitted definition or action; for triggers, also one that records a refusal."""
+"""Planning on the master: turns a submitted pipeline file or action into the plan of a run.
+
+`planner` does the work in threads, with `batches` for many runs at once, `runner_role` for that role's restrictions,
+and `stored_warnings`. `commits`, `manual_runs` and `scheduled` build submissions from repositories and schedules.
+`refused_run` creates a failing plan when a trigger cannot be planned. `runtime_expressions` evaluates the values that
+become known only during a run.
+
+See docs/guides/pipelines.md and docs/internals/decisions/0017-late-values.md.
+"""

@@ -1,4 +1,7 @@
-"""Makes plans from submissions, on threads: a submission is a definition or the name of an action, with parameters."""
+"""Turns submissions into plans, in worker threads.
+
+A submission is a pipeline file or the name of a registered or predefined action, plus parameters.
+"""
 
 from __future__ import annotations
 
@@ -69,52 +72,58 @@ from pistage.wire import now_ms
 T = TypeVar("T")
 log = logging.getLogger(__name__)
 
-_THREADS = 2  # planning takes only CPU time, at most a fraction of a second for a document
-_SMALL_BYTES = 16 * limits.KIB  # planning such a document takes milliseconds, unless its templates produce a lot
+_THREADS = 2  # planning is CPU-bound, and takes at most a fraction of a second per file
+_SMALL_BYTES = 16 * limits.KIB  # a file this small is planned in milliseconds, unless its templates expand a lot
 _JOBS_PER_THREAD_MAX = 32
-_NAMES_MAX = 1_000  # of actions to compare with a misspelled name
+_NAMES_MAX = 1_000  # action names to search for a "did you mean" suggestion
 _REQUEST = '{"action": name, "with": {…}} or {"definition": text}'
 _REQUEST_START = r"""\s*\{\s*["']?(?:action|definition)["']?\s*:"""
-_UNATTENDED = "pistage"  # the owner of secret values that a trigger gave
-_SLICE_S = 0.005  # after that a thread returns its results, and the remaining jobs queue again
+_UNATTENDED = "pistage"  # recorded as the owner of secret values that come from a trigger
+_SLICE_S = 0.005  # after this, a thread returns its results and the remaining jobs are requeued
 
 
 class SecretKeeper(Protocol):
-    """Keeps the secret values that runs are given, by names that follow from them."""
+    """Stores the secret values that are submitted with runs, under names derived from the values."""
 
     def name(self, value: str) -> str:
-        """How the name of a value ends."""
+        """Return the suffix, derived from the value, of the name under which a secret value is stored."""
 
     async def keep(self, project: str, values: Mapping[str, str], owner: str) -> None:
-        """Keep these values by their names."""
+        """Store these secret values under their names."""
 
     async def take_passwords(self, text: str, project: str, owner: str) -> str:
-        """The text of a definition without the passwords of registries, which are kept."""
+        """Store the registry passwords found in a pipeline file, and return its text without them."""
 
 
 class Submission(Frozen, kw_only=False):
-    """A definition's text or the name of an action, with its input."""
+    """A request to plan a run: the text of a pipeline file or the name of an action, with parameters and options."""
 
     text: str = ""
     action: str | None = None
     parameters: dict[str, Any] = field(default_factory=dict)
     start_node: str | None = None
-    mounts: tuple[Mount, ...] = ()  # in addition to those of the definition
+    mounts: tuple[Mount, ...] = ()  # in addition to the mounts in the pipeline file
     bytes_max: int = limits.DOCUMENT_BYTES_MAX
-    is_stored: bool = False  # it was accepted before, so its known mistakes stay warnings
-    names_secrets: bool = False  # its parameters are the owner's, so they may name stored secrets
-    keeps_parameters: bool = False  # they will be stored, so they must name secrets instead of having them
-    is_untrusted: bool = False  # its run is that of a stranger
-    hold_s: int = 0  # for how long a step that fails is held
-    is_of_runner: bool = False  # see `of_runner`
-    commit: Commit | None = None  # its file `commit.git.file` is planned; a submitter has only event `local`
-    from_payload: tuple[str, ...] = ()  # the parameters that the sender of a webhook chooses, or who starts a file
-    scheduled: ScheduledTime | None = None  # its logical date, if not the present; see `make_plan`
+    is_stored: bool = False  # accepted earlier, so its known mistakes remain warnings
+    names_secrets: bool = False  # the owner set the parameters, so they may reference stored secrets
+    # The parameters will be stored, so they must reference secrets instead of containing them.
+    keeps_parameters: bool = False
+    is_untrusted: bool = False  # creates an untrusted run
+    hold_s: int = 0  # how long a failed step is paused for debugging
+    is_of_runner: bool = False  # submitted with the `runner` role; see `of_runner`
+    # The commit whose file `commit.git.file` is planned. Clients can submit only commits with the event `local`.
+    commit: Commit | None = None
+    # Names of the parameters chosen by a webhook's sender, or by the user who starts a manual run.
+    from_payload: tuple[str, ...] = ()
+    scheduled: ScheduledTime | None = None  # the logical date, if not the current time; see `make_plan`
     only: tuple[str, ...] = ()  # see `with_only`
-    is_fresh: bool = False  # its tasks reuse no result
+    is_fresh: bool = False  # disables result reuse for its tasks
 
     def of_runner(self) -> Submission:
-        """The same, sent by a runner. PistageError `forbidden`, here or when it is planned, if it needs an editor."""
+        """Return a copy that is restricted to what the `runner` role may submit.
+
+        If the submission needs the `editor` role, PistageError `forbidden` is raised here or during planning.
+        """
         if self.action is None or self.mounts:
             raise needs_editor("a mount" if self.mounts else "a definition")
         if self.only:
@@ -125,17 +134,20 @@ class Submission(Frozen, kw_only=False):
 
     @property
     def is_for_one_run(self) -> bool:
-        """Whether it asks for something that the runs of a trigger would not have."""
+        """Return whether the submission has options that apply only to a single run, and not to the runs of a trigger."""
         return self.is_untrusted or bool(self.hold_s or self.only or self.is_fresh)
 
     @property
     def has_text_of_stranger(self) -> bool:
-        """Whether a stranger may have written its definition, which then finds only actions that are open."""
+        """Return whether an external contributor may have written the pipeline file.
+
+        Such a file can use only predefined actions and actions that are registered for untrusted runs.
+        """
         return (self.is_untrusted and self.action is None) or (self.commit is not None and self.commit.git.is_untrusted)
 
     @property
     def size(self) -> int:
-        """How much text may have to be read for it, beside that of actions."""
+        """Return the amount of text that planning may have to read, not counting actions."""
         return len(self.text) if self.commit is None else sum(map(len, self.commit.files.values()))
 
     @property
@@ -144,17 +156,20 @@ class Submission(Frozen, kw_only=False):
 
     @property
     def is_direct(self) -> bool:
-        """Whether a user submitted the file or action. Otherwise it comes from a trigger or a repository."""
+        """Return whether a user submitted the file or action directly, rather than a trigger or a repository."""
         return not self.is_stored and (self.commit is None or self.is_of_working_tree)
 
     @property
     def has_stored_text(self) -> bool:
-        """Whether the text was stored earlier, so that its mistakes are not the sender's."""
+        """Return whether the pipeline file was stored earlier, so that the submitter is not responsible for mistakes."""
         return self.is_stored or self.action is not None
 
 
 def parse_submission(body: bytes, content_type: str) -> Submission:
-    """The submission in a body: a JSON object with `action` or `definition`, else a definition, still unchecked."""
+    """Parse a request body into a submission, without validating the pipeline.
+
+    The body is either a JSON object with `action` or `definition`, or the pipeline file itself.
+    """
     text = document_in(body)
     if content_type == "application/json" or text.lstrip()[:1] == "{":
         try:
@@ -162,7 +177,7 @@ def parse_submission(body: bytes, content_type: str) -> Submission:
         except UnreadableError as error:
             if re.match(_REQUEST_START, text):
                 raise unreadable(error, _REQUEST) from None
-            loaded = None  # the reader of definitions reports where and why
+            loaded = None  # the pipeline file parser reports the location and cause
         if isinstance(loaded, dict) and ("action" in loaded or "definition" in loaded):
             return _submission_from(loaded)
     if not text.strip():
@@ -171,7 +186,7 @@ def parse_submission(body: bytes, content_type: str) -> Submission:
 
 
 def document_in(body: bytes) -> str:
-    """The text of the definition in a body. PistageError `invalid` with a finding if it is no text."""
+    """Decode a request body as a pipeline file. Raises PistageError `invalid` with a diagnostic if it is not text."""
     try:
         return decode_text(body)
     except NoTextError:
@@ -211,12 +226,12 @@ def _commit_of(tree: WorkingTreeBody, definition: str | None) -> Commit:
     return Commit(git=GitFacts(repository="", event=GitEvent.LOCAL, **tree.model_dump(exclude={"files"})), files=files)
 
 
-#: Given a project, a plan and the `paths` of its tasks, returns the plan in which those with stale patterns fail.
+#: Takes a project, a plan and its tasks' `paths`, and returns a plan in which tasks with stale patterns fail.
 CheckPaths = Callable[[str, Plan, Mapping[str, tuple[str, ...]]], Awaitable[Plan]]
 
 
 class Planner:
-    """Makes plans from submissions and registered actions, on threads."""
+    """Plans and lints submissions in worker threads, resolving registered actions from the state."""
 
     def __init__(
         self,
@@ -225,13 +240,13 @@ class Planner:
         default_image: str = "",
         *,
         may_share: Callable[[], bool] = lambda: True,  # False while a master is too old for plans with shared parts
-        given: SecretKeeper | None = None,  # keeps the secret values of runs
-        knows_approvals: Callable[[], bool] = lambda: True,  # False while a master would ignore them
-        knows_fingerprints: Callable[[], bool] = lambda: True,  # the same
-        knows_captions: Callable[[], bool] = lambda: True,  # the same
-        takes_working_trees: bool = False,  # its cluster is that of one person's machine
-        knows_warnings: Callable[[], bool] = lambda: True,  # False while a master would ignore them
-        is_strict: Callable[[str], bool] = lambda _: False,  # of a project
+        given: SecretKeeper | None = None,  # stores the secret values of runs
+        knows_approvals: Callable[[], bool] = lambda: True,  # False while an old master would ignore them
+        knows_fingerprints: Callable[[], bool] = lambda: True,  # likewise
+        knows_captions: Callable[[], bool] = lambda: True,  # likewise
+        takes_working_trees: bool = False,  # only in a single user's local cluster
+        knows_warnings: Callable[[], bool] = lambda: True,  # False while an old master would ignore them
+        is_strict: Callable[[str], bool] = lambda _: False,  # whether a project is strict
     ) -> None:
         self._is_strict, self._knows_warnings = is_strict, knows_warnings
         self._takes_working_trees, self._knows_captions = takes_working_trees, knows_captions
@@ -244,11 +259,14 @@ class Planner:
         self._check_paths: CheckPaths | None = None
 
     def check_paths_with(self, check: CheckPaths) -> None:
-        """Set the check for stale patterns. It needs the repositories' mirrors, which are set up after the planner."""
+        """Set the check for stale path patterns. It needs the repository mirrors, which are set up after the planner."""
         self._check_paths = check
 
     async def plan(self, submission: Submission, project: str) -> tuple[Planned, str]:
-        """The plan, and the text that it was made from. PistageError `invalid` with every finding."""
+        """Plan a submission, and return the result with the text of its pipeline file.
+
+        Raises PistageError `invalid` with all diagnostics.
+        """
         if submission.is_of_working_tree and not self._takes_working_trees:
             message = "this cluster takes no working_tree: it runs only commits that it has fetched itself"
             raise PistageError(Code.FORBIDDEN, message, hint="`pistage run` in the tree runs it on that machine")
@@ -287,28 +305,33 @@ class Planner:
             rejects_unknown_keys=is_strict,
             secret_suffix=None if self._given is None else self._given.name,
         )
-        if not self._knows_fingerprints() and any(task.deploys for task in planned.plan.tasks):  # of one version
+        # `deploys` and fingerprints were introduced in the same version.
+        if not self._knows_fingerprints() and any(task.deploys for task in planned.plan.tasks):
             raise PistageError(Code.INVALID, "not every master knows `deploys` yet", hint="upgrade the others first")
         plan = with_hold(with_mounts(with_only(planned.plan, submission.only), submission.mounts), submission.hold_s)
         plan = with_fresh_results(plan) if submission.is_fresh else plan
         if submission.mounts and (own := actions(plan.name)) is not None and own.text == text:
-            plan = without_caches(plan)  # what is mounted must not get into the caches of the registered action
-        if submission.is_stored and not self._knows_captions():  # else its trigger would wait until the upgrade ends
+            plan = without_caches(plan)  # mounted files must not end up in the caches of the registered action
+        # Otherwise its trigger would be blocked until the upgrade finishes.
+        if submission.is_stored and not self._knows_captions():
             plan = replace(plan, notify=without_events(plan.notify))
         return replace(planned, plan=self._for_masters(plan, keeps_date=bool(submission.scheduled))), text
 
     def _for_masters(self, plan: Plan, *, keeps_date: bool = False) -> Plan:
-        """Logical dates and reuse came with the version of fingerprints."""
+        """Remove from a plan what older masters do not support.
+
+        Logical dates and result reuse were introduced in the same command version as fingerprints.
+        """
         return plan if self._knows_fingerprints() else without_reuse(plan if keeps_date else without_date(plan))
 
     def _tree_of(self, text: str) -> YamlText:
-        """A tree follows from its text alone, so nothing can make it stale. Planning never changes one."""
+        """Parse YAML, with caching. The tree depends only on the text and is never modified, so it cannot go stale."""
         if (tree := self._trees.get(text)) is None:
             self._trees.keep(text, tree := read_tree(text), len(text))
         return tree
 
     async def plan_run(self, submission: Submission, project: str, owner: str) -> tuple[Planned, str]:
-        """The same for a run that the leader is about to make: the masters keep its secret values."""
+        """Plan a run that the leader is about to create. In addition to `plan`, this stores its secret values."""
         planned, text = await self.plan(submission, project)
         await self._keep(planned.secrets, project, owner)
         is_backfill = submission.scheduled is not None and submission.scheduled.is_backfill
@@ -324,15 +347,15 @@ class Planner:
     async def plan_unattended(
         self, submission: Submission, project: str, owner: str = _UNATTENDED
     ) -> tuple[Planned, str] | PistageError:
-        """Plan something stored, for a trigger. Returns the error if there is no plan, even for a bug in Pistage.
+        """Plan a stored submission for a trigger. If planning fails, even from an internal bug, return the error.
 
-        An exception would stop the leader, and then each of its successors. Raises only PistageError `unavailable`, if
-        a later try may succeed.
+        An exception would stop the leader, and then each of its successors. Only PistageError `unavailable` is raised,
+        when a later retry may succeed.
         """
         try:
             return await self.plan_run(replace(submission, is_stored=True), project, owner)
         except PistageError as refusal:
-            if refusal.code is Code.UNAVAILABLE:  # its secret values could not be kept now
+            if refusal.code is Code.UNAVAILABLE:  # the secret values could not be stored at the moment
                 raise
             return refusal
         except sqlite3.Error as error:
@@ -348,7 +371,7 @@ class Planner:
     async def plan_batch(
         self, body: bytes, project: str, owner: str = _UNATTENDED, *, is_of_runner: bool = False
     ) -> Batch:
-        """The plans of a batch. PistageError names the first wrong run, or the limit."""
+        """Plan a batch submission. A PistageError names the first invalid run, or the exceeded limit."""
 
         batch = await self._with_actions(project, lambda _: parse_batch(body), size=len(body))
         if is_of_runner and batch.action is None:
@@ -386,7 +409,7 @@ class Planner:
         return replace(made, plans=tuple(map(self._for_masters, made.plans)))
 
     async def lint(self, submission: Submission, project: str) -> Lint:
-        """The findings about a definition, as far as they do not depend on the values of its parameters."""
+        """Return the diagnostics for a pipeline file that do not depend on parameter values."""
         is_strict = self._is_strict(project)
 
         def work(actions: Actions) -> Lint:
@@ -405,15 +428,21 @@ class Planner:
         return await self._with_actions(project, work, size=submission.size)
 
     async def find_action(self, name: str, project: str) -> ActionText:
-        """The newest version of a registered action, else the predefined one. PistageError `not_found`."""
+        """Return the latest version of a registered action, or else the predefined action with that name.
+
+        Raises PistageError `not_found` if neither exists.
+        """
         return await self._with_actions(project, lambda actions: _action_named(name, actions))
 
     async def inputs_schema(self, name: str, project: str) -> dict[str, object]:
-        """The JSON Schema of an action's inputs. PistageError `not_found`."""
+        """Return the JSON Schema of an action's inputs. Raises PistageError `not_found` for an unknown action."""
         return await self._with_actions(project, lambda actions: inputs_schema(_action_named(name, actions).text))
 
     async def form_schema(self, submission: Submission, project: str) -> dict[str, object]:
-        """The JSON Schema of the parameters that a submission may be given. PistageError if its definition has none."""
+        """Return the JSON Schema of the parameters that a submission accepts.
+
+        Raises PistageError if no schema can be derived from its pipeline file.
+        """
         return await self._with_actions(
             project, lambda actions: form_schema(_text_of(submission, actions)), size=len(submission.text)
         )
@@ -427,7 +456,10 @@ class Planner:
         return await answer
 
     def _begin(self) -> None:
-        """Start threads for waiting jobs. Small ones share a thread hop, and then often a write of the Raft log."""
+        """Start threads for waiting jobs.
+
+        Small jobs are batched, so they share one thread handoff, and then often one Raft log write.
+        """
         while self._waiting and self._running < _THREADS:
             jobs = [self._waiting.popleft()]
             while jobs[0].is_small and self._waiting and self._waiting[0].is_small and len(jobs) < _JOBS_PER_THREAD_MAX:
@@ -437,12 +469,12 @@ class Planner:
             working.add_done_callback(partial(self._done, jobs))
 
     def _run_jobs(self, jobs: Sequence[_Job]) -> list[_Result]:
-        """The results of the first jobs, at least one, until the time slice ends. Never raises."""
+        """Run jobs until the time slice expires, at least one, and return their results. Never raises."""
         until, results = time.monotonic() + _SLICE_S, []
         with ExitStack() as stack:
 
             @cache
-            def opened() -> sqlite3.Connection:  # most documents name no action
+            def opened() -> sqlite3.Connection:  # opened lazily: most pipeline files use no action
                 return stack.enter_context(closing(connect_reader(self._state_path())))
 
             for job in jobs:
@@ -473,7 +505,7 @@ class _Job(Frozen, kw_only=False):
     is_for_stranger: bool
 
     def result(self, opened: Callable[[], sqlite3.Connection]) -> _Result:
-        if self.answer.done():  # the client hung up
+        if self.answer.done():  # the client disconnected
             return _Result(None)
         try:
             catalogue = _open_catalogue if self.is_for_stranger else _catalogue
@@ -499,7 +531,7 @@ def _catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> Action
 
 
 def _open_catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> Actions:
-    """To a stranger, an action that is not open does not exist."""
+    """Return the actions available to an untrusted pipeline file. Other actions appear not to exist."""
     whole, names = _catalogue(opened, project), cache(lambda: action_queries.open_names(opened(), project))
     return Catalogue(
         lambda name: whole(name) if name in names() else predefined_action(name),
@@ -509,7 +541,7 @@ def _open_catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> A
 
 
 def predefined_action(name: str) -> ActionText | None:
-    """The predefined action of that name, None if there is none."""
+    """Return the predefined action with this name, or None."""
     text = predefined_actions().get(name)
     if text is None:
         return None
@@ -542,7 +574,7 @@ def _text_for_runner(
 
 
 def finding_view(finding: Finding) -> FindingAnswer:
-    """A finding in JSON."""
+    """Convert a diagnostic to its JSON representation."""
     return {
         "severity": finding.severity,
         "code": finding.code,

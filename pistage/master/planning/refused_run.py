@@ -1,6 +1,7 @@
-"""Plans that stand for a refusal: what a schedule, a webhook or another trigger runs if no real plan can be made.
+"""Placeholder plans for a schedule, webhook or other trigger whose pipeline cannot be planned.
 
-A run of such a plan has failed before it began. So people find the failure among the runs, and receivers get a notice.
+A run with such a plan fails without starting. Users thus see the failure in the list of runs, and notifications are
+sent.
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ from pistage.master.state.queries import run_queries
 async def plan_for(
     refusal: PistageError, submission: Submission, *, project: str, name: str, planner: Planner, replica: Replica
 ) -> Plan | None:
-    """The plan of a run that failed because of `refusal`; None while a master is too old for such plans.
+    """Return the plan of a run that fails with the error `refusal`, or None while a master is too old for such plans.
 
-    Its name is that of the definition, else of the action, else `name`. If the definition is gone, the notices go where
-    those of its last run went.
+    The run is named after the pipeline file, or else the action, or else `name`. If the pipeline file no longer exists,
+    the notification settings of its last run are used.
     """
     if replica.command_version == versions.FIRST:
         return None
@@ -42,7 +43,7 @@ async def plan_for(
 
 
 def plan_instead_of(plan: Plan, refusal: PistageError, replica: Replica) -> Plan | None:
-    """The plan that replaces `plan` if the state refuses it; None while a master is too old for such plans."""
+    """Return a failing plan to replace a `plan` that the state machine rejected, or None while a master is too old."""
     if replica.command_version == versions.FIRST:
         return None
     return plan.refused(str(refusal)[: limits.REASON_CHARS_MAX])

@@ -1,4 +1,4 @@
-"""What the role `runner` may submit: a registered action with values for its declared inputs, and nothing else."""
+"""Restrictions of the `runner` role: it may only start registered actions, with values for their declared inputs."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ _HINT: Final = "a runner starts registered actions with their declared inputs: p
 
 
 def needs_editor(what: str, hint: str = _HINT) -> PistageError:
-    """The error for a runner who submits more than that."""
+    """Return the `forbidden` error for an operation that needs the `editor` role."""
     return PistageError(Code.FORBIDDEN, f"{what} needs the role editor", hint=hint)
 
 
 def hold_needs_editor() -> PistageError:
-    """The error for a runner who asks that failed steps are held."""
+    """Return the error for a user with the `runner` role who requests that failed steps be paused."""
     return needs_editor("holding a step that fails", "start it without --hold, or ask an editor")
 
 
 def refuse_unless_for_runner(
     action: ActionText, parameters: Iterable[Mapping[str, Any]], start_nodes: Collection[str | None]
 ) -> None:
-    """PistageError `forbidden` unless a runner may start runs of this action with each of these parameters."""
-    if action.is_predefined:  # their inputs are commands, images and addresses
+    """Raise PistageError `forbidden` unless the `runner` role may start this action with each set of parameters."""
+    if action.is_predefined:  # their inputs are commands, images and URLs
         raise needs_editor(f"the predefined action {action.name!r}")
     if any(node is not None for node in start_nodes):
         raise needs_editor("a start node")

@@ -1,6 +1,7 @@
-"""The resolver: on the leader, evaluates late values once what they are made of is known, and proposes the result.
+"""Evaluates runtime expressions on the leader, once the outputs that they read are available.
 
-The state machine says which tasks are due. Every master applies the same values, whoever leads.
+This also expands matrix tasks into matrix jobs. The state machine determines which tasks are due. The leader proposes
+the results as a Raft command, so every master applies the same values.
 """
 
 from __future__ import annotations
@@ -33,13 +34,13 @@ from pistage.value import Frozen
 log = logging.getLogger(__name__)
 
 _TASKS_AT_ONCE = 100
-_OUTPUTS_AT_ONCE: Final = limits.READ_OUTPUTS_CHARS_MAX  # of several tasks that are due together
+_OUTPUTS_AT_ONCE: Final = limits.READ_OUTPUTS_CHARS_MAX  # total size of the outputs loaded in one round
 _LEG_BYTES = 200
-_COMMAND_BYTES_MAX: Final = limits.MIB  # beyond that a command has one task
+_COMMAND_BYTES_MAX: Final = limits.MIB  # a larger command holds only a single task
 
 
 class _Needed(NamedTuple):
-    """A task that is needed, or a leg of it, as it is in the state."""
+    """The state row of a dependency of a task, or of one of the dependency's matrix jobs."""
 
     name: str
     state: str
@@ -52,17 +53,20 @@ class _Needed(NamedTuple):
 
 
 class _DueTask(Frozen, kw_only=False):
-    """A task whose late values are due, as it is in the state, with what it needs."""
+    """A task whose runtime expressions are ready to be evaluated, with the state rows of its dependencies."""
 
     run_id: str
     position: int
     spec: str
     needed: tuple[_Needed, ...]
-    outputs_chars: int  # of those whose outputs it reads; if they are too many, `needed` is empty
+    outputs_chars: int  # total size of the outputs that it reads; if too large, `needed` is empty
 
 
 class Resolver:
-    """Run `serve` while this master leads. The next leader continues with the tasks that are still due."""
+    """Evaluates the runtime expressions of tasks that are due. Run `serve` while this master is the leader.
+
+    After a leader change, the new leader continues with the tasks that are still due.
+    """
 
     def __init__(
         self,
@@ -71,7 +75,7 @@ class Resolver:
         on_thread: Callable[..., Awaitable[Any]] = asyncio.to_thread,
     ) -> None:
         self._replica = replica
-        self._on_thread = on_thread  # evaluating can take a fraction of a second
+        self._on_thread = on_thread  # evaluation can take a fraction of a second
         self._work = DueWork(
             replica,
             self._resolve_due,
@@ -80,7 +84,7 @@ class Resolver:
         )
 
     async def serve(self) -> None:
-        """Resolve due tasks, until cancelled."""
+        """Evaluate the runtime expressions of due tasks, until cancelled."""
         await self._work.serve()
 
     async def _resolve_due(self) -> bool:
@@ -92,7 +96,7 @@ class Resolver:
         return bool(due)
 
     async def _due_tasks(self, snapshot: Snapshot) -> list[_DueTask]:
-        """The next tasks that are due, with what they need: fewer if that is much."""
+        """Load the next due tasks with their dependencies. Fewer tasks are loaded if the outputs are large."""
         found: list[_DueTask] = []
         total = 0
         rows = await task_queries.due_to_resolve(snapshot, _TASKS_AT_ONCE)
@@ -108,7 +112,7 @@ class Resolver:
 
 
 def _groups_read_in(specs: Sequence[str]) -> list[list[str]]:
-    """For each task, those that it needs whose outputs its late values are made of."""
+    """Return, for each task, the names of the dependencies whose outputs its runtime expressions read."""
     return [_groups_read(spec) for spec in specs]
 
 
@@ -117,11 +121,11 @@ def _groups_read(spec: str) -> list[str]:
         task: Task = codec.from_json(Task, spec)
         return sorted({path[1] for one in task.late for path in paths_read_by(one.text) if path[0] == NEEDS})
     except (PistageError, TemplateError):
-        return []  # its resolution says what is wrong
+        return []  # evaluating the task reports the error
 
 
 def _resolve(due: Sequence[_DueTask]) -> Iterator[tuple[Resolution, ...]]:
-    """The resolutions of the tasks, in groups that fit into a command."""
+    """Evaluate the tasks, and return the results in groups that are each small enough for one Raft command."""
     groups: list[list[Resolution]] = [[]]
     size = 0
     for one in due:
@@ -153,7 +157,7 @@ def _resolution(due: _DueTask) -> Resolution:
             return Resolution(run_id=due.run_id, position=due.position, failure=task.refusal)
     except (PistageError, ResolutionError) as error:
         return Resolution(run_id=due.run_id, position=due.position, failure=str(error))
-    except Exception as bug:  # would stop this leader, and then each of its successors
+    except Exception as bug:  # an exception would stop this leader, and then each of its successors
         log.exception("run=%s the values of task %d cannot be made", due.run_id, due.position)
         reason = f"its values cannot be made: {type(bug).__name__}"
         return Resolution(run_id=due.run_id, position=due.position, failure=reason)

@@ -1,4 +1,4 @@
-"""What a schedule submits when a person runs it: now, or for one of its past times."""
+"""Builds the submission for a schedule that a user runs manually, either now or for a past time (backfill)."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ from pistage.master.state.queries import schedule_queries
 from pistage.master.state.queries.access import dependent_queries
 from pistage.value import replace
 
-_DRIFT: Final = timedelta(days=2)  # between the date of a period and the date of its time
+_DRIFT: Final = timedelta(days=2)  # maximum difference between a period's date and the date of its scheduled time
 
 
 async def load_schedule(replica: Replica, project: str, name: str) -> tuple[Row, Schedule]:
-    """The row of a schedule, with its `source`, and its settings. PistageError `not_found`."""
+    """Return a schedule's row, including `source`, and its settings. Raises PistageError `not_found`."""
     async with replica.reader.snapshot() as snapshot:
         row = await schedule_queries.schedule(snapshot, project, name, with_source=True)
     return row, codec.from_json(Schedule, row["spec"])
@@ -41,7 +41,10 @@ async def load_schedule(replica: Replica, project: str, name: str) -> tuple[Row,
 async def load_scheduled_submission(
     replica: Replica, project: str, name: str, refresh: Refresh | None = None
 ) -> Submission:
-    """What a schedule submits at its times. PistageError `not_found`, or `conflict` if it may not run."""
+    """Return the submission that a schedule uses for its runs.
+
+    Raises PistageError `not_found`, or `conflict` if the schedule may not run.
+    """
     row, schedule = await load_schedule(replica, project, name)
     if refusal := await refusal_of_schedule(replica, row["id"], refresh):
         raise PistageError(Code.CONFLICT, refusal)
@@ -58,12 +61,15 @@ async def load_scheduled_submission(
 
 
 def last_past_time(row: Row) -> int:
-    """Up to when people may run the times of a schedule. Later ones are left to the schedule itself."""
+    """Return the latest scheduled time that users may run manually. Later times are left to the schedule itself."""
     return min(wire.now_ms(), row["decided_until"]) if row["is_enabled"] else wire.now_ms()
 
 
 def time_asked_for(row: Row, schedule: Schedule, at: str | None) -> ScheduledTime:
-    """The logical date of a run by hand: now, or the past time that `at` names. PistageError `invalid`."""
+    """Return the logical date for a manual run of a schedule: now, or the past time `at`.
+
+    Raises PistageError `invalid` if `at` is not a past time of the schedule.
+    """
     if at is None:
         return days.logical_time(schedule, wire.now_ms())
     nominal = days.time_named(schedule, at)
@@ -74,7 +80,10 @@ def time_asked_for(row: Row, schedule: Schedule, at: str | None) -> ScheduledTim
 
 
 async def load_time_asked_for(replica: Replica, project: str, name: str, at: str | None) -> ScheduledTime:
-    """Load the logical date of a run by hand: now, or the period that `at` names. PistageError `invalid`."""
+    """Return the logical date for a manual run of a schedule: now, or the period `at` in its stored timeline.
+
+    Raises PistageError `invalid` if `at` does not identify a past period.
+    """
     row, schedule = await load_schedule(replica, project, name)
     if at is None:
         return time_asked_for(row, schedule, None)
@@ -98,7 +107,7 @@ def _period_named(timeline: Timeline, schedule: Schedule, text: str, day: date) 
     if len(found) == 1:
         return found[0]
     if not found:
-        days.time_named(schedule, text)  # explains a date that the expression does not have
+        days.time_named(schedule, text)  # raises a specific error if the cron expression has no such date
         message = f"the run of another date covers {text[:40]}"
         raise PistageError(Code.INVALID, message, hint="list the times with pistage schedule backfill --dry-run")
     message = f"the schedule has {'no time at' if text[10:] else 'several times on'} {text[:40]}"
@@ -107,7 +116,7 @@ def _period_named(timeline: Timeline, schedule: Schedule, text: str, day: date) 
 
 
 def past_time(replica: Replica, schedule_id: str, period: Period) -> ScheduledTime:
-    """Return the logical date of a run for a past period, as all masters can read it."""
+    """Return the logical date of a run for a past period, in a form that all masters support."""
     is_stored = replica.command_version >= versions.INTERVALS_SINCE
     return period.scheduled_time(schedule_id, is_backfill=True, is_stored=is_stored)
 
@@ -136,10 +145,10 @@ async def load_backfill(replica: Replica, record: Backfill, schedule: Schedule) 
 async def with_given(
     planner: Planner, submission: Submission, project: str, given: dict[str, Any], *, is_editor: bool
 ) -> Submission:
-    """The submission with a person's values in place of the schedule's. They stay text, and name no secret."""
+    """Override a schedule's parameters with a user's values, which are plain data and cannot reference secrets."""
     if not given:
         return submission
-    # Other values may do other work, so the run does not decide the result of its time.
+    # With other values the run may do different work, so it does not count as the result of its scheduled time.
     submission = replace(submission, scheduled=submission.scheduled and replace(submission.scheduled, schedule_id=""))
     if submission.commit is not None:
         return with_inputs(submission, given)
@@ -152,7 +161,11 @@ async def with_given(
 
 
 def plan_by_hand(replica: Replica, submission: Submission, plan: Plan) -> Plan:
-    """The plan with the logical date of its submission. A person's values leave nothing for later runs of a branch."""
+    """Apply the submission's logical date to the plan of a manually started schedule.
+
+    If a user overrode parameters of a repository's pipeline, caches and fingerprints are removed, so that the run
+    cannot affect later runs of the branch.
+    """
     if submission.from_payload and submission.commit is not None:
         plan = replace(without_caches(plan), fingerprints=())
     plan = plan.for_time(submission.scheduled)

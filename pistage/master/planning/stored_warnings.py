@@ -15,7 +15,10 @@ _DROPS_WORK: Final = IGNORED_KEY_CODES | {"nested-key", "joined-items", "dep-win
 
 
 def with_warnings(planned: Planned) -> Planned:
-    """Copy the findings into the plan. If there are too many, prefer those about ignored keys and count the rest."""
+    """Copy the diagnostics into the plan as warnings.
+
+    If there are too many, those about ignored keys are preferred, and a final warning notes that more exist.
+    """
     findings = sorted(planned.findings, key=lambda finding: finding.code not in _DROPS_WORK)
     warnings = [_shorten(finding) for finding in findings[: limits.RUN_WARNINGS_MAX]]
     if len(findings) > len(warnings):

@@ -1,4 +1,4 @@
-"""Decides which Git credentials an agent gets for a checkout: the least that can fetch the repository."""
+"""Chooses the Git credentials that an agent gets for a checkout: the least privileged that can fetch the repository."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ from pistage.master.repositories.remotes import Remotes
 from pistage.value import replace
 from pistage.wire.git import GitRemote
 
-_ANSWER_KEPT_S: Final = 30.0  # the tasks of a run share one probe
+_ANSWER_KEPT_S: Final = 30.0  # probe results are cached, so that the tasks of a run share one
 _PROBE_S: Final = 20.0
-#: Errors of Git that say nothing about who may read the repository.
+#: Git errors that indicate an outage, and so reveal nothing about who may read the repository.
 _OUTAGE: Final = re.compile(r"returned error: (5\d\d|429)|took longer|unable to access(?!.*returned error)")
 
 
 class AgentRemotes:
-    """One per master."""
+    """Provides the Git URL and credentials for checkouts on agents. There is one instance per master."""
 
     def __init__(self, remotes: Remotes) -> None:
         self._remotes = remotes
-        self._needs_login: dict[str, tuple[float, bool]] = {}  # by address, with the time of the probe
+        self._needs_login: dict[str, tuple[float, bool]] = {}  # probe time and result, by URL
         self._probing: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def remote_of(self, repository: StoredRepository, *, is_strict: bool) -> GitRemote:
-        """Without a login if the repository is public.
+        """Return the Git remote for an agent, without credentials if the repository is public.
 
-        PistageError `forbidden` if a strict project has only the forge's own token for it.
+        Raises PistageError `forbidden` if a strict project has only the Git provider's main token for the repository.
         """
         remote = await self._remotes.remote_of(repository)
         anonymous = replace(remote, username="", password="")
@@ -42,7 +42,7 @@ class AgentRemotes:
         if is_strict and (name := repository.settings.forge):
             forge = await self._remotes.load_forge(repository.project, name)
             if remote.password == forge.credentials.token:
-                raise PistageError(  # agents show no hint
+                raise PistageError(  # agents do not display hints, so the remedy is in the message
                     Code.FORBIDDEN,
                     f"{repository.name} is private, and agents of the strict project {repository.project} never "
                     f"get the Git provider's token: repeat `pistage forge add {name}` with a read-only "
@@ -51,9 +51,10 @@ class AgentRemotes:
         return remote
 
     async def _is_private(self, anonymous: GitRemote) -> bool:
-        """Git is asked, not the forge's API: a server can demand a login for a repository that it calls public.
+        """Return whether cloning needs credentials, by probing the repository with Git.
 
-        In an outage the last answer counts. Without one, no login is given away.
+        The provider's API is not used, because a server can require a login for a repository that it calls public.
+        During an outage, the last result applies. If there is none, no credentials are handed out.
         """
         async with self._probing[anonymous.url]:
             probed_at, is_private = self._needs_login.get(anonymous.url, (None, False))
@@ -67,6 +68,6 @@ class AgentRemotes:
                 if _OUTAGE.search(refusal.message) is None:
                     is_private = True
                 elif not is_private:
-                    return False  # not kept, so that the task's retry gets a login if it needs one
+                    return False  # not cached, so that the task's retry gets credentials if it needs them
             self._needs_login[anonymous.url] = time.monotonic(), is_private
             return is_private

@@ -1,4 +1,4 @@
-"""Reads what the planner needs of a commit from a mirror: its facts and its definitions."""
+"""Reads what the planner needs about a commit from a mirror: its Git context and its pipeline files."""
 
 from __future__ import annotations
 
@@ -16,21 +16,22 @@ from pistage.value import Frozen, field, replace
 
 
 class CommitReader(Frozen):
-    """Reads the commits of one look, which has `seen` these heads."""
+    """Reads commits from a repository's mirror for one poll. `seen` holds the refs that the poll found."""
 
     name: str
     mirror: MasterMirror
     at_forge: ForgeRepository | None
     seen: Mapping[str, SeenHead]
     default_branch: str
-    sender: str  # of the refs that have none in `senders`
+    sender: str  # default for refs without an entry in `senders`
     senders: Mapping[str, str | None] = field(default_factory=dict)
-    were_open: tuple[SeenHead, ...] = ()  # pull requests, at the look before: one may be merged during this look
+    # Pull requests that were open at the previous poll. One of them may be merged during this poll.
+    were_open: tuple[SeenHead, ...] = ()
     distrust: Distrust = field(default_factory=Distrust)
     is_rereading: bool = False  # no ref has moved, so only a missing commit is fetched
 
     def facts_of(self, event: RepositoryEvent, move: HeadMove) -> GitFacts:
-        """What is known of a move without its commit."""
+        """Return the Git context of a ref update, as far as it is known without reading the commit."""
         kind, forge = kind_of(move.ref), self.at_forge
         facts = GitFacts(
             repository=self.name,
@@ -44,15 +45,18 @@ class CommitReader(Frozen):
             url="" if forge is None else forge.url,
             commit_url="" if forge is None else forge.commit_url(move.after),
         )
-        pusher = self.senders.get(event.git_ref, facts.sender)  # of a pull request's branch, whoever opened it
+        # For a pull request, the user who pushed its branch, not the one who opened it.
+        pusher = self.senders.get(event.git_ref, facts.sender)
         return self.distrust.marked(facts, pusher or "")
 
     async def read(self, event: RepositoryEvent) -> list[Commit]:
-        """The commit as each move of the event sees it; none if it is no commit. PistageError as of `MasterMirror`.
+        """Read the event's commit, and return it once for each ref update, with that update's Git context.
 
-        A branch of the merge queue sees it twice: as a push, and as its pull request.
+        A merge queue branch yields it twice: as a push and as its pull request. The list is empty if the object is not
+        a commit. Raises the same errors as `MasterMirror`.
         """
-        is_tag = event.git_ref.startswith(TAGS)  # they come by the hundred, mostly of commits that a branch has brought
+        # Tags can arrive by the hundred, and mostly point to commits that were already fetched with a branch.
+        is_tag = event.git_ref.startswith(TAGS)
         if not ((is_tag or self.is_rereading) and await self.mirror.has(event.commit)):
             await self.mirror.fetch(event.git_ref)
         if (text := await self.mirror.text_of(event.commit)) is None:
@@ -69,7 +73,7 @@ class CommitReader(Frozen):
         return [Commit(git=replace(git, message=text.message, author=text.author), files=files) for git in facts]
 
     async def read_default_branch(self) -> Commit | None:
-        """Its newest commit, None if there is none."""
+        """Return the latest commit of the default branch, or None if there is none."""
         ref = BRANCHES + self.default_branch
         if ref not in self.seen:
             return None
@@ -77,13 +81,18 @@ class CommitReader(Frozen):
         return next(iter(await self.read(event)), None)
 
     def _pull_request_of(self, event: RepositoryEvent, ref: str) -> PullRequest | None:
-        """That of a branch. Anybody may open one from the default branch, whose runs must not depend on that."""
+        """Return the open pull request of a branch, if any.
+
+        The default branch never has one: anyone can open a pull request from it, and its runs must not depend on that.
+        """
         if ref == BRANCHES + self.default_branch:
             return None
         return min(event.pull_requests, key=lambda one: one.number, default=None)
 
     async def _queued_in(self, event: RepositoryEvent) -> PullRequest | None:
-        """The pull request in a branch of the merge queue. It is a fork's if the branch has code of any fork."""
+        """Return the pull request that a merge queue branch tests, marked as a fork if the branch has code from any
+        fork.
+        """
         if self.at_forge is None or merge_queue.queued_in(event.git_ref, {}) is None:
             return None
         pulls = self._pull_requests()
@@ -96,7 +105,7 @@ class CommitReader(Frozen):
         return replace(about, is_fork=merge_queue.has_code_of_fork(added, self.seen, pulls))
 
     async def _has_marked_code(self, event: RepositoryEvent, queued: PullRequest) -> bool:
-        """Whether a branch of the merge queue has the code of a pull request that the repository distrusts."""
+        """Return whether a merge queue branch contains code from a pull request that the repository marks as untrusted."""
         pulls = {n: replace(one, is_fork=self.distrust.covers(one)) for n, one in self._pull_requests().items()}
         if not any(one.is_fork for one in pulls.values()):
             return False

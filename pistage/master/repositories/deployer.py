@@ -1,4 +1,4 @@
-"""On the leader: proposes a verdict for each deployment that waits for one."""
+"""Decides, on the leader, whether each waiting deployment may proceed, and proposes that verdict."""
 
 from __future__ import annotations
 
@@ -14,22 +14,25 @@ from pistage.master.repositories.deployment_order import Ancestry, verdict_of
 from pistage.master.state.queries.repositories import deployment_queries
 
 _RETRY_S: Final = 5.0
-_Place = tuple[str, str]  # a project, and an environment
+_Place = tuple[str, str]  # project and environment
 
 
 class Deployer:
-    """Run `serve` while this master leads. Each environment has its own task, so a slow Git server stalls no other."""
+    """Decides on waiting deployments. Run `serve` while this master is the leader.
+
+    Each environment has its own asyncio task, so a slow Git server does not stall other environments.
+    """
 
     def __init__(self, replica: Replica, ancestry_of: Callable[[StoredRepository], Ancestry]) -> None:
         self._replica, self._ancestry_of = replica, ancestry_of
         self._workers = DueWorkers(replica, self._due, self._follow, waiting="deployments wait for their verdicts")
 
     async def serve(self) -> None:
-        """Until cancelled."""
+        """Decide on waiting deployments, until cancelled."""
         await self._workers.serve()
 
     async def decide_due(self) -> bool:
-        """One round for each environment, in turn. Returns whether a command was proposed."""
+        """Run one round of decisions for each environment in turn. Return whether a command was proposed."""
         return any([(await self._decide(place))[0] for place in await self._due()])
 
     async def _due(self) -> list[_Place]:
@@ -43,7 +46,10 @@ class Deployer:
         return has_proposed or has_problem
 
     async def _decide(self, place: _Place) -> tuple[bool, bool]:
-        """Whether a command was proposed, and whether a repository could not be read."""
+        """Decide on an environment's waiting deployments.
+
+        Returns whether a command was proposed, and whether a repository could not be read.
+        """
         async with self._replica.reader.snapshot() as snapshot:
             cases = await deployment_queries.due_cases(snapshot, *place)
         repositories = {one.repository_id: one.stored for one in cases if one.stored is not None}

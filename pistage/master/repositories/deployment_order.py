@@ -1,4 +1,4 @@
-"""Decides whether a deployment is allowed, and whether it is older than one that has begun."""
+"""Decides whether a deployment to an environment is allowed, and whether a newer deployment has superseded it."""
 
 from __future__ import annotations
 
@@ -19,17 +19,23 @@ _UNKNOWN: Final = "Its commit may precede a deployment that was lost in a restor
 
 
 class Ancestry(Protocol):
-    """The history of one repository."""
+    """Read access to the commit history of one repository."""
 
     async def is_ancestor(self, commit: str, of: str) -> bool:
-        """Whether `of` is `commit` or descends from it. PistageError if that is not known; `not_found` if for good."""
+        """Return whether `of` is `commit` or descends from it.
+
+        Raises PistageError if that cannot be determined, with the code `not_found` if the failure is permanent.
+        """
 
     async def committed_at(self, commit: str) -> int:
-        """The committer's date in milliseconds UTC. Raises the same errors."""
+        """Return the committer date in milliseconds UTC. Raises the same errors as `is_ancestor`."""
 
 
 async def verdict_of(case: DeploymentCase, ancestry: Ancestry | None) -> DeploymentVerdict:
-    """The verdict for the present state of the environment. `ancestry` is None for a run without a repository."""
+    """Decide whether a deployment may proceed, given the environment's current state.
+
+    `ancestry` is None for a run without a repository.
+    """
     verdict = DeploymentVerdict(run_id=case.run_id, position=case.position, fence=case.fence)
     if case.is_untrusted or (case.repository_id is not None and ancestry is None):
         return replace(verdict, refusal=_UNTRUSTED if case.is_untrusted else _REMOVED)
@@ -52,7 +58,7 @@ async def verdict_of(case: DeploymentCase, ancestry: Ancestry | None) -> Deploym
 
 async def _is_of_default_branch(case: DeploymentCase, ancestry: Ancestry | None) -> bool:
     if ancestry is None or case.own.is_rollback:
-        return case.own.is_protected  # as the deployment was that it repeats
+        return case.own.is_protected  # a rollback inherits this from the deployment that it repeats
     if case.ref.startswith(TAGS) and case.default_head is not None:
         return await ancestry.is_ancestor(case.own.commit, case.default_head)
     return case.ref == BRANCHES + case.default_branch
@@ -74,7 +80,10 @@ def _refusal_of(case: DeploymentCase, *, is_protected: bool) -> str:
 
 
 async def _as_named_now(case: DeploymentCase, ancestry: Ancestry | None) -> list[OrderedDeployment]:
-    """The deployments that have begun. A repository with the same history counts as this one, whatever its name."""
+    """Return the deployments that have started, with renamed repositories mapped to the current name.
+
+    A repository that shares this repository's history is treated as the same one.
+    """
     own, same = case.own.repository, set()
     if ancestry is not None and case.default_head is not None:
         newest = {one.repository: one.commit for one in reversed(case.begun) if one.commit and one.repository != own}
@@ -83,9 +92,10 @@ async def _as_named_now(case: DeploymentCase, ancestry: Ancestry | None) -> list
 
 
 async def _may_precede_unknown(case: DeploymentCase, rivals: Sequence[OrderedDeployment], ancestry: Ancestry) -> bool:
-    """Whether the commit may be an ancestor of a deployment from before `known_since`.
+    """Return whether the commit may be an ancestor of a deployment from before `known_since`.
 
-    It is none if it was made since then, or descends from a commit that was deployed since: that one was none either.
+    It cannot be if it was committed later, or if it descends from a commit that was deployed later, since that commit
+    has passed the same check.
     """
     own, known = case.own, [one for one in rivals if one.begun_at >= case.known_since]
     if not (case.known_since and case.begun) or any(one.is_rollback for one in (own, *known)):
@@ -105,12 +115,15 @@ async def _may_precede_unknown(case: DeploymentCase, rivals: Sequence[OrderedDep
 async def _superseded_by(
     own: OrderedDeployment, rivals: Sequence[OrderedDeployment], ancestry: Ancestry | None
 ) -> tuple[str, str]:
-    """Which of `rivals` is newer and why, or else which can never be compared; each may be "".
+    """Return which of `rivals` supersedes this deployment and why, or else which one can never be compared with it.
 
-    They are in reverse order of their beginnings. The order is not transitive, so all count, back to the last rollback.
+    Either string may be "". `rivals` are ordered by start time, latest first. The ordering of deployments is not
+    transitive, so all rivals back to the last rollback are checked.
     """
     doubt = ""
-    is_ahead = False  # of a rival. That one was no ancestor of earlier rivals, so this commit is none either
+    # Set once this commit descends from a rival. That rival was not an ancestor of earlier rivals, so this commit is
+    # not either.
+    is_ahead = False
     for rival in rivals:
         is_later = rival.age > own.age
         if is_later and (own.is_rollback or rival.is_rollback):

@@ -1,4 +1,4 @@
-"""Plans the runs of an event of a repository: those of the files that ask for it, or a failed one that says why not."""
+"""Plans the runs for a repository event: one per matching pipeline file, or a failed run that explains the problem."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from pistage.value import replace
 
 
 class EventRate:
-    """Counts the events of a repository that made runs in the last minute; those of forks and tags each apart."""
+    """Rate limit on the events of a repository that create runs. Forks and tags each have separate per-minute counts."""
 
     def __init__(self) -> None:
         self._times: defaultdict[tuple[bool, bool], deque[float]] = defaultdict(deque)
 
     def admits(self, *, is_of_fork: bool, is_tag: bool) -> bool:
-        """Count one more, unless the limit is reached."""
+        """Count an event and return True, or return False if the limit has been reached."""
         times, now = self._times[is_of_fork, is_tag], time.monotonic()
         while times and times[0] <= now - 60:
             times.popleft()
@@ -41,9 +41,10 @@ class EventRate:
 async def with_runs(
     planner: Planner, project: str, moves: Sequence[HeadMove], commits: Sequence[Commit], skipper: Skipper | None = None
 ) -> list[HeadMove]:
-    """The moves of an event with their runs. PistageError `unavailable` if a later try may succeed.
+    """Plan the runs of an event, and return its ref updates with those runs attached.
 
-    Without a `skipper` every `paths` fits.
+    Without a `skipper`, `paths` filters are not applied. Raises PistageError `unavailable` if a later retry may
+    succeed.
     """
     made: defaultdict[str, list[FileRun | FileSkip]] = defaultdict(list)
     reasons = [] if commits[0].pipelines else [f"it has no file {DIRECTORY}/*.yaml"]
@@ -56,7 +57,10 @@ async def with_runs(
 
 
 def _with_outcomes(move: HeadMove, outcomes: Sequence[FileRun | FileSkip]) -> HeadMove:
-    """A branch of the merge queue has two events. A file is not skipped if either of them runs it."""
+    """Attach runs and skips to a ref update.
+
+    A merge queue branch has two events, and a file is not skipped if either of them runs it.
+    """
     runs = tuple(one for one in outcomes if isinstance(one, FileRun))
     running = {run.plan.git.file for run in runs if run.plan.git is not None}
     return replace(
@@ -71,9 +75,9 @@ async def _plan(
     skipper: Skipper | None,
     made: Mapping[str, list[FileRun | FileSkip]],
 ) -> str:
-    """Add what one file comes to, by ref, to `made`. Returns why it has no run, or "".
+    """Plan one pipeline file, and add its runs or skips to `made`, by ref. Return why it has no run, or "".
 
-    The run of a push stands for the pull requests of its branch, too, unless their conditions select further steps.
+    The run for a push also covers the pull requests of its branch, unless their conditions select additional steps.
     """
     push: FileRun | None = None
     outcomes: list[FileRun | FileSkip] = []
@@ -101,21 +105,24 @@ def _covers(plan: Plan, other: Plan) -> bool:
 
 
 def for_version_4(moves: Sequence[HeadMove]) -> list[HeadMove]:
-    """The moves as masters of command version 4 take them: a status has one run there, so each file keeps its first."""
+    """Adapt ref updates for masters with command version 4.
+
+    That version allows only one run per commit status, so only the first run of each file is retained.
+    """
     first = {run.plan.git and run.plan.git.file: run.run_id for move in reversed(moves) for run in move.runs}
     kept = set(first.values())
     return [replace(move, runs=tuple(run for run in move.runs if run.run_id in kept), skips=None) for move in moves]
 
 
 def refused(moves: Sequence[HeadMove], refusal: str) -> list[HeadMove]:
-    """The moves with failed runs in place of theirs."""
+    """Return the ref updates with each run replaced by one that fails with the reason `refusal`."""
     return [
         replace(move, runs=tuple(replace(run, plan=run.plan.refused(refusal)) for run in move.runs)) for move in moves
     ]
 
 
 def unread(moves: Sequence[HeadMove], git: GitFacts, refusal: str) -> list[HeadMove]:
-    """The moves of a commit whose files cannot be read, with one failed run that stands for all of these."""
+    """Return the ref updates for a commit whose pipeline files cannot be read, with one failed run for all files."""
     plan = Plan(name=git.repository, dialect="pistages", tasks=(), refusal=refusal[: limits.REASON_CHARS_MAX], git=git)
     moves = [replace(move, files=(git.file,)) for move in moves]
     return [replace(moves[0], runs=(FileRun(run_id=wire.new_id(), plan=plan, source=""),)), *moves[1:]]

@@ -1,4 +1,4 @@
-"""The history of a repository, from the leader's mirror, which fetches the commits that it lacks."""
+"""Queries a repository's commit history from the leader's mirror, fetching missing commits on demand."""
 
 from __future__ import annotations
 
@@ -14,14 +14,15 @@ from pistage.master.repositories.polling import LookParts
 from pistage.wire.git import GitRemote
 
 T = TypeVar("T")
-_GONE: Final = re.compile("not our ref|unadvertised object")  # as Git says it in protocol 2, and before
+# Git's errors for a missing commit, in protocol 2 and earlier.
+_GONE: Final = re.compile("not our ref|unadvertised object")
 
 
 class CommitHistory:
-    """For one round of questions: a fetch that has failed is not repeated.
+    """Commit history queries for one round of work, during which a failed fetch is not repeated.
 
-    Calls raise PistageError: `not_found` if the server has answered that it lacks a commit. A caller that holds the
-    mirror's lock must turn off `may_fetch`.
+    Methods raise PistageError, with the code `not_found` if the server reports that it lacks a commit. A caller that
+    holds the mirror's lock must pass `may_fetch=False`.
     """
 
     def __init__(self, parts: LookParts, repository: StoredRepository, *, may_fetch: bool = True) -> None:
@@ -29,19 +30,19 @@ class CommitHistory:
         self._failures: dict[str, PistageError] = {}
 
     async def is_ancestor(self, commit: str, of: str) -> bool:
-        """Whether `of` is `commit` or descends from it."""
+        """Return whether `of` is `commit` or descends from it."""
         return await self._read(lambda mirror: mirror.is_ancestor(commit, of), of)
 
     async def committed_at(self, commit: str) -> int:
-        """The committer's date in milliseconds UTC."""
+        """Return the committer date in milliseconds UTC."""
         return await self._read(lambda mirror: mirror.committed_at(commit), commit)
 
     async def log(self, since: str | None, commit: str, count: int) -> list[tuple[str, str, str]]:
-        """Id, author and subject of the newest commits that `commit` has and `since` has not."""
+        """Return the id, author and subject of the latest `count` commits in `since..commit`."""
         return await self._read(lambda mirror: mirror.log(since, commit, count), *filter(None, (since, commit)))
 
     async def list_files(self, commit: str) -> bytes:
-        """The output of `git ls-tree -r -z`."""
+        """Return the output of `git ls-tree -r -z` for a commit."""
         return await self._read(lambda mirror: mirror.list_files(commit), commit)
 
     async def list_earlier_files(self, commit: str, other: str | None) -> bytes:
@@ -51,13 +52,13 @@ class CommitHistory:
         return await self.list_files(commit)
 
     async def changed_paths(self, since: str, commit: str) -> tuple[str, ...] | None:
-        """As that of the mirror, but nothing is fetched."""
+        """Return the paths that differ between two commits, like `MasterMirror.changed_paths` but without fetching."""
         mirror = self._parts.mirror_of(self._repository, GitRemote(url=self._repository.settings.url))
         with self._parts.mirror_space.reading(self._repository.id):
             return await mirror.changed_paths(since, commit, from_merge_base=False) if await mirror.has(since) else None
 
     async def _read(self, read: Callable[[MasterMirror], Awaitable[T]], *needed: str) -> T:
-        """What the mirror has is read without its lock, and without the server."""
+        """Run `read` on the mirror, first without its lock or the server. If that fails, fetch `needed` and retry."""
         parts, repository = self._parts, self._repository
         try:
             with parts.mirror_space.reading(repository.id):

@@ -1,4 +1,4 @@
-"""Asks Git servers for their branches and tags, over connections that stay open."""
+"""Lists the branches and tags of Git servers, over persistent HTTP connections."""
 
 from __future__ import annotations
 
@@ -15,14 +15,15 @@ from pistage.master.repositories.forges.http import trusting
 from pistage.wire.git import GitRemote
 
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=60, sock_connect=10)
-_BYTES_MAX: Final = 32 * limits.MIB  # forges list each pull request that there ever was
-_AGENT: Final = f"git/2 (Pistage/{__version__})"  # some servers speak Git only with what is called so
+_BYTES_MAX: Final = 32 * limits.MIB  # Git providers list a ref for every pull request that ever existed
+# Some servers use the Git protocol only for user agents named like this.
+_AGENT: Final = f"git/2 (Pistage/{__version__})"
 _LOGIN_HINT: Final = "add it again with credentials that may read it"
-_trusting: Final = lru_cache(maxsize=64)(trusting)  # connections are kept by their context
+_trusting: Final = lru_cache(maxsize=64)(trusting)  # connections are pooled per SSL context
 
 
 class HeadLister:
-    """One for a leader's term; close it at the end."""
+    """An HTTP client that lists the refs of Git repositories. Create one per term as leader, and close it afterwards."""
 
     def __init__(self) -> None:
         self._session = aiohttp.ClientSession(
@@ -37,7 +38,10 @@ class HeadLister:
         await self._session.close()
 
     async def fetch_listing(self, remote: GitRemote) -> bytes:
-        """The answer for `read_advertisement`. PistageError says why there is none, without credentials."""
+        """Fetch a repository's ref advertisement, to be parsed by `read_advertisement`.
+
+        On failure, raises a PistageError whose message contains no credentials.
+        """
         headers = {"User-Agent": _AGENT} | ({"Authorization": remote.authorization} if remote.authorization else {})
         try:
             async with self._session.get(

@@ -1,4 +1,7 @@
-"""Finds the commit of a manual run. Whoever starts one names a ref; only the server and the state say what it has."""
+"""Resolves the commit of a manual run.
+
+The user supplies only a ref and an optional commit id. All other information comes from the Git server and the state.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +19,11 @@ from pistage.value import replace
 async def read_manual_commit(
     replica: Replica, repository_id: str, ref: str, commit: str, reader: CommitReader
 ) -> Commit:
-    """The commit of `ref` whose id begins with `commit`; "" is the default branch, and the head. PistageError if none.
+    """Return the commit of `ref` whose id starts with `commit`, or raise PistageError if there is none.
 
-    An earlier commit of a branch is trusted only if it was once the head. A merge also brings commits that nobody has
-    reviewed, such as one of a fork that the next commit takes back.
+    An empty `ref` means the default branch, and an empty `commit` means the ref's latest commit. An earlier commit of a
+    branch is trusted only if it was once the branch's tip, because a merge also brings in unreviewed commits, such as a
+    fork's commit that the next commit reverts.
     """
     ref = ref or BRANCHES + reader.default_branch
     if (head := reader.seen.get(ref)) is None:

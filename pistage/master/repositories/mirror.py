@@ -1,4 +1,4 @@
-"""A master's copy of a repository, from which it reads commits. It is a cache: what it lacks is fetched."""
+"""A master's mirror of a Git repository, from which it reads commits. It is a cache: missing objects are fetched."""
 
 from __future__ import annotations
 
@@ -25,23 +25,26 @@ from pistage.wire.git import GitRemote
 _FETCH_S: Final = 900.0
 _MEASURE_EVERY_S: Final = 0.2
 _UNUSED_KEPT_S: Final = 30 * 86_400
-_CHANGE_BYTES: Final = 250  # on average, of a changed path with its modes and ids
+_CHANGE_BYTES: Final = 250  # average size of one changed path with its modes and ids
 _SUBMODULE_MODE: Final = "160000"
 _LINK_MODE: Final = b"120000"
-#: With these, all that is fetched lands in objects/pack, and one listing gives the size.
+#: With this setting, all fetched objects land in objects/pack, so one directory listing gives the mirror's size.
 _IN_PACKS: Final = {"fetch.unpackLimit": "1"}
 _AUTHOR: Final = re.compile(rb"^author ([^<\n]*)<", re.MULTILINE)
 
 
 class CommitText(Frozen):
-    """What people wrote about a commit."""
+    """The message and author name of a commit."""
 
     message: str
     author: str
 
 
 class MasterMirror:
-    """A bare repository in `directory`, for one user at a time. Calls raise PistageError, among them GitError."""
+    """A bare Git repository in `directory` that mirrors a remote, for use by one task at a time.
+
+    Methods raise PistageError, including its subclass `GitError`.
+    """
 
     def __init__(
         self, directory: Path, remote: GitRemote, bytes_max: int, free_bytes_min: int, space: MirrorSpace | None = None
@@ -50,22 +53,25 @@ class MasterMirror:
         self._bytes_max, self._free_bytes_min = bytes_max, free_bytes_min
 
     async def fetch(self, git_ref: str) -> None:
-        """Fetch a ref, or a commit by its id. PistageError `too_large` if the repository is, `storage` for the disk."""
+        """Fetch a ref, or a commit by its id.
+
+        Raises PistageError `too_large` if the repository exceeds the size limit, or `storage` if the disk is full.
+        """
         evictions, is_old = await self._make_room(), self._directory.exists()
         try:
             await self._fetch(git_ref)
         except PistageError as refusal:
-            # Git may fill the disk between two measurements. Half a pack still shows that.
+            # Git may fill the disk between two size checks. The partial pack that it leaves still reveals that.
             has_more_room = refusal.code is not Code.TOO_LARGE and await self._make_room() > evictions
             if refusal.code not in {Code.TOO_LARGE, Code.STORAGE} and await self._is_sound():
                 raise
             await self._remove()
             if not (is_old or has_more_room):
                 raise
-            await self.fetch(git_ref)  # it may have been full of what nobody needs any more
+            await self.fetch(git_ref)  # start afresh: the old mirror may have been full of obsolete objects
 
     async def has(self, name: str) -> bool:
-        """Whether it has the object with this id."""
+        """Return whether the mirror has the Git object with this id."""
         try:
             await self._git("cat-file", "-e", name)
         except GitError:
@@ -73,7 +79,7 @@ class MasterMirror:
         return True
 
     async def text_of(self, commit: str) -> CommitText | None:
-        """The message and the author of a commit; None for another kind of object, which a tag may name."""
+        """Return the message and author of a commit, or None for another type of object, which a tag may point to."""
         asked = f"{commit}\n".encode()
         found = await self._read("cat-file", "--batch", stdin=asked, output_bytes_max=limits.MIB, may_cut=True)
         line, _, content = found.partition(b"\n")
@@ -92,7 +98,7 @@ class MasterMirror:
         )
 
     async def definitions_of(self, commit: str) -> dict[str, bytes]:
-        """The definitions of a commit by their paths. PistageError `too_large`."""
+        """Return the contents of a commit's pipeline files by path. Raises PistageError `too_large` above the limits."""
         listed = await self._read(
             "ls-tree", "-r", "-l", "-z", commit, "--", f"{DIRECTORY}/", output_bytes_max=limits.MIB
         )
@@ -107,13 +113,16 @@ class MasterMirror:
                 sizes[path] = int(size)
         refuse_unless_few(sizes)
         found = await self._read("cat-file", "--batch=", stdin=b"\n".join(blobs) + b"\n") if blobs else b""
-        files, at = {}, 1  # each stands between two line ends
+        files, at = {}, 1  # each blob is enclosed by two newlines
         for path, length in sizes.items():
             files[path], at = found[at : at + length], at + length + 2
         return files | links
 
     async def list_files(self, commit: str) -> bytes:
-        """The output of `git ls-tree -r -z`. PistageError `too_large` for more files than a checkout can have."""
+        """Return the output of `git ls-tree -r -z` for a commit.
+
+        Raises PistageError `too_large` if it has more files than a checkout allows.
+        """
         return await self._git("ls-tree", "-r", "-z", commit, output_bytes_max=limits.BUNDLE_FILES_MAX * _CHANGE_BYTES)
 
     async def list_earlier_files(self, commit: str, other: str | None) -> bytes:
@@ -122,13 +131,13 @@ class MasterMirror:
         return await self.list_files(commit if other is None else await self.merge_base(commit, other))
 
     async def merge_base(self, commit: str, other: str) -> str:
-        """Return the best common ancestor of two commits. PistageError if there is none."""
+        """Return the best common ancestor of two commits. Raises PistageError if there is none."""
         return (await self._git("merge-base", commit, other)).decode().strip()
 
     async def changed_paths(self, since: str, commit: str, *, from_merge_base: bool) -> tuple[str, ...] | None:
-        """The paths that differ between two commits; None if they are too many, or `since` cannot be had.
+        """Return the paths that differ between two commits, or None if there are too many or `since` is unavailable.
 
-        That of a submodule ends in a slash.
+        The path of a submodule ends in a slash.
         """
         span = f"{since}...{commit}" if from_merge_base else f"{since}..{commit}"
         words = ("diff", "--raw", "--no-renames", "--ignore-submodules=none", "-z", span, "--")
@@ -143,21 +152,24 @@ class MasterMirror:
         return paths if len(paths) <= limits.CHANGED_PATHS_MAX else None
 
     async def commits_between(self, since: str, commit: str) -> set[str]:
-        """The ids of the commits that `commit` has and `since` has not."""
+        """Return the ids of the commits in `since..commit`."""
         await self._ensure(since)
         return set((await self._git("rev-list", f"{since}..{commit}", "--")).decode().split())
 
     async def ancestor_of(self, commit: str, prefix: str) -> str | None:
-        """The one commit in the history of `commit` whose id begins with these hex digits; None if there is none."""
+        """Return the unique commit in the history of `commit` whose id starts with `prefix`, or None."""
         try:
             found = (await self._git("rev-parse", "--verify", "--quiet", f"{prefix}^{{commit}}")).decode().strip()
             await self._git("merge-base", "--is-ancestor", found, commit)
         except GitError:
             return None
-        return found if found.startswith(prefix) else None  # the id of a tag leads to a commit, too
+        return found if found.startswith(prefix) else None  # the id of a tag object also resolves to a commit
 
     async def is_ancestor(self, commit: str, of: str) -> bool:
-        """Whether `of` is `commit` or descends from it. PistageError unless the mirror has enough of its history."""
+        """Return whether `of` is `commit` or descends from it.
+
+        Raises PistageError if the mirror's history is incomplete.
+        """
         found = await self._git("cat-file", "--batch-check", stdin=f"{commit}\n".encode())
         if not (was_missing := found.endswith(b" missing\n")):
             newest = (await self._git("merge-base", "--independent", commit, of)).decode().split()
@@ -165,26 +177,27 @@ class MasterMirror:
                 return True
         if (self._directory / "shallow").exists():
             raise PistageError(Code.UNAVAILABLE, "the mirror is shallow")
-        await self._git("rev-list", "--quiet", of, "--")  # fails at a missing commit, as after a shallow server
-        # It is read without the lock, so a fetch may have brought both commits since the first question.
+        # Fails on a missing commit, such as after fetching from a shallow server.
+        await self._git("rev-list", "--quiet", of, "--")
+        # The mirror is read without its lock, so a concurrent fetch may have added both commits since the first check.
         if was_missing and await self._git("cat-file", "--batch-check", stdin=f"{commit}\n".encode()) != found:
             return await self.is_ancestor(commit, of)
         return False
 
     async def committed_at(self, commit: str) -> int:
-        """The committer's date in milliseconds UTC; 0 if it is malformed."""
+        """Return the committer date in milliseconds UTC, or 0 if it is malformed."""
         seconds = (await self._git("log", "--no-walk", "--format=%ct", commit, "--")).strip()[:20]
         return 1000 * int(seconds) if seconds.isdigit() else 0
 
     async def log(self, since: str | None, commit: str, count: int) -> list[tuple[str, str, str]]:
-        """Id, author and subject of the newest commits that `commit` has and `since` has not."""
+        """Return the id, author and subject of the latest `count` commits in `since..commit`."""
         words = ("log", "-z", f"--max-count={count}", "--format=%H%n%an%n%s", commit, *([f"^{since}"] if since else []))
         entries = (one.split(b"\n", 2) for one in (await self._git(*words, "--")).split(b"\0")[:-1])
         most = limits.NAME_CHARS_MAX
         return [(found.decode(), _text(author, most), _text(subject, most)) for found, author, subject in entries]
 
     async def tidy(self, kept: Collection[str]) -> None:
-        """Forget all refs but these, and have Git repack if it finds that due."""
+        """Delete all refs except those in `kept`, and run `git gc --auto`."""
         with suppress(GitError):
             there = (await self._git("for-each-ref", "--format=%(refname)")).decode().split()
             if gone := set(there) - set(map(_local_name, kept)):
@@ -214,7 +227,7 @@ class MasterMirror:
             await self._refuse_unless_small()
 
     async def _make_room(self) -> int:
-        """Evict other mirrors if the disk is short. Returns how many were ever evicted."""
+        """Evict other mirrors if disk space is low. Return the total number of evictions so far."""
         if self._space is None:
             return 0
         with self._space.reading(self._directory.name):
@@ -235,7 +248,10 @@ class MasterMirror:
             raise PistageError(Code.STORAGE, "the master's disk has no space for its mirror", hint=hint)
 
     async def _is_sound(self) -> bool:
-        """Whether a fetch has failed for a reason outside of the mirror. A kill leaves locks and halves of packs."""
+        """Return whether the mirror is intact, so that a failed fetch must have had an external cause.
+
+        A killed Git process leaves lock files and partial packs behind.
+        """
         if any(self._directory.glob("refs/seen/*.lock")) or any(self._directory.glob("objects/pack/tmp_*")):
             return False
         try:
@@ -245,7 +261,10 @@ class MasterMirror:
         return True
 
     async def _read(self, *words: str, **given: Any) -> bytes:
-        """A fetch does not notice damage in what the mirror had before, and would never mend it."""
+        """Run a Git command that reads objects, and delete the mirror if it fails.
+
+        A fetch does not detect damage in existing objects, and so would never repair it.
+        """
         try:
             return await self._git(*words, **given)
         except GitError:
@@ -256,12 +275,12 @@ class MasterMirror:
         await run_in_thread(shutil.rmtree, self._directory, True)
 
     async def _git(self, *words: str, **given: Any) -> bytes:
-        # Named, or Git would take a repository above a damaged one.
+        # GIT_DIR is explicit, because otherwise Git would use a parent repository if this one is damaged.
         return await run_git(self._directory, *words, variables={"GIT_DIR": "."}, **given)
 
 
 def remove_mirrors(directory: Path, names: Collection[str], needed: Collection[str]) -> None:
-    """Of the mirrors with these names, remove those that are not `needed`, or were not used for a month."""
+    """Delete those of the named mirrors that are not `needed`, or have not been used for a month."""
     for name in names:
         with suppress(OSError):
             if name not in needed or (directory / name).stat().st_mtime < time.time() - _UNUSED_KEPT_S:
@@ -269,7 +288,10 @@ def remove_mirrors(directory: Path, names: Collection[str], needed: Collection[s
 
 
 def _local_name(git_ref: str) -> str:
-    """A name that people chose is part of no path, and `a` may be followed by `a/b`."""
+    """Return the hashed name under which a remote ref is stored in the mirror.
+
+    Hashing keeps user-chosen names out of file paths, and lets a ref `a/b` follow a ref `a` without a conflict.
+    """
     return f"refs/seen/{hashlib.sha256(git_ref.encode()).hexdigest()}"
 
 

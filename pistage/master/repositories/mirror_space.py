@@ -1,4 +1,7 @@
-"""The disk space of a master's mirrors: idle ones are evicted, least recently used first, before work is refused."""
+"""Manages the disk space of a master's Git mirrors.
+
+Idle mirrors are evicted, least recently used first, before the master has to reject work for lack of space.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +21,14 @@ log = logging.getLogger(__name__)
 
 
 class MirrorSpace:
-    """Keeps `free_bytes_min` free. A mirror is in use while its lock is held, or somebody is `reading` it."""
+    """Evicts idle mirrors to maintain `free_bytes_min` of free disk space.
+
+    A mirror is in use while its lock is held or a `reading` block is active.
+    """
 
     def __init__(self, directory: Path, free_bytes_min: int, locks: Mapping[str, asyncio.Lock]) -> None:
         self._directory, self._locks = directory, locks
-        self._free_bytes_min = max(free_bytes_min, limits.MIB)  # a full disk seldom has exactly nothing
+        self._free_bytes_min = max(free_bytes_min, limits.MIB)  # a full disk rarely reports exactly zero free bytes
         self._readers = Counter[str]()
         self._turn = asyncio.Lock()
         self._is_used = asyncio.Event()
@@ -30,7 +36,7 @@ class MirrorSpace:
 
     @contextmanager
     def reading(self, repository_id: str) -> Iterator[None]:
-        """Keep a mirror that is read without its lock: half a mirror would give wrong answers."""
+        """Protect a mirror from eviction while it is read without its lock. A half-deleted mirror gives wrong results."""
         with suppress(OSError):
             os.utime(self._directory / repository_id)
         self._is_used.set()
@@ -41,12 +47,12 @@ class MirrorSpace:
             self._readers -= Counter([repository_id])
 
     async def until_used(self) -> None:
-        """Return once this master has mirrors, or is about to."""
+        """Wait until this master has mirrors, or is about to create one."""
         if not await run_in_thread(self._oldest_first):
             await self._is_used.wait()
 
     async def make_room(self) -> None:
-        """Evict mirrors until enough is free, or all that remain are in use."""
+        """Evict mirrors until enough disk space is free, or all remaining mirrors are in use."""
         self._is_used.set()
         async with self._turn:
             for mirror in await run_in_thread(self._oldest_first) if self._is_short() else ():
@@ -54,15 +60,18 @@ class MirrorSpace:
                     await self._evict(mirror)
 
     async def _evict(self, mirror: Path) -> None:
-        """Never waits for the lock: its holder, or the next one, may be waiting for the caller's turn."""
+        """Evict a mirror unless it is locked.
+
+        This never waits for the lock, because its holder, or the next waiter, may itself be waiting in `make_room`.
+        """
         with suppress(OSError, TimeoutError):
             async with asyncio.timeout(0) as at_once, self._locks[mirror.name]:
                 at_once.reschedule(None)
                 await run_in_thread(self._remove, mirror)
 
     def _remove(self, mirror: Path) -> None:
-        """Counts on its thread, which ends its work even if the caller is cancelled."""
-        (mirror / "HEAD").unlink(missing_ok=True)  # first: without it, Git reads nothing of the rest
+        """Delete a mirror. The eviction is counted here, in the thread, which finishes even if the caller is cancelled."""
+        (mirror / "HEAD").unlink(missing_ok=True)  # first, because without HEAD Git does not read the remaining files
         shutil.rmtree(mirror)
         self.evictions += 1
         log.info("mirror=%s was evicted to free disk space", mirror.name)

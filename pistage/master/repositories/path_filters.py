@@ -1,4 +1,4 @@
-"""Applies `paths` to the runs of a commit: loads the last results of their tasks, and compares the files by Git."""
+"""Path filters: applies `paths` to the runs of a commit, by comparing it with each task's last result using Git."""
 
 from __future__ import annotations
 
@@ -21,22 +21,26 @@ from pistage.master.repositories.stale_patterns import StalePatterns, with_failu
 from pistage.master.state.queries.repositories.result_queries import LastPass, last_passes, last_results
 from pistage.value import replace
 
-_COMPARED_MAX: Final = 20  # commits for one event; usually all tasks have the same, that of the push before
+_COMPARED_MAX: Final = 20  # commits compared per event; usually all tasks share one, from the previous push
 
 
 class Skipper:
-    """For the runs of one commit, which the mirror has. Unless it `may_skip`, it only checks for stale patterns."""
+    """Skips tasks whose `paths` are unchanged, in the runs of one commit that is already in the mirror.
+
+    Without `may_skip`, it only checks for stale patterns.
+    """
 
     def __init__(self, replica: Replica, repository_id: str, mirror: MasterMirror, *, may_skip: bool = True) -> None:
         self._replica, self._repository_id, self._mirror = replica, repository_id, mirror
         self._may_skip = may_skip
         self._files: CommitFiles | None = None
-        self._changed: dict[str, tuple[str, ...] | None] = {}  # by the commit that it was compared with
+        self._changed: dict[str, tuple[str, ...] | None] = {}  # changed paths, by the commit compared with
 
     async def apply(self, run: FileRun, commit: Commit, stands_for: Sequence[str]) -> tuple[FileRun | FileSkip, str]:
-        """The run without the tasks that have passed already, or the skip of its whole file with the reason.
+        """Return the run with already passed tasks skipped, or a `FileSkip` and its reason if the whole file is
+        skipped.
 
-        The run of a push also `stands_for` the refs of its pull requests.
+        `stands_for` lists the refs of the pull requests that the run of a push also covers.
         """
         if not run.plan.fingerprints:
             return run, ""
@@ -67,7 +71,7 @@ class Skipper:
 
     async def _list_files(self, commit: str) -> CommitFiles | None:
         if self._files is None:
-            with suppress(PistageError):  # too many files for a checkout, which then reports that
+            with suppress(PistageError):  # too many files; the checkout reports that error
                 self._files = CommitFiles(await self._mirror.list_files(commit))
         return self._files
 

@@ -1,4 +1,4 @@
-"""One look at a repository: lists its heads, and makes the runs of those that have moved since the last one."""
+"""Polls a repository ("look" in identifiers): lists its refs, and creates runs for those that moved since last time."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from pistage.master.state.queries.repositories import repository_queries
 from pistage.value import Frozen, field, replace
 from pistage.wire.git import GitRemote
 
-#: Errors that every look at the same commit would meet again.
+#: Errors that would recur on every poll of the same commit.
 _OF_THE_COMMIT: Final = frozenset({Code.INVALID, Code.TOO_LARGE})
 _RESTORE_LOOKS_MAX: Final = 3
 _IGNORED: Final = "it is from a fork, and the repository ignores these"
@@ -46,16 +46,16 @@ _TOO_MANY: Final = f"the repository had more than {limits.EVENTS_A_MINUTE_MAX} e
 
 
 class LookParts(Frozen, dict=True):
-    """What all looks of a master use. `mirrors` is a directory."""
+    """The dependencies and settings shared by all repository polls of a master. `mirrors` is a directory."""
 
     replica: Replica
     planner: Planner
     remotes: Remotes
     mirrors: Path
     mirror_bytes_max: int
-    free_bytes_min: int  # that a fetch leaves on the disk
+    free_bytes_min: int  # disk space that a fetch must leave free
     refuse_unless_space: Callable[[], None]
-    #: By the id of a repository; held by whoever fetches into its mirror.
+    #: Locks by repository id, held while fetching into the repository's mirror.
     mirror_locks: defaultdict[str, asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
 
     @cached_property
@@ -63,33 +63,33 @@ class LookParts(Frozen, dict=True):
         return MirrorSpace(self.mirrors, self.free_bytes_min, self.mirror_locks)
 
     def mirror_of(self, repository: StoredRepository, remote: GitRemote) -> MasterMirror:
-        """The mirror of a repository, which fetches from `remote`."""
+        """Return the mirror of a repository, set up to fetch from `remote`."""
         return MasterMirror(
             self.mirrors / repository.id, remote, self.mirror_bytes_max, self.free_bytes_min, self.mirror_space
         )
 
 
 class Looker:
-    """Looks at one repository, once at a time."""
+    """Polls one repository for ref updates and creates their runs. Only one poll may run at a time."""
 
     def __init__(self, parts: LookParts, lister: HeadLister) -> None:
         self._parts, self._lister = parts, lister
         self._rate, self._looks_since_restore = event_runs.EventRate(), 0
-        self._compared: object = None  # what the last look saw, if it did all that was due
+        self._compared: object = None  # what the last poll saw, if it completed all its work
         self._sight: _Sight | None = None
-        self._remote: tuple[int, GitRemote] | None = None  # with the fence at which it was read
-        #: Whether its server has refused to list it, the last time that it answered; None before that.
+        self._remote: tuple[int, GitRemote] | None = None  # cached remote, with the fence at which it was read
+        #: Whether the server denied listing the repository in its latest response; None before the first response.
         self.is_lost: bool | None = None
         self._witness = ForgeWitness(parts.replica)
-        #: Whether the next look is to read the forge's history again, which lags behind its heads.
+        #: Whether the next poll must reread the provider's push history, which lags behind its refs.
         self.is_behind = False
 
     async def look(self, repository: StoredRepository, cause: str, sender: str = "", *, is_read: bool = False) -> bool:
-        """Make the runs that are due; returns whether a head has moved.
+        """Poll the repository and create the runs that are due. Return whether a ref has moved.
 
-        PistageError says what could not be read. All that does not depend on it is done all the same. The `sender`
-        counts only during an upgrade, while the state cannot keep who pushed what. If the look `is_read`, it is kept
-        for `last_reader`.
+        If something cannot be read, all work that does not depend on it is still done, and then PistageError is raised.
+        `sender` is used only during an upgrade, while the state cannot record who pushed what. With `is_read`, the
+        result is retained for `last_reader`.
         """
         sight = await self._sight_of(repository)
         self._sight = sight if is_read else None
@@ -112,11 +112,11 @@ class Looker:
         return has_moved
 
     async def read_default_branch(self, repository: StoredRepository) -> Commit | None:
-        """Its newest commit, without a look; None if the repository is empty."""
+        """Return the latest commit of the default branch without creating runs, or None if the repository is empty."""
         return await (await self._reader_of(repository, await self._sight_of(repository))).read_default_branch()
 
     async def last_reader(self, repository: StoredRepository) -> CommitReader:
-        """A reader of the heads as the last look saw them, for use until the next look."""
+        """Return a `CommitReader` for the refs that the last poll saw. It is valid until the next poll."""
         assert self._sight is not None, "a repository was read before it was looked at"
         return await self._with_distrust(repository, await self._reader_of(repository, self._sight))
 
@@ -126,11 +126,17 @@ class Looker:
         return replace(reader, distrust=Distrust.of(repository.settings, is_strict=project.is_strict))
 
     def mirror_lock(self, repository: StoredRepository) -> asyncio.Lock:
-        """Hold this for a look and its readers: deployments fetch into the mirror, too."""
+        """Return the mirror's lock.
+
+        Hold it during a poll and its reads, because deployments also fetch into the mirror.
+        """
         return self._parts.mirror_locks[repository.id]
 
     async def _identify(self, repository: StoredRepository, at_forge: ForgeRepository) -> PistageError | None:
-        """It follows the listing, so that it speaks of the repository whose heads were listed."""
+        """Verify the repository's id at its Git provider.
+
+        Call this after listing the refs, so that the result applies to the repository whose refs were listed.
+        """
         try:
             return await self._witness.identify(repository, at_forge)
         finally:
@@ -139,13 +145,17 @@ class Looker:
     async def _with_pushers(
         self, repository: StoredRepository, reader: CommitReader, sight: _Sight, *, is_confirmed: bool
     ) -> CommitReader:
-        """Find out who moved the heads. Runs do not wait for the API: without it, their secrets do."""
+        """Determine who pushed to the refs that moved, and return a reader with that information.
+
+        If the provider's API is unavailable, runs are still created, and only their secrets wait for it.
+        """
         assert sight.at_forge is not None
         async with self._parts.replica.reader.snapshot() as snapshot:
             known = await repository_queries.commits_of_heads(snapshot, repository.id)
             moved = {ref: head for ref, head in reader.seen.items() if known.get(ref) != head.commit}
             moved = moved if repository.has_heads else {}
-            # Only a push from the known commit shows that no delivery before it was lost, such as that of a deletion.
+            # Only a push that starts from the known commit proves that no earlier webhook delivery, such as for a
+            # deletion, was lost.
             next_pushers = [
                 await repository_queries.pusher_of(snapshot, repository.id, ref, head.commit, known.get(ref, ""))
                 for ref, head in moved.items()
@@ -180,7 +190,7 @@ class Looker:
         except PistageError as problem:
             if repository.is_restored or not repository.has_heads:
                 raise
-            async with self._parts.replica.reader.single() as snapshot:  # pushes do not wait for the API
+            async with self._parts.replica.reader.single() as snapshot:  # pushes are processed even if the API is down
                 known = await repository_queries.pull_requests(snapshot, repository.id)
             return replace(sight, pull_requests=known, problem=problem)
         heads = (SeenHead(commit=one.commit, git_ref=one.git_ref, pull_request=one.about) for one in listed)
@@ -190,7 +200,10 @@ class Looker:
         return replace(sight, pull_requests=tuple(heads), authors=tuple(authors))
 
     async def _remote_of(self, repository: StoredRepository) -> GitRemote:
-        """Without a forge it changes only with the repository, and a poll need not read the state."""
+        """Return the repository's Git remote.
+
+        Without a Git provider, the remote changes only with the repository's settings, so it is cached between polls.
+        """
         if repository.settings.forge or self._remote is None or self._remote[0] != repository.fence:
             self._remote = repository.fence, await self._parts.remotes.remote_of(repository)
         return self._remote[1]
@@ -222,7 +235,7 @@ class Looker:
             try:
                 await self._move(repository, reader, event, cause)
             except PistageError as problem:
-                if problem.code is Code.STORAGE:  # each of the others would fill the disk again
+                if problem.code is Code.STORAGE:  # each remaining event would fill the disk again
                     raise
                 unread.append((event, problem))
         if repository.is_restored:
@@ -236,7 +249,11 @@ class Looker:
     async def _catch_up(
         self, repository: StoredRepository, unread: Sequence[tuple[RepositoryEvent, PistageError]], cause: str
     ) -> None:
-        """End a restore. A head that cannot be read is at last noted without runs, or it would hold up all others."""
+        """Mark a restored repository as caught up.
+
+        After a few polls, refs that still cannot be read are recorded without runs, so that they do not block all
+        others.
+        """
         self._looks_since_restore += 1
         if unread and self._looks_since_restore < _RESTORE_LOOKS_MAX:
             return
@@ -250,10 +267,15 @@ class Looker:
         await self._parts.replica.propose(NoteRepository(repository_id=repository.id, has_caught_up=True))
 
     async def _begin(self, repository: StoredRepository, reader: CommitReader) -> None:
-        """Note all heads, without runs. The first fetch may fail for long, and what is pushed meanwhile must run."""
+        """Record the initial refs of a new repository, without creating runs.
+
+        This precedes the first fetch, which may fail for a long time, because pushes made in the meantime must get
+        runs.
+        """
         heads = tuple(move_to(ref, head) for ref, head in reader.seen.items())
         begin = BeginHeads(repository_id=repository.id, fence=repository.fence, default_branch="", heads=heads)
-        if repository.default_branch:  # of a restore by 0.3.0: no later look would see that its schedules are behind
+        # After a restore by version 0.3.0, no later poll would notice that the schedules are out of date.
+        if repository.default_branch:
             await self._take_default_branch(repository, reader)
             await self._parts.replica.propose(replace(begin, default_branch=reader.default_branch))
         else:
@@ -261,12 +283,12 @@ class Looker:
             await self._take_default_branch(repository, reader)
 
     async def _take_default_branch(self, repository: StoredRepository, reader: CommitReader) -> None:
-        """Note it with its schedules."""
+        """Record the repository's default branch, and update the schedules from it."""
         replica, name = self._parts.replica, reader.default_branch
         try:
             await follow_default_branch(replica, self._parts.planner, repository, await reader.read_default_branch())
         except PistageError as refusal:
-            if refusal.code not in _OF_THE_COMMIT:  # the run of the next push tells of these
+            if refusal.code not in _OF_THE_COMMIT:  # the run for the next push reports these errors
                 raise
         await replica.propose(NoteRepository(repository_id=repository.id, default_branch=name))
 
@@ -294,12 +316,13 @@ class Looker:
         commits = await reader.read(event)
         if not commits:
             return [replace(first, reason="it names no commit")]
-        if commits[0].git.is_of_fork and ignores_forks:  # in the merge queue
+        if commits[0].git.is_of_fork and ignores_forks:  # code from a fork in the merge queue
             return [replace(first, reason=_IGNORED)]
         if first.ref == BRANCHES + reader.default_branch:
             await follow_default_branch(self._parts.replica, self._parts.planner, repository, commits[0])
         moves = await self._with_runs(repository, reader, event, commits)
-        is_counted = any(move.runs for move in moves) and not repository.is_restored  # whose runs do not start
+        # Runs do not start while restoring.
+        is_counted = any(move.runs for move in moves) and not repository.is_restored
         is_admitted = not is_counted or self._rate.admits(
             is_of_fork=commits[0].git.is_untrusted, is_tag=first.ref.startswith(TAGS)
         )
@@ -314,17 +337,20 @@ class Looker:
             return event_runs.for_version_4(
                 await event_runs.with_runs(planner, repository.project, event.moves, commits)
             )
-        # Tasks may read the base of a pull request, so none is skipped when it changes.
+        # Tasks may read the base of a pull request, so no task is skipped when the base changes.
         skipper = Skipper(replica, repository.id, reader.mirror, may_skip=not event.has_new_base)
         return await event_runs.with_runs(planner, repository.project, event.moves, commits, skipper)
 
 
 class _Sight(Frozen, kw_only=False):
-    """What the servers say. With a `problem`, the pull requests are those that were last seen."""
+    """The raw result of a poll: the Git server's ref listing and the provider's pull requests.
+
+    If `problem` is set, the pull requests are the last known ones.
+    """
 
     remote: GitRemote
     at_forge: ForgeRepository | None
     listing: bytes
     pull_requests: tuple[SeenHead, ...] = ()
-    authors: tuple[Push, ...] = ()  # of these, without their commits
+    authors: tuple[Push, ...] = ()  # authors of the pull requests, without commits
     problem: PistageError | None = None

@@ -1,4 +1,4 @@
-"""Asks a forge what Git does not tell: which repository is at an address, and who moved its refs."""
+"""Queries a Git provider for what Git itself cannot report: a repository's identity, and who pushed to its refs."""
 
 from __future__ import annotations
 
@@ -20,23 +20,26 @@ from pistage.master.state.queries.repositories import repository_queries
 
 log = logging.getLogger(__name__)
 
-_ASK_S: Final = 10.0  # for the forge, while an approver waits
+_ASK_S: Final = 10.0  # timeout of a provider request while an approver waits
 _ASK_AGAIN_S: Final = 1.0
-_PAGES_MAX: Final = 5  # of its history, for pushes that its first page has not told
+_PAGES_MAX: Final = 5  # history pages to read for pushes that are not on the first page
 
 
 class ForgeWitness:
-    """For one repository, on the leader. What it finds goes into the state."""
+    """Records a repository's identity and push history from its Git provider in the state. Used on the leader."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._noted = frozenset[Push]()  # of the forge's last answer
+        self._noted = frozenset[Push]()  # pushes in the provider's last response
         self._is_doubted = False
-        #: Whether another repository had its address, the last time that the forge told.
+        #: Whether the provider's latest response showed a different repository at this address.
         self.is_replaced = False
 
     async def identify(self, repository: StoredRepository, at_forge: ForgeRepository) -> PistageError | None:
-        """Returns why the forge does not tell its id; None if that is the known one. PistageError if it is another."""
+        """Check that the provider's id for the repository is the recorded one.
+
+        Returns None if it is, or the error if the provider did not report an id. Raises PistageError if the id differs.
+        """
         try:
             found = await at_forge.fetch_id()
         except PistageError as problem:
@@ -45,7 +48,7 @@ class ForgeWitness:
                 raise replaced_error(repository) from None
             return problem
         is_same = (found, RepositoryStanding.SAME) == (repository.forge_id, repository.standing)
-        if not is_same or self.is_replaced or self._is_doubted:  # `repository` may be older than those two
+        if not is_same or self.is_replaced or self._is_doubted:  # `repository` may be older than these two flags
             command = IdentifyRepository(repository_id=repository.id, fence=repository.fence, forge_id=found)
             self.is_replaced = (await self._replica.propose(command)).value["standing"] == RepositoryStanding.REPLACED
             self._is_doubted = False
@@ -54,7 +57,10 @@ class ForgeWitness:
         return None
 
     async def doubt(self, repository: StoredRepository) -> None:
-        """Note that heads move for which neither the forge's id nor a signed delivery vouches."""
+        """Mark the repository as unverified.
+
+        Its refs moved, but neither the provider's API nor a signed webhook delivery confirmed its identity.
+        """
         self._is_doubted = True
         await self._replica.propose(
             IdentifyRepository(repository_id=repository.id, fence=repository.fence, forge_id="")
@@ -63,7 +69,10 @@ class ForgeWitness:
     async def hear(
         self, repository_id: str, at_forge: ForgeRepository, *, pages: int = 1, beside: Sequence[Push] = ()
     ) -> None:
-        """Note the latest pushes and merges, `beside` those that are known. What the forge withholds stays unknown."""
+        """Record the provider's latest pushes and merges, together with the pushes passed in `beside`.
+
+        Provider errors are ignored, so the affected pushers stay unknown.
+        """
         told = list(beside)
         for is_merges in (False, True):
             try:
@@ -76,7 +85,10 @@ class ForgeWitness:
 
 
 async def ask_who_pushed(replica: Replica, remotes: Remotes, run_id: str, task: str) -> None:
-    """Before a task is approved: hear the forge, again and again while it may still tell who has caused the run."""
+    """Query the Git provider for who caused a run, before one of its tasks is approved.
+
+    Retries for as long as the provider may still report that information.
+    """
     witness, pages = ForgeWitness(replica), 0
     while replica.command_version >= versions.PUSHES_SINCE:
         async with replica.reader.snapshot() as snapshot:
@@ -95,7 +107,7 @@ async def ask_who_pushed(replica: Replica, remotes: Remotes, run_id: str, task: 
 
 
 def replaced_error(repository: StoredRepository) -> PistageError:
-    """The refusal of a repository at the forge that is not the one that was added."""
+    """Return the error for a repository whose address at the Git provider now holds a different repository."""
     message = (
         f"another repository is at this address: {repository.name} had the id {repository.forge_id} at its Git provider"
     )

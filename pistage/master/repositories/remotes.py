@@ -1,4 +1,4 @@
-"""The way to a repository: its address and credentials for Git, and the API of its forge."""
+"""Access to a repository: its URL and credentials for Git, and the API client of its Git provider."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from pistage.master.state.queries.repositories import forge_queries
 from pistage.value import Frozen, Hidden
 from pistage.wire.git import GitRemote
 
-#: Each is imported when a forge of its kind is first used.
+#: API client classes by provider kind. Each is imported on first use.
 _APIS: Final = {
     ForgeKind.GITEA: "pistage.master.repositories.forges.gitea:GiteaApi",
     ForgeKind.GITHUB: "pistage.master.repositories.forges.github:GitHubApi",
@@ -29,7 +29,7 @@ _APIS: Final = {
 
 
 class RepositoryCredentials(Frozen):
-    """What is sealed of a repository: the secret of its hook, or the login of one without a forge."""
+    """A repository's encrypted credentials: its webhook secret, or its Git login if it has no Git provider."""
 
     hook_secret: Hidden[str] = ""
     username: str = ""
@@ -37,7 +37,10 @@ class RepositoryCredentials(Frozen):
 
 
 class KnownForge(Frozen, kw_only=False):
-    """A forge of the state. Its `api` remembers rate limits and tokens for as long as the other two stay the same."""
+    """A registered Git provider ("forge" in identifiers) with its API client.
+
+    The client caches rate limits and tokens, and is reused as long as the settings and credentials are unchanged.
+    """
 
     settings: Forge
     credentials: ForgeCredentials
@@ -45,7 +48,10 @@ class KnownForge(Frozen, kw_only=False):
 
 
 class Remotes:
-    """One per master; close it at the end. Its calls raise PistageError as those of `ForgeRepository` do."""
+    """Provides the Git credentials and provider API clients of repositories.
+
+    There is one instance per master; close it on shutdown. Methods raise the same errors as `ForgeRepository`.
+    """
 
     def __init__(self, replica: Replica, secrets: SecretStore) -> None:
         self._replica, self._secrets = replica, secrets
@@ -53,19 +59,19 @@ class Remotes:
         self._forges: dict[tuple[str, str], KnownForge] = {}
 
     async def close(self) -> None:
-        """Close the connections to forges."""
+        """Close the connections to Git providers."""
         if self._session is not None:
             await self._session.close()
 
     async def credentials_of(self, repository: StoredRepository) -> RepositoryCredentials:
-        """Its own credentials; empty ones if it has none."""
+        """Return a repository's own credentials, which are empty if none are stored."""
         async with self._replica.reader.snapshot() as snapshot:
             found = await self._secrets.read(snapshot, repository.project, SECRET_OF_REPOSITORY + repository.name)
         credentials: RepositoryCredentials = codec.from_json(RepositoryCredentials, found.value if found else "{}")
         return credentials
 
     async def remote_of(self, repository: StoredRepository) -> GitRemote:
-        """For Git on masters and agents, with the least rights that can be had."""
+        """Return the Git remote for masters and agents, with the least privileged credentials available."""
         settings = repository.settings
         if settings.forge:
             forge = await self.load_forge(repository.project, settings.forge)
@@ -77,14 +83,14 @@ class Remotes:
         )
 
     async def at_forge(self, repository: StoredRepository) -> ForgeRepository | None:
-        """The repository at its forge; None if it has none."""
+        """Return the provider's API client for a repository, or None if it has no Git provider."""
         settings = repository.settings
         if not settings.forge:
             return None
         return (await self.load_forge(repository.project, settings.forge)).api.repository(settings.path)
 
     async def load_forge(self, project: str, name: str) -> KnownForge:
-        """PistageError `not_found` if the project has no such forge."""
+        """Return a project's Git provider by name. Raises PistageError `not_found` if there is none."""
         async with self._replica.reader.snapshot() as snapshot:
             row = await forge_queries.named(snapshot, project, name)
             sealed = None if row is None else await self._secrets.read(snapshot, project, SECRET_OF_FORGE + name)
@@ -101,7 +107,10 @@ class Remotes:
         return known
 
     def api_of(self, forge: Forge, credentials: ForgeCredentials) -> ForgeApi:
-        """The API of a forge that need not be in the state. PistageError `invalid` for a key or authority."""
+        """Create an API client for a Git provider, which does not have to be registered yet.
+
+        Raises PistageError `invalid` for a bad private key or CA certificate.
+        """
         if self._session is None:
             self._session = forge_session()
         api: ForgeApi = resolve_name(_APIS[forge.kind])(self._session, forge, credentials)

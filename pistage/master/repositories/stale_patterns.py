@@ -1,7 +1,8 @@
-"""Detects stale patterns in `paths` and `reuse.paths`: they selected files when the task last passed, and select none.
+"""Detects stale patterns in `paths` and `reuse.paths`.
 
-This usually means that a directory has moved. A task that searches for its tests would pass without running any, and a
-task with `paths` would be skipped from then on.
+A pattern is stale if it matched files when the task last passed, but matches none in the current commit. This usually
+means that a directory has moved. A task that discovers its tests would then pass without running any, and a task with
+`paths` would be skipped from then on.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ class StalePatterns:
         self._earlier: dict[tuple[str, str | None], CommitFiles | None] = {}
 
     async def failure(self, key: str, patterns: Sequence[str], empty: Sequence[str], last: LastPass | None) -> str:
-        """Return why the task fails, or "". `empty` are those of its `patterns` that select no file in this commit."""
+        """Return why the task must fail, or "". `empty` lists the `patterns` that match no file in this commit."""
         if not empty or last is None or (earlier := await self._files_at(last)) is None:
             return ""
         was_empty = await asyncio.to_thread(earlier.empty_patterns, patterns)
@@ -71,7 +72,7 @@ def with_failures(plan: Plan, failures: Mapping[str, str]) -> Plan:
 
 
 def failure_for(key: str, stale: Sequence[str], last: LastPass) -> str:
-    """Return the reason for a task's failure that names its `stale` patterns; "" if there are none."""
+    """Return a task failure reason that lists the `stale` patterns, or "" if there are none."""
     if not stale:
         return ""
     names = shortened(", ".join(f"'{one}'" for one in stale), 300)

@@ -1,4 +1,4 @@
-"""Tells a forge how the commits of a repository stand: one status after the other, and of each only the latest."""
+"""Posts commit statuses to a Git provider, one at a time, sending only the latest state of each."""
 
 from __future__ import annotations
 
@@ -33,7 +33,10 @@ _UNDER_WAY: Final = (StatusState.PENDING, StatusState.RUNNING)
 
 
 class _Due(Frozen, kw_only=False):
-    """The status of a check, those of its `parts` that the forge has yet to be told of, and its deployments."""
+    """A commit status to post for one check, with the statuses of its deployments.
+
+    `parts` are the run results in the check whose posting is not final yet.
+    """
 
     status: CommitStatus
     parts: list[OpenStatus]
@@ -41,12 +44,12 @@ class _Due(Frozen, kw_only=False):
 
     @property
     def said(self) -> str:
-        """A line for each status."""
+        """Return the statuses as one line each, the form in which they are recorded as posted."""
         return "\n".join(map(self._line_of, (self.status, *self.deployments)))
 
     @property
     def untold(self) -> list[CommitStatus]:
-        """The check comes first, so that a deployment alone makes no commit green."""
+        """Return the statuses to post. The check comes first, so that a deployment alone cannot turn a commit green."""
         told = [set() if one.problem else set(one.posted.split("\n")) for one in self.parts]
         return [one for one in (self.status, *self.deployments) if any(self._line_of(one) not in its for its in told)]
 
@@ -55,30 +58,35 @@ class _Due(Frozen, kw_only=False):
 
     @property
     def is_posted(self) -> bool:
-        """A try that failed may have arrived."""
+        """Return whether the statuses are known to be posted. After a failed request, that is unknown."""
         return all(one.posted == self.said and not one.problem for one in self.parts)
 
 
 class StatusPoster:
-    """Posts at least once: if a leader fails between a post and its record, the next one posts the same again.
+    """Posts commit statuses with at-least-once delivery.
 
-    `url_of` gives the page of a run by its project and its id.
+    If a leader fails between posting a status and recording that, the next leader posts it again. `url_of` returns the
+    URL of a run's page, given its project and id.
     """
 
     def __init__(self, replica: Replica, remotes: Remotes, url_of: Callable[[str, str], str]) -> None:
         self._replica, self._remotes, self._url_of = replica, remotes, url_of
 
     async def load(self, repository: StoredRepository) -> list[OpenStatus]:
-        """The parts of all statuses that may still change. None after a restore, until the heads are compared."""
+        """Return the parts of all commit statuses that may still change.
+
+        After a restore, the list is empty until the repository's refs have been compared.
+        """
         if repository.is_restored:
             return []
         async with self._replica.reader.snapshot() as snapshot:
             return await open_statuses(snapshot, repository.id)
 
     async def post(self, repository: StoredRepository, statuses: list[OpenStatus], *, is_retry: bool = True) -> None:
-        """Post those that have changed; those whose last try has failed only if this `is_retry`.
+        """Post the statuses that have changed. Those whose last post failed are included only with `is_retry`.
 
-        PistageError if one is left. One that the forge refuses holds up no other commit.
+        Raises PistageError if a status remains unposted. A status that the provider rejects does not block other
+        commits.
         """
         refusal = None
         for together in await self._batches(repository, statuses):
@@ -94,7 +102,7 @@ class StatusPoster:
             raise refusal
 
     async def _batches(self, repository: StoredRepository, statuses: list[OpenStatus]) -> Iterable[list[_Due]]:
-        """The statuses that the forge may count together: those of a commit, at GitLab those of a commit and a ref."""
+        """Group the statuses that the provider may aggregate: by commit, or on GitLab by commit and ref."""
         has_pipelines = bool(statuses) and await self._has_pipelines(repository)
         shared: defaultdict[tuple[str, str, str], list[OpenStatus]] = defaultdict(list)
         for one in statuses:
@@ -119,9 +127,10 @@ class StatusPoster:
     def _deployments(
         self, repository: StoredRepository, check: CommitStatus, parts: list[OpenStatus], *, has_pipelines: bool
     ) -> list[CommitStatus]:
-        """For each environment, the status of the newest run that has one.
+        """Return a deployment status for each environment, from the newest run that deploys to it.
 
-        At GitLab any status but a success holds up the pipeline. So there it waits for an end that the check shares.
+        On GitLab, any status other than success blocks the pipeline. There, a deployment status is therefore posted
+        only for a success, or for a failure that also fails the check.
         """
         found = {}
         for part in parts:
@@ -142,9 +151,10 @@ class StatusPoster:
         return row is not None and codec.from_json(Forge, row["spec"]).kind is ForgeKind.GITLAB
 
     async def _post_together(self, repository: StoredRepository, together: list[_Due]) -> None:
-        """Successes come last, and after no refusal.
+        """Post a group of statuses. Successes are posted last, and only if no earlier status was rejected.
 
-        A pipeline at GitLab, and a required pattern at Gitea, is green if the statuses that it has so far are.
+        The order matters because a GitLab pipeline, or a required status pattern on Gitea, is green as soon as all
+        statuses posted so far are green.
         """
         due = sorted(
             (one for one in together if not one.is_posted), key=lambda one: one.status.state is StatusState.SUCCESS
@@ -182,7 +192,11 @@ class StatusPoster:
                 await self._replica.propose(RecordStatus(run_id=one.run_id, posted=due.said, is_final=one.has_ended))
 
     async def _record_problem(self, one: OpenStatus, error: PistageError) -> bool:
-        """Whether it is given up. That of a head outlasts any outage: the forge may still show an older success."""
+        """Record a failure to post a status, and return whether the status is abandoned.
+
+        The status of a ref's latest commit is retried through any outage, because the provider may still show an older
+        success.
+        """
         is_old = one.has_ended and self._replica.now_ms() > (one.finished_at or 0) + limits.NOTICE_AGE_MAX_MS
         is_given_up = is_old and not (one.is_at_head and error.code in TRANSIENT_CODES)
         if (is_given_up, str(error)[: limits.REASON_CHARS_MAX]) != (one.is_final, one.problem):
@@ -193,12 +207,15 @@ class StatusPoster:
 
 
 def _is_outage(error: PistageError) -> bool:
-    """Whether other statuses would meet the same error."""
+    """Return whether the error is an outage, which would affect other statuses too."""
     return error.code in TRANSIENT_CODES and not isinstance(error, ForgeRefusalError)
 
 
 def _must_announce_last(due: list[_Due]) -> bool:
-    """Whether all are successes, and the first would make their commit green before it has the last."""
+    """Return whether all due statuses are successes, and the first would turn the commit green prematurely.
+
+    In that case, the last status must be posted as pending first.
+    """
     if len(due) < 2 or due[0].status.state is not StatusState.SUCCESS:
         return False
     return not any(one.posted.startswith(_UNDER_WAY) for one in due[-1].parts)

@@ -1,4 +1,4 @@
-"""Checks `paths` for stale patterns in the runs that it never skips: those of tags and schedules, and manual runs."""
+"""Checks `paths` for stale patterns in runs that path filters never skip: tag runs, scheduled runs and manual runs."""
 
 from __future__ import annotations
 

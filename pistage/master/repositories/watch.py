@@ -1,4 +1,4 @@
-"""What the leader does for one repository: it looks when that is due, and keeps the forge's statuses up to date."""
+"""The leader's loop for one repository: polls it when due, and updates commit statuses at its Git provider."""
 
 from __future__ import annotations
 
@@ -27,31 +27,36 @@ from pistage.value import Frozen, field
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
-#: Reads from a mirror, which no look uses meanwhile.
+#: A callback that reads from a mirror. No poll uses the mirror while it runs.
 Read = Callable[[CommitReader], Awaitable[T]]
 
 _LOOKS_AT_ONCE: Final = 8
-_WITHOUT_POLL_S: Final = 300.0  # a delivery may be lost
-_AFTER_DELIVERY_S: Final = 5.0  # a forge may deliver before its API or its replicas have the change
+_WITHOUT_POLL_S: Final = 300.0  # fallback poll interval, because a webhook delivery may be lost
+# A provider may deliver a webhook before its API or its replicas have the change, so poll again after this delay.
+_AFTER_DELIVERY_S: Final = 5.0
 _RETRY_S_MAX: Final = 120.0
 _UNTIL_NOTED_S: Final = 0.2
-_RECENT_S: Final = 10.0  # for so long a look, or its failure, serves those who only want to see
-#: How long a schedule waits for a look at its repository.
+_RECENT_S: Final = 10.0  # how long read-only requests reuse a poll's result or error
+#: How long a schedule waits for a poll of its repository.
 REFRESH_S: Final = 3.0
 _UNMOVED: Final = "no branch, tag or pull request has changed since the last poll"
 
 
 class ServerSlots(Frozen, kw_only=False):
-    """Bound the looks at one server, so that a slow one holds up no other. Deliveries do not wait behind polls."""
+    """Limits on concurrent polls of one Git server, so that a slow server does not block others.
+
+    Polls triggered by webhook deliveries have separate slots, so they do not wait behind periodic polls.
+    """
 
     deliveries: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_LOOKS_AT_ONCE))
     polls: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_LOOKS_AT_ONCE))
 
 
 class Watch:
-    """Run `serve` while this master leads and the repository is there.
+    """Polls one repository and posts its commit statuses.
 
-    It enters itself into `by_run` for the runs whose statuses may still change.
+    Run `serve` while this master is the leader and the repository exists. The watch registers itself in `by_run` for
+    each run whose status may still change.
     """
 
     def __init__(
@@ -66,21 +71,22 @@ class Watch:
     ) -> None:
         self._repository = repository
         self._replica, self._looker, self._poster, self._slots = replica, looker, poster, slots
-        self._deliveries: deque[tuple[str, str]] = deque(maxlen=limits.REPOSITORY_EVENTS_KEPT)  # causes and senders
+        self._deliveries: deque[tuple[str, str]] = deque(maxlen=limits.REPOSITORY_EVENTS_KEPT)  # (cause, sender)
         self._askers: dict[asyncio.Future[Any], Read[Any]] = {}
         self._readers, self._one_viewer, self._is_over = 0, asyncio.Lock(), False
-        self._recent: tuple[float, CommitReader | PistageError] | None = None  # until when, and what the last look gave
+        # Expiry time and result of the last poll.
+        self._recent: tuple[float, CommitReader | PistageError] | None = None
         self._must_look, self._must_post = asyncio.Event(), asyncio.Event()
         self._by_run, self._open_runs = by_run, frozenset[str]()
         self._next_look_is_over, self._is_slow = asyncio.Event(), False
 
     def wake(self, cause: str, sender: str) -> None:
-        """Look because of a delivery."""
+        """Trigger a poll because of a webhook delivery."""
         self._deliveries.append((cause, sender))
         self._must_look.set()
 
     def ask(self, read: Read[Any] = CommitReader.read_default_branch) -> asyncio.Future[Any]:
-        """Look, and then read."""
+        """Trigger a poll, and return a future for the result of calling `read` afterwards."""
         if self._is_over:
             raise watch_is_gone()
         answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
@@ -89,7 +95,10 @@ class Watch:
         return answer
 
     async def read(self, read: Read[T], *, is_viewer: bool) -> T:
-        """The same, for a bounded number at once. Viewers take turns, and cause no look if the last one is recent."""
+        """Poll the repository and return the result of `read`, with a limit on concurrent callers.
+
+        Callers with `is_viewer` are served one at a time, and reuse the last poll if it is recent.
+        """
         if self._readers >= limits.REPOSITORY_READERS_MAX:
             message = f"{self._readers} requests wait to read {self._repository.name} already"
             raise PistageError(Code.UNAVAILABLE, message, hint="try again")
@@ -100,24 +109,24 @@ class Watch:
             self._readers -= 1
 
     async def refresh(self) -> None:
-        """Look, and wait until the state has what was found; unless the last look was slow."""
+        """Trigger a poll and wait until its results are in the state. Do not wait if the last poll was slow."""
         self._must_look.set()
         if not self._is_slow:
             await self._next_look_is_over.wait()
 
     def note_change(self, repository: StoredRepository) -> None:
-        """The state has something new of the repository: settings, heads or runs."""
+        """Handle a change to the repository's settings, refs or runs in the state."""
         if repository.fence != self._repository.fence:
             self._must_look.set()
         self._repository = repository
         self._must_post.set()
 
     def note_progress(self) -> None:
-        """One of its runs has changed."""
+        """Trigger a commit status update, because one of the repository's runs has changed."""
         self._must_post.set()
 
     async def serve(self) -> None:
-        """Until cancelled."""
+        """Poll the repository and post its commit statuses, until cancelled."""
         try:
             async with running(self._post_statuses()):
                 await self._look_when_due()
@@ -127,7 +136,7 @@ class Watch:
             self._follow(frozenset())
 
     async def _view(self, read: Read[T]) -> T:
-        async with self._one_viewer:  # so that a push waits for one of them at most
+        async with self._one_viewer:  # so that a push waits for at most one viewer
             async with self._looker.mirror_lock(self._repository):
                 if self._recent is not None and time.monotonic() < self._recent[0]:
                     if isinstance(found := self._recent[1], PistageError):
@@ -151,13 +160,13 @@ class Watch:
             failures = 0 if problem is None else failures + 1
             period_s = self._repository.settings.poll_s
             cause = "catching up" if period_s is None else "a poll"
-            wait_s = (period_s or _WITHOUT_POLL_S) * random.uniform(0.9, 1)  # so that polls drift apart
+            wait_s = (period_s or _WITHOUT_POLL_S) * random.uniform(0.9, 1)  # jitter spreads the polls out
             if failures or is_delivered or self._looker.is_behind:
                 wait_s = min(wait_s, _retry_s(failures, problem) if failures else _AFTER_DELIVERY_S)
             await _until(self._must_look, wait_s)
 
     async def _post_statuses(self) -> None:
-        """A change is posted at once; what has failed waits for the next round of retries."""
+        """Post status changes immediately, and retry failed posts with backoff, until cancelled."""
         failures, retry_at = 0, 0.0
         while True:
             self._must_post.clear()
@@ -196,7 +205,7 @@ class Watch:
             await self._note(cause=cause, reason=_UNMOVED)
 
     async def _look_until_fresh(self, cause: str, sender: str, *, is_read: bool) -> bool:
-        """A look that began before the last change of the repository is repeated."""
+        """Poll the repository, and repeat the poll if the repository's settings changed after it started."""
         while True:
             try:
                 return await self._looker.look(self._repository, cause, sender, is_read=is_read)
@@ -222,7 +231,7 @@ class Watch:
         await self._poster.post(self._repository, statuses, is_retry=is_retry)
 
     def _follow(self, run_ids: frozenset[str]) -> None:
-        if run_ids - self._open_runs:  # one may have changed while it was loaded
+        if run_ids - self._open_runs:  # a run may have changed while it was being loaded
             self._must_post.set()
         for run_id in self._open_runs:
             del self._by_run[run_id]
@@ -231,7 +240,7 @@ class Watch:
 
 
 async def _answer(asker: asyncio.Future[T], reading: Awaitable[T]) -> None:
-    """What one asker cannot read is no problem of the repository."""
+    """Pass a read's result or error to the waiting caller. A failed read is not a problem of the repository."""
     try:
         found = await reading
     except PistageError as problem:
@@ -247,7 +256,7 @@ def _fail(askers: Iterable[asyncio.Future[Any]], problem: PistageError) -> None:
 
 
 def watch_is_gone() -> PistageError:
-    """The error for who asks a watch that has ended."""
+    """Return the error for a request to a repository that is no longer being watched."""
     return PistageError(Code.UNAVAILABLE, "the leader is changing, or the repository is gone", hint="try again")
 
 
@@ -256,8 +265,8 @@ async def _problem_of(work: Awaitable[None]) -> PistageError | None:
         await work
     except PistageError as problem:
         return problem
-    except Exception as bug:  # one repository must not bring down each leader in its turn
-        # Where, and not what it says: that may have a credential in it.
+    except Exception as bug:  # one repository must not crash each leader in turn
+        # Log the traceback but not the message, which may contain a credential.
         log.error("%s at\n%s", type(bug).__name__, "".join(traceback.format_tb(bug.__traceback__)))
         return PistageError(Code.INTERNAL, "a bug in Pistage; see the master's log")
     return None

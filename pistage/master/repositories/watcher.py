@@ -1,4 +1,4 @@
-"""Keeps a watch for each repository while this master leads, and removes the mirrors that no repository needs."""
+"""Runs a `Watch` for each repository while this master is the leader, and deletes unneeded mirrors."""
 
 from __future__ import annotations
 
@@ -27,32 +27,36 @@ _MEASURE_EVERY_S: Final = 0.25
 
 
 class Watcher:
-    """Run `lead` while this master leads, and `sweep` always. A new leader looks at every repository at once."""
+    """Watches all repositories for changes. A new leader polls every repository immediately.
+
+    Run `lead` while this master is the leader, and `sweep` on every master.
+    """
 
     def __init__(self, parts: LookParts, poster: StatusPoster) -> None:
         self._parts, self._poster, self._replica = parts, poster, parts.replica
-        self._watches: dict[str, Watch] = {}  # by the id of the repository
-        self._by_run: dict[str, Watch] = {}  # whose statuses follow these runs
-        self._changed: set[tuple[str, str]] = set()  # projects and names
+        self._watches: dict[str, Watch] = {}  # by repository id
+        self._by_run: dict[str, Watch] = {}  # the watch that posts each run's status, by run id
+        self._changed: set[tuple[str, str]] = set()  # (project, repository name)
         self._has_changed, self._is_settled = asyncio.Event(), asyncio.Event()
         self._is_leading = False
         self._replica.on_applied(self._note)
 
     def wake(self, repository_id: str, cause: str, sender: str = "") -> None:
-        """Look at a repository because of a delivery. A watch that has not begun yet looks anyway."""
+        """Trigger a poll of a repository after a webhook delivery. A watch that has not started yet polls anyway."""
         if (watch := self._watches.get(repository_id)) is not None:
             watch.wake(cause, sender)
 
     async def look_now(self, repository_id: str) -> Commit | None:
-        """Look, on the leader, and return the commit of the default branch; None if the repository is empty.
+        """Poll a repository on the leader, and return its default branch's commit, or None if it is empty.
 
-        PistageError says why it cannot be read.
+        Raises PistageError if the repository cannot be read.
         """
         return await self.read_now(repository_id, CommitReader.read_default_branch)
 
     async def read_now(self, repository_id: str, read: Read[T], *, is_viewer: bool = False) -> T:
-        """Look, on the leader, and then `read` from what was seen. PistageError says why that cannot be done."""
-        while self._replica.is_leading and not self._is_settled.is_set():  # its services begin after the election
+        """Poll a repository on the leader, and return the result of `read`. Raises PistageError if either fails."""
+        # The leader's services start only after the election.
+        while self._replica.is_leading and not self._is_settled.is_set():
             with suppress(TimeoutError):
                 async with asyncio.timeout(1):
                     await self._is_settled.wait()
@@ -62,7 +66,7 @@ class Watcher:
         return found
 
     async def refresh(self, repository_id: str) -> None:
-        """Look, on the leader, and wait a short time for that. Whatever comes of it stands in the state."""
+        """Poll a repository on the leader, and wait briefly for it. Any result or error is recorded in the state."""
         with suppress(TimeoutError):
             async with asyncio.timeout(REFRESH_S):
                 await self._is_settled.wait()
@@ -70,11 +74,14 @@ class Watcher:
                     await watch.refresh()
 
     def history_of(self, repository: StoredRepository) -> CommitHistory:
-        """The commits of a repository, for one round of questions."""
+        """Return a `CommitHistory` for one round of queries about a repository."""
         return CommitHistory(self._parts, repository)
 
     async def sweep(self) -> None:
-        """Until cancelled: a master that has led keeps its mirrors, unless logs, files or the state need the space."""
+        """Delete unneeded mirrors until cancelled.
+
+        A former leader retains its mirrors, unless logs, artifacts or the state need the disk space.
+        """
         async with running(self._keep_space_free()):
             while True:
                 await asyncio.sleep(_SWEEP_EVERY_S)
@@ -87,7 +94,7 @@ class Watcher:
             await self._parts.mirror_space.make_room()
 
     async def lead(self) -> None:
-        """Until cancelled."""
+        """Run a watch for every repository, until cancelled."""
         self._is_leading = True
         try:
             async with aclosing(HeadLister()) as lister, asyncio.TaskGroup() as group:
@@ -133,7 +140,8 @@ class Watcher:
         await self._remove_mirrors()
 
     async def _remove_mirrors(self) -> None:
-        there = [mirror.name for mirror in self._parts.mirrors.glob("*")]  # first: a new one must not seem left over
+        # List the mirrors before reading the state, so that a new mirror is not mistaken for a leftover.
+        there = [mirror.name for mirror in self._parts.mirrors.glob("*")]
         async with self._replica.reader.single() as snapshot:
             needed = await repository_queries.ids(snapshot)
         await run_in_thread(remove_mirrors, self._parts.mirrors, there, needed)

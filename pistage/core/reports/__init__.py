@@ -1,4 +1,8 @@
-"""Reports of tests and of coverage: bytes of files in, a short summary out. Any content is harmless, and is bounded."""
+"""Parsing of test and coverage reports into a short summary. Any input is safe, and resource use is bounded.
+
+`cleaning` converts a file to valid UTF-8, `junit` and `coverage` parse it (XML through `xml_events`), and `summary`
+encodes the merged result. `flaky_tests` compares the summaries of several attempts. See docs/guides/reports.md.
+"""
 
 from pistage.core.reports.coverage import CoverageReport
 from pistage.core.reports.flaky_tests import passed_on_repeat

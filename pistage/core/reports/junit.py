@@ -1,8 +1,8 @@
-"""JUnit XML, as pytest, Maven, Gradle, Jest, GoogleTest, CTest and tools for Go write it.
+"""Parser for JUnit XML test reports, as written by pytest, Maven, Gradle, Jest, GoogleTest, CTest and Go tools.
 
-There is no standard. A test counts as its tool counts it, as far as the file tells: by the elements in it, by its
-attributes, and by the numbers that its suite gives. A test whose teardown fails, too, counts once: it has a failure and
-an error or, by pytest, an element for each.
+There is no standard for the format. Tests are counted as their own tool counts them, as far as the file shows: from
+child elements, from attributes, and from the totals of the suite. A test that fails and then also fails in teardown
+counts once; it has both a failure and an error or, with pytest, a separate element for each.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ from pistage.core.values.text import beginning_of
 from pistage.value import Frozen, Mutable, field
 
 SLOWEST_MAX: Final = 10
-FAILURES_MAX: Final = 100  # people read a few; the others are counted
+FAILURES_MAX: Final = 100  # users read only a few; the others are just counted
 NAME_CHARS_MAX: Final = 300
 MESSAGE_CHARS_MAX: Final = 500
 TEXT_CHARS_MAX: Final = 4_000
 _TIME_MAX_S: Final = 1e9
-_HELD_MAX: Final = 50_000  # tests that wait for the end of their suite; more are counted in parts
+_HELD_MAX: Final = 50_000  # tests buffered until their suite ends; larger suites are counted in batches
 _SUITES: Final = frozenset({"testsuite", "testsuites"})
 _FAILED: Final = frozenset({"failure", "error"})
-#: The same in the attributes `status` and `result`, which may be all that a test has.
+#: Values of the attributes `status` and `result` that mean failure. Some tools write no other sign of it.
 _SAID_FAILED: Final = frozenset({"fail", "failed", "failure", "error", "timeout", "timedout", "panicked", "aborted"})
 _SAID_SKIPPED: Final = frozenset(
     {"notrun", "disabled", "suppressed", "skip", "skipped", "ignored", "pending", "untested"}
 )
-#: CTest writes as skipped what it could not start, and counts that as failed.
+#: CTest reports tests that it could not start as skipped, with these messages, but counts them as failed.
 _NOT_STARTED: Final = frozenset(
     {
         "Unable to find executable",
@@ -44,12 +44,12 @@ _NOT_STARTED: Final = frozenset(
         "Insufficient resources",
     }
 )
-#: How Maven says that a test has passed after it had failed.
+#: Maven's elements for a test that passed after a failed try.
 _REPEATED: Final = frozenset({"flakyFailure", "flakyError"})
 
 
 class FailedTest(Frozen):
-    """A test that failed, with the beginning and the end of what the report says."""
+    """A failed test, with its message and the start and end of its failure output."""
 
     name: str
     message: str = ""
@@ -57,15 +57,15 @@ class FailedTest(Frozen):
 
 
 class JUnitResults(Mutable, kw_only=False):
-    """What all JUnit reports of an attempt say together."""
+    """The merged test results from all JUnit reports of an attempt."""
 
     passed: int = 0
     failed: int = 0
     skipped: int = 0
     time_s: float = 0.0
     failures: list[FailedTest] = field(default_factory=list)
-    flaky: list[str] = field(default_factory=list)  # passed after a failure, in the same attempt
-    is_incomplete: bool = False  # a report is missing, or was not read to its end
+    flaky: list[str] = field(default_factory=list)  # passed after a failure within the same attempt
+    is_incomplete: bool = False  # a report is missing or was only partly read
     _slowest: list[tuple[float, int, str]] = field(default_factory=list)
 
     @property
@@ -74,15 +74,15 @@ class JUnitResults(Mutable, kw_only=False):
 
     @property
     def slowest(self) -> list[tuple[str, float]]:
-        """The tests that took longest, with their seconds."""
+        """Return the names and durations (in seconds) of the slowest tests, slowest first."""
         return [(name, time_s) for time_s, _, name in sorted(self._slowest, reverse=True)]
 
     def reader(self) -> JUnitReader:
-        """A reader of one more report."""
+        """Return a parser that adds one more report file to these results."""
         return JUnitReader(self)
 
     def add(self, test: _Test) -> None:
-        """Count a test."""
+        """Add one test to the totals."""
         time_s = _seconds(test.time)
         self.time_s += time_s
         if test.has_failed:
@@ -95,14 +95,14 @@ class JUnitResults(Mutable, kw_only=False):
             self.passed += 1
             if test.is_repeated and len(self.flaky) < FAILURES_MAX:
                 self.flaky.append(test.name)
-        if time_s:  # of two that took as long, the first one is kept
+        if time_s:  # on a tie, the earlier test is retained
             heapq.heappush(self._slowest, (time_s, -self.count, test.name))
             if len(self._slowest) > SLOWEST_MAX:
                 heapq.heappop(self._slowest)
 
 
 class _Text:
-    """The beginning and the end of a text that comes in pieces."""
+    """A bounded buffer that retains only the start and the end of a string that arrives in chunks."""
 
     def __init__(self) -> None:
         self._begin = self._end = ""
@@ -121,16 +121,16 @@ class _Text:
 
 
 class _Test(Mutable, kw_only=False):
-    """What one element says of a test."""
+    """The result of one test, as parsed from one XML element."""
 
     name: str
-    identity: int = 0  # the hash of its whole name
+    identity: int = 0  # hash of the full test name
     time: str = ""
-    stands_for: int = 1  # failures that a suite counts without naming them
+    stands_for: int = 1  # number of failures represented, for a suite that counts failures without naming them
     has_failed: bool = False
-    is_said_to_fail: bool = False  # by an attribute; an element may say why
-    is_error: bool = False  # it failed, but not by what it checks
-    is_torn_down: bool = False  # with an error, after its failure
+    is_said_to_fail: bool = False  # an attribute marks it as failed; a child element may give the reason
+    is_error: bool = False  # failed with an error rather than an assertion
+    is_torn_down: bool = False  # its teardown raised an error after it had failed
     is_skipped: bool = False
     is_expected_to_fail: bool = False
     is_repeated: bool = False
@@ -143,14 +143,14 @@ class _Test(Mutable, kw_only=False):
 
 
 class _Suite(Mutable, kw_only=False):
-    """An open suite, or the file around all of them."""
+    """A <testsuite> element that is being parsed, or the implicit root around all suites of a file."""
 
     about: Mapping[str, str]
-    tests: list[_Test] = field(default_factory=list)  # its own, which are not counted yet
-    shows_failure: bool = False  # it has an element of one, perhaps in a suite inside it
+    tests: list[_Test] = field(default_factory=list)  # its direct tests that have not been counted yet
+    shows_failure: bool = False  # contains a failure element, possibly in a nested suite
 
     def number(self, key: str) -> int | None:
-        """How many of something it says that it has."""
+        """Return the count in the suite's attribute `key`, or None if it is missing or invalid."""
         text = self.about.get(key, "")
         return int(text) if text.isdecimal() and len(text) < 10 else None
 
@@ -160,26 +160,26 @@ class _Suite(Mutable, kw_only=False):
 
 
 class JUnitReader:
-    """Reads one report in pieces. What it holds before an error counts."""
+    """An incremental parser for one JUnit XML report. Tests that were parsed before an error still count."""
 
     def __init__(self, reports: JUnitResults) -> None:
         self._reports = reports
         self._count_before = reports.count
-        self._may_be_empty: bool | None = None  # by its first element
+        self._may_be_empty: bool | None = None  # determined from the root element
         self._is_of_jest = False
         self._suites = [_Suite({})]
-        self._tests: list[_Test] = []  # whose elements are open
+        self._tests: list[_Test] = []  # tests whose elements are still open
         self._in_failure: _Test | None = None
         self._failures = 0
         self._events = XmlEvents(self._begin, self._end, self._write)
 
     def feed(self, data: bytes) -> None:
-        """Read more; ReportError if it is no XML."""
+        """Parse the next chunk. Raise `ReportError` if it is not valid XML."""
         with self._counting_at_error():
             self._events.feed(data)
 
     def close(self) -> None:
-        """The report ends here; ReportError if that is too early, or if it is of another kind."""
+        """Finish parsing. Raise `ReportError` if the report is truncated or is not JUnit XML."""
         with self._counting_at_error():
             self._events.close()
         self._count(self._suites[0])
@@ -208,21 +208,22 @@ class JUnitReader:
             self._tests.append(_test_of(about))
         elif self._tests:
             self._begin_in(self._tests[-1], name, about)
-        elif name in _FAILED and len(self._suites) > 1:  # of the suite itself, which could not be loaded or set up
+        elif name in _FAILED and len(self._suites) > 1:  # the suite itself failed to load or set up
             self._hold(test := _Test(name=_title(suite.about)))
             self._begin_in(test, name, about)
         suite.shows_failure |= name in _FAILED or name in _REPEATED
 
     def _begin_in(self, test: _Test, name: str, about: Mapping[str, str]) -> None:
-        if name in _FAILED and not test.has_failed:  # of several failures the first one is shown
+        if name in _FAILED and not test.has_failed:  # only the first of several failures is shown
             test.fail(about, is_error=name == "error")
             self._failures += test.has_failed
-            self._in_failure = test if self._failures <= 10 * FAILURES_MAX else None  # held tests keep their texts
+            # Limited because buffered tests retain their output.
+            self._in_failure = test if self._failures <= 10 * FAILURES_MAX else None
         elif name == "skipped" and about.get("message") in _NOT_STARTED:
             test.fail(about, is_error=False)
         elif name in {"skipped", "disabled", "ignored"}:
             test.is_skipped = True
-            test.is_expected_to_fail = about.get("type") == "todo"  # Node.js writes its failure, too
+            test.is_expected_to_fail = about.get("type") == "todo"  # Node.js also writes a failure for such a test
         test.is_repeated |= name in _REPEATED
 
     def _end(self, name: str) -> None:
@@ -260,21 +261,21 @@ class JUnitReader:
 
 
 def _tests_of(suite: _Suite, *, is_of_jest: bool) -> Iterator[_Test]:
-    """The tests that the elements of a suite stand for.
+    """Yield the distinct tests of a suite, merging retries of the same test.
 
-    Elements of one name are tests of their own, as with Jest and Maven, unless the suite's count of tests shows that
-    all but the last are tries. pytest writes those as if they had passed.
+    Elements with the same name are separate tests, as with Jest and Maven, unless the suite's test count shows that all
+    but the last are retries. pytest writes failed tries as if they had passed.
     """
     counted = suite.number("tests")
-    elements = len(suite.tests) - (suite.number("ignored") or 0)  # TestNG does not count those among its tests
-    if is_of_jest:  # it writes `test.todo` as if that had passed in no time, and does not count it
+    elements = len(suite.tests) - (suite.number("ignored") or 0)  # TestNG excludes ignored tests from its count
+    if is_of_jest:  # Jest writes `test.todo` as passed in zero time, and excludes it from the count
         has_tries = False
         idle = [one for one in suite.tests if one.time == "0" and not (one.has_failed or one.is_skipped)]
         for test in idle[: 0 if counted is None else max(0, elements - counted)]:
             test.is_skipped = True
-    elif suite.about.get("name") == "pytest":  # it also counts subtests, which have no elements
+    elif suite.about.get("name") == "pytest":  # pytest also counts subtests, which have no elements
         has_tries = counted != elements
-    else:  # Maven counts fewer than it has names: only those of its last rerun
+    else:  # Maven counts only the tests of its last rerun, which can be fewer than the names
         has_tries = counted is not None and len({one.identity for one in suite.tests}) <= counted < elements
     counts_failures = suite.number("failures") is None or suite.failures >= sum(one.has_failed for one in suite.tests)
     by_name: defaultdict[int, list[_Test]] = defaultdict(list)
@@ -302,14 +303,14 @@ def _test_of(about: Mapping[str, str]) -> _Test:
 
 
 def _title(about: Mapping[str, str]) -> str:
-    """The name of a test behind that of its class or file, unless it begins with that."""
+    """Return a test's display name, prefixed with its class or file unless the name already starts with that."""
     name, group = about.get("name", ""), about.get("classname", "")
     title = name if not group or name.startswith(group) else f"{group}: {name}"
     return " ".join(beginning_of(title, NAME_CHARS_MAX).split()) or "a test without a name"
 
 
 def _seconds(text: str) -> float:
-    """`0.25`, also `1,234.5` as Maven writes it, and `0,25` of other countries; 0 for anything else."""
+    """Parse a duration: `0.25`, Maven's `1,234.5`, or `0,25` with a decimal comma. Return 0 if it is invalid."""
     try:
         seconds = float(text.replace(",", "" if "." in text else "."))
     except ValueError:

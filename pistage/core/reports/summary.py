@@ -1,4 +1,7 @@
-"""The summary of an attempt's reports, as JSON of a bounded size: the state of every master has it."""
+"""Builds the JSON summary of an attempt's test and coverage reports.
+
+Its size is bounded because it is stored in the state of every master.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ _NOTE_CHARS_MAX: Final = 300
 
 
 def summary_of(tests: JUnitResults, coverage: CoverageReport, notes: Sequence[str] = ()) -> str:
-    """The summary; "" if there is nothing to say. `notes` say what could not be read."""
+    """Return the JSON summary of the reports, or "" if it would be empty. `notes` describe unreadable reports."""
     summary: dict[str, Any] = {}
     if tests.count or tests.is_incomplete:
         summary["tests"] = {
@@ -30,7 +33,7 @@ def summary_of(tests: JUnitResults, coverage: CoverageReport, notes: Sequence[st
         summary["failures"] = [{"name": one.name, "message": one.message, "text": one.text} for one in tests.failures]
         summary["flaky"] = tests.flaky
     if lines := coverage.lines:
-        # Rounded down, so that only a complete coverage has 100 %.
+        # Rounded down, so that only complete coverage shows as 100 %.
         percent = coverage.covered * 1000 // lines / 10
         summary["coverage"] = {"percent": percent, "covered": coverage.covered, "lines": lines}
         summary["coverage"] |= _INCOMPLETE if coverage.is_incomplete else {}
@@ -40,7 +43,7 @@ def summary_of(tests: JUnitResults, coverage: CoverageReport, notes: Sequence[st
 
 
 def _fitted(summary: dict[str, Any]) -> str:
-    """The JSON, with shorter texts of failures if it would be too long, and at last with fewer of them."""
+    """Encode the summary within the size limit, first by shortening failure output and then by dropping failures."""
     chars_max = 4_000
     while len((text := json.dumps(summary, ensure_ascii=False)).encode("utf-8", "replace")) > limits.REPORT_BYTES_MAX:
         failures = summary["failures"]
@@ -54,6 +57,6 @@ def _fitted(summary: dict[str, Any]) -> str:
 
 
 def _shortened(text: str, chars_max: int) -> str:
-    """The beginning and the end, where tools put what has failed."""
+    """Shorten `text` by cutting out its middle, since tools put the cause of a failure at the start or the end."""
     half = chars_max // 2
     return text if len(text) <= chars_max else f"{text[:half]} … {text[-half:]}"

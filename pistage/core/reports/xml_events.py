@@ -1,7 +1,7 @@
-"""Reads XML in pieces, as expat's events. Memory does not grow with the file, nor does time with what it declares.
+"""A streaming XML parser for untrusted reports, built on expat and safe against XXE and entity expansion.
 
-Entities and declarations of a DTD are refused, and none is ever fetched. A DOCTYPE alone, which tools write above
-reports of coverage, has no effect.
+Memory use does not grow with the file, and declarations cannot increase the parsing time. Entities and DTD declarations
+are rejected, and nothing is ever fetched. A plain DOCTYPE, which coverage tools write, is ignored.
 """
 
 from __future__ import annotations
@@ -10,17 +10,17 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 from xml.parsers import expat
 
-_DEPTH_MAX: Final = 100  # expat remembers every open element; reports have about five
-_TOKEN_BYTES_MAX: Final = 1 << 20  # an element with its attributes, which expat keeps whole
+_DEPTH_MAX: Final = 100  # expat tracks every open element; real reports nest about five deep
+_TOKEN_BYTES_MAX: Final = 1 << 20  # one start tag with its attributes, which expat buffers completely
 _PIECE_BYTES: Final = 1 << 16
 
 
 class ReportError(ValueError):
-    """A report cannot be read, or not to its end. The message says why, as the end of a sentence about the file."""
+    """A report could not be parsed completely. The message is a predicate that follows the file's name in a sentence."""
 
 
 class XmlEvents:
-    """Passes the elements of a document to `begin` and `end`, and its texts in pieces to `text`."""
+    """An incremental XML parser that calls `begin` and `end` for each element, and `text` for chunks of text."""
 
     def __init__(
         self,
@@ -38,10 +38,10 @@ class XmlEvents:
         self._parser.EntityDeclHandler = _refuse_entity
         if text is not None:
             self._parser.CharacterDataHandler = text
-            self._parser.buffer_text = True  # up to 8 KiB; else each line is a call of its own
+            self._parser.buffer_text = True  # buffers up to 8 KiB; otherwise every line causes a call
 
     def feed(self, data: bytes) -> None:
-        """Read more of the document; ReportError if it is none, or has more than a report would."""
+        """Parse the next chunk. Raise `ReportError` if it is not valid XML or exceeds the limits for a report."""
         for begin in range(0, len(data), _PIECE_BYTES):
             piece = data[begin : begin + _PIECE_BYTES]
             self._fed += len(piece)
@@ -50,7 +50,7 @@ class XmlEvents:
                 raise ReportError(f"has an element of more than {_TOKEN_BYTES_MAX >> 20} MiB")
 
     def close(self) -> None:
-        """The document ends here; ReportError if that is too early."""
+        """Finish parsing. Raise `ReportError` if the document is truncated."""
         self._parse(b"", is_last=True)
 
     def _parse(self, data: bytes, *, is_last: bool) -> None:
@@ -77,7 +77,7 @@ class XmlEvents:
 
 
 def _local(name: str) -> str:
-    """The name without the prefix of a namespace."""
+    """Return an element name without its namespace prefix."""
     return name.rpartition(":")[2]
 
 

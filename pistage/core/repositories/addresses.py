@@ -1,4 +1,4 @@
-"""Checks of the addresses, paths and names that people give to forges and repositories."""
+"""Validation of the URLs, paths and names that users give for Git providers and repositories."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ _PORT_MAX: Final = 65_535
 
 
 def checked_url(text: str) -> str:
-    """The URL without slashes at its end. PistageError `invalid`, which does not repeat it: it may have a password."""
+    """Validate an HTTP(S) URL and return it without trailing slashes.
+
+    The `invalid` error does not quote the URL, because it may contain a password.
+    """
     found = _URL.fullmatch(text)
     if found is None or not 0 < int(found["port"] or 1) <= _PORT_MAX or not _is_ipv6(found["ip"] or "::1"):
         raise PistageError(
@@ -31,7 +34,10 @@ def checked_url(text: str) -> str:
 
 
 def checked_path(text: str, kind: ForgeKind) -> str:
-    """The path of a repository at a forge, without `.git`. Only GitLab has groups in groups."""
+    """Validate the path of a repository at a Git provider, and return it without `.git`.
+
+    Only GitLab allows nested groups.
+    """
     path = text.removesuffix("/").removesuffix(".git")
     parts = path.split("/")
     if len(parts) < 2 or (len(parts) > 2 and kind is not ForgeKind.GITLAB) or not all(map(_PART.fullmatch, parts)):
@@ -41,7 +47,10 @@ def checked_path(text: str, kind: ForgeKind) -> str:
 
 
 def refuse_unless_name(name: str, what: str, *, has_slashes: bool = False) -> None:
-    """PistageError `invalid` unless a forge or a repository can be called so. Its name stands in paths and patterns."""
+    """Raise an `invalid` error unless `name` is valid for a Git provider or repository.
+
+    The characters are restricted because the name is used in paths and patterns.
+    """
     parts = name.split("/") if has_slashes else [name]
     if len(name) > limits.NAME_CHARS_MAX or not all(map(_PART.fullmatch, parts)):
         hint = f"use up to {limits.NAME_CHARS_MAX} {_PARTS}" + (", with / between words" if has_slashes else "")

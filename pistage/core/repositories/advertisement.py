@@ -1,6 +1,6 @@
-"""Reads the branches and tags that a Git server lists at `info/refs` (gitprotocol-http(5), "Smart Clients").
+"""Parser for the ref advertisement of a Git server at `info/refs` (gitprotocol-http(5), "Smart Clients").
 
-`git ls-remote` would cost two processes for each poll of each repository.
+It lists the branches and tags. Running `git ls-remote` instead would cost two processes per poll of each repository.
 """
 
 from __future__ import annotations
@@ -15,25 +15,31 @@ from pistage.errors import Code, PistageError
 from pistage.value import Frozen
 
 _LENGTH: Final = re.compile(rb"[0-9a-f]{4}")
-#: Names that are no UTF-8 or have what git-check-ref-format(1) forbids do not fit.
+#: Does not match names that are not UTF-8 or contain characters that git-check-ref-format(1) forbids.
 _HEAD: Final = re.compile(rf"([0-9a-f]{{40}}) ((?:{BRANCHES}|{TAGS})[^\x00-\x20\x7f~^:?*\[\\\ufffd]+)(?:\^\{{\}})?")
 _DEFAULT: Final = f"symref=HEAD:{BRANCHES}"
 
 
 class Advertisement(Frozen):
-    """The commit of each branch and tag, by its ref. `default_branch` is "" in an empty repository."""
+    """The branches and tags that a Git server advertises, as a mapping from ref to commit.
+
+    `default_branch` is "" for an empty repository.
+    """
 
     commits: Mapping[str, str]
     default_branch: str
 
 
 def read_advertisement(answer: bytes) -> Advertisement:
-    """PistageError `invalid` if it is none or is cut off, `too_large` for too many heads."""
+    """Parse a Git server's `info/refs` response.
+
+    Raise an `invalid` error if it is malformed or truncated, and a `too_large` error if it has too many refs.
+    """
     commits, default_branch = {}, ""
     for packet in _packets(answer):
         line, _, capabilities = packet.decode(errors="replace").removesuffix("\n").partition("\0")
         if head := _HEAD.fullmatch(line):
-            commits[head[2]] = head[1]  # the commit of an annotated tag follows the tag's own id
+            commits[head[2]] = head[1]  # for an annotated tag, the commit follows and replaces the tag object's ID
         for capability in capabilities.split(" "):
             if capability.startswith(_DEFAULT):
                 default_branch = capability.removeprefix(_DEFAULT)
@@ -46,7 +52,7 @@ def read_advertisement(answer: bytes) -> Advertisement:
 
 
 def _packets(answer: bytes) -> Iterator[bytes]:
-    """The contents of its pkt-lines. The name of the service and the list each end with a flush packet."""
+    """Yield the payloads of the response's pkt-lines. The service name and the ref list each end with a flush packet."""
     at = flushes = 0
     while flushes < 2:
         length = int(answer[at : at + 4], 16) if _LENGTH.match(answer, at) else -1

@@ -1,7 +1,8 @@
-"""Decides what a run proves of its commit while a deployment is behind an approval.
+"""Computes the commit status of a run whose deployment is gated by a manual approval.
 
-A gate is a deployment for which a person was asked. A gate and the tasks that need it leave the check only by not
-having run: if one of them fails, or is cancelled after its start, so is the check.
+A gate is a deployment for which approval has been requested. A gate and the tasks that depend on it are excluded from
+the commit's check only as long as they have not run. If one of them fails, or is cancelled after it started, the check
+gets that result.
 """
 
 from __future__ import annotations
@@ -14,28 +15,28 @@ from pistage.core.approvals import ApprovalState
 from pistage.core.model import State
 from pistage.core.plans.dependents import dependents_of
 
-#: In `run.failed_before`: any task may have failed, as in a run that was removed.
+#: A wildcard in `run.failed_before`: any task may have failed, for example in a run that was removed.
 ANY_TASK: Final = "*"
 _FAILED: Final = (State.FAILED, State.LOST)
 
 
 class CheckedTask(NamedTuple):
-    """What a task adds to the check of its commit."""
+    """The state of one task, with the details that are needed to compute the commit status of its run."""
 
     name: str
     state: str
     reason: str
     needs: str  # JSON
     may_fail: bool
-    has_passed_before: bool  # `paths` skips it
+    has_passed_before: bool  # skipped by `paths`, because it passed in an earlier run
     has_run: bool
     environment: str | None
-    has_begun: bool  # it has had its environment's lock
+    has_begun: bool  # has acquired its environment's lock
     is_rollback: bool
-    approval: str | None  # its state, once a person was asked
-    is_gated: bool  # it is a deployment with `approve`
+    approval: str | None  # the approval's state, once it has been requested
+    is_gated: bool  # a deployment with `approve`
     is_superseded: bool = False
-    has_bad_leg: bool = False  # a matrix that can no longer succeed
+    has_bad_leg: bool = False  # a matrix that cannot succeed because of one of its jobs
 
     @property
     def has_failed(self) -> bool:
@@ -47,15 +48,19 @@ class CheckedTask(NamedTuple):
 
     @property
     def is_called_off(self) -> bool:
-        """Whether it was rejected, has expired, or is a deployment that was cancelled or superseded before it ran."""
+        """Return whether the task was cancelled before it ran, as a deployment or by a rejected or expired approval.
+
+        A superseded deployment counts as cancelled.
+        """
         is_declined = self.approval in {ApprovalState.REJECTED, ApprovalState.EXPIRED}
         return self.is_cancelled_unrun and (is_declined or self.environment is not None)
 
 
 def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[str]) -> tuple[State, str] | None:
-    """State and reason of a run without the tasks that leave its check. None if the run's own state is its check's.
+    """Return the state and reason of a run's check, ignoring the gated tasks that have not run.
 
-    No task leaves that has `failed_before` for this commit: to wait for an approval again does not undo a failure.
+    Return None if the run's own state applies. Tasks in `failed_before`, which already failed for this commit, are
+    never ignored: waiting for an approval again must not hide a failure.
     """
     behind, called_off = _behind_gates(tasks)
     unrun = behind & {task.name for task in tasks if not (State(task.state).is_terminal or task.has_bad_leg)}
@@ -66,7 +71,7 @@ def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[
     bad = [task for task in counted if task.has_failed] or [task for task in counted if task.state == State.CANCELLED]
     if bad:
         return (State(bad[0].state), f"task {bad[0].name!r}: {bad[0].reason}") if len(counted) < len(tasks) else None
-    is_rollback = any(task.is_rollback for task in tasks)  # which skips other environments
+    is_rollback = any(task.is_rollback for task in tasks)  # a rollback skips the other environments
     for task in counted:
         if task.state == State.SKIPPED and _is_among(task, failed_before) and (is_rollback or task.name in called_off):
             return State.FAILED, f"task {task.name!r} has not passed in an earlier run"
@@ -77,7 +82,7 @@ def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[
 
 
 def failed_after(tasks: Sequence[CheckedTask], failed_before: Collection[str]) -> list[str]:
-    """`failed_before` of the run that follows one with these tasks."""
+    """Return the `failed_before` list for the next run of the same commit, given this run's tasks and list."""
     return [
         task.name
         for task in tasks
@@ -88,9 +93,10 @@ def failed_after(tasks: Sequence[CheckedTask], failed_before: Collection[str]) -
 
 
 def _behind_gates(tasks: Sequence[CheckedTask]) -> tuple[set[str], set[str]]:
-    """The gates with the tasks that need them, and those of these that are called off or need one that is.
+    """Return two sets of task names: the gates with their dependents, and those of them that are called off.
 
-    Until it asks or is superseded a deployment is no gate, since its environment's rule may still refuse it.
+    A task that depends on a called-off task is called off too. A deployment only becomes a gate when it requests
+    approval or is superseded, since its environment's rule may still reject it before that.
     """
     gates = {task.name for task in tasks if task.is_gated and (task.approval or task.is_superseded)}
     needs = {task.name: json.loads(task.needs) for task in tasks} if gates else {}

@@ -1,4 +1,4 @@
-"""A commit as the planner sees it: its facts, its definitions, and the files that it changes."""
+"""A commit as the planner sees it: its Git context, its pipeline files, and the paths that it changes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pistage.core.plans.git import GitFacts
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, replace
 
-#: Definitions stand in this directory. Those in directories below it are only for `dep`.
+#: The directory of a repository's pipeline files. Files in its subdirectories can only be called with `dep`.
 DIRECTORY: Final = ".pistage"
 ENDINGS: Final = (".yaml", ".yml")
 UNREADABLE: Final = "@unreadable: "
@@ -19,9 +19,10 @@ _BYTES: Final = "latin-1"
 
 
 class Commit(Frozen):
-    """`files` are the definitions below `DIRECTORY`, by their paths from the root of the repository.
+    """A commit with its pipeline files. `files` holds those below `DIRECTORY`, by path from the repository root.
 
-    `changed` are the paths that differ from a commit at which all has passed. With None every `paths` fits.
+    `changed` lists the paths that differ from a commit at which everything passed. If it is None, every `paths` filter
+    matches.
     """
 
     git: GitFacts
@@ -30,12 +31,18 @@ class Commit(Frozen):
 
     @property
     def pipelines(self) -> list[str]:
-        """The paths of the files that events may start, in order. Editors and file managers leave hidden ones."""
+        """Return the sorted paths of the pipeline files that events can start.
+
+        Hidden files are ignored, because editors and file managers leave them behind.
+        """
         return sorted(path for path in self.files if path.count("/") == 1 and "/." not in path)
 
 
 class StoredCommit(Frozen):
-    """A commit as the state keeps it for schedules, which so need no mirror. `files` have a character for each byte."""
+    """A commit as the replicated state stores it for schedules, so that they need no Git mirror.
+
+    The contents in `files` are decoded as Latin-1, with one character per byte.
+    """
 
     git: GitFacts
     files: Mapping[str, str]
@@ -48,17 +55,20 @@ class StoredCommit(Frozen):
         return self.files[file].encode(_BYTES)
 
     def for_file(self, file: str) -> Commit:
-        """The commit for a run of this file."""
+        """Return the `Commit` from which a run of the pipeline file `file` is planned."""
         return Commit(git=replace(self.git, file=file), files={path: self.content_of(path) for path in self.files})
 
 
 def unreadable(reason: str) -> bytes:
-    """What a commit has in place of a file that cannot be read. It is not YAML, and fails only what uses the file."""
+    """Return the placeholder content for a file that cannot be read.
+
+    It is not valid YAML, so only the pipelines that use the file fail.
+    """
     return (UNREADABLE + reason).encode()
 
 
 def refuse_unless_few(sizes: Mapping[str, int]) -> None:
-    """PistageError `too_large` if the definitions of a commit, with these sizes by path, are too many or too large."""
+    """Raise a `too_large` error if a commit has too many or too large pipeline files. `sizes` is keyed by path."""
     if len(sizes) > limits.COMMIT_FILES_MAX:
         message = f"{DIRECTORY}/ has {len(sizes)} definitions; at most {limits.COMMIT_FILES_MAX} are read"
         raise PistageError(Code.TOO_LARGE, message, hint="join some, or use a matrix")

@@ -1,4 +1,4 @@
-"""Compares the heads of a repository with those whose runs are made, and says which events lie between."""
+"""Derives repository events by comparing the current refs with the refs that have already been processed."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pistage.value import Frozen, replace
 
 
 class SeenHead(Frozen):
-    """A branch, tag or open pull request. `git_ref` is the name by which Git fetches it."""
+    """The observed state of a branch, tag or open pull request (a "head"). `git_ref` is the ref that Git fetches."""
 
     commit: str
     git_ref: str
@@ -18,15 +18,16 @@ class SeenHead(Frozen):
 
 
 class RepositoryEvent(Frozen):
-    """A commit that is new at one or more heads, or a head that is gone.
+    """A change in a repository: a new commit on one or more refs, or the deletion of a ref.
 
-    A branch comes before its `pull_requests`, which are all that are open, also those that have not moved.
+    In `moves`, a branch comes before its pull requests. `pull_requests` lists all that are open for the ref, including
+    those that have not moved.
     """
 
     moves: tuple[HeadMove, ...]
     git_ref: str = ""
     pull_requests: tuple[PullRequest, ...] = ()
-    has_new_base: bool = False  # one of these has
+    has_new_base: bool = False  # the base branch of one of the pull requests changed
 
     @property
     def commit(self) -> str:
@@ -38,10 +39,10 @@ class RepositoryEvent(Frozen):
 
 
 def heads_of(commits: Mapping[str, str], pull_requests: Iterable[SeenHead]) -> dict[str, SeenHead]:
-    """All heads by their refs.
+    """Combine the branches, tags and open pull requests into one mapping by ref.
 
-    A pull request from the same repository is where its branch is. Forges update the two one after the other, and a
-    push would be two events. Without its branch it is as good as closed.
+    A pull request from the same repository takes the commit of its branch. Git providers update the two separately, so
+    one push would otherwise appear as two events. Such a pull request counts as closed if its branch is gone.
     """
     heads = {ref: SeenHead(commit=commit, git_ref=ref) for ref, commit in commits.items()}
     for one in pull_requests:
@@ -56,9 +57,9 @@ def heads_of(commits: Mapping[str, str], pull_requests: Iterable[SeenHead]) -> d
 def events_between(
     known: Mapping[str, str], seen: Mapping[str, SeenHead], pull_requests: Iterable[SeenHead] = ()
 ) -> list[RepositoryEvent]:
-    """What has happened since the heads were at the `known` commits; the events of forks come last.
+    """Return the events that lead from the `known` commits to the `seen` refs, with the events of forks last.
 
-    Each of the known `pull_requests` that has another base by now has moved, too.
+    A pull request in `pull_requests` whose base branch has changed also counts as moved.
     """
     bases = {about.ref: about.base for one in pull_requests if (about := one.pull_request) is not None}
     retargeted = {
@@ -84,12 +85,12 @@ def events_between(
 
 
 def move_to(ref: str, head: SeenHead, before: str = "") -> HeadMove:
-    """The move of a head to where it was seen."""
+    """Return the update of `ref` from the commit `before` to its observed commit."""
     return HeadMove(ref=ref, before=before, after=head.commit, pull_request=head.pull_request)
 
 
 def kind_of(ref: str) -> GitEvent:
-    """The event that a move of this head is."""
+    """Return the kind of event that an update of `ref` represents: a push, a tag or a pull request."""
     if ref.startswith(BRANCHES):
         return GitEvent.PUSH
     return GitEvent.TAG if ref.startswith(TAGS) else GitEvent.PULL_REQUEST

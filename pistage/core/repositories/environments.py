@@ -1,4 +1,4 @@
-"""Environments: their names, which refs may deploy to them, and the states of deployments."""
+"""Deployment environments: their names, the rules for which refs may deploy, and the states of deployments."""
 
 from __future__ import annotations
 
@@ -9,28 +9,29 @@ from pistage.core import limits
 from pistage.core.repositories.ref_rules import is_among, refs_text
 from pistage.value import Frozen
 
-#: How a name is written, for hints.
+#: The hint for an invalid environment name.
 ENVIRONMENT_NAMES: Final = "write a name without spaces, such as production or review/fix-7"
 
 
 class DeploymentState(StrEnum):
-    """The state of a deployment, unless that is how its task has ended: then it is a `State`."""
+    """The state of a deployment. If it simply has the result of its finished task, a `State` is used instead."""
 
-    PLANNED = auto()  # its task waits for other tasks
-    DUE = auto()  # it waits for the leader's verdict
-    CONFIRMING = auto()  # it waits for an admin, since its order is not known
-    ASKING = auto()  # it waits for the approval of its task
-    QUEUED = auto()  # it waits for the lock
-    RUNNING = auto()  # it holds the lock
+    PLANNED = auto()  # its task is waiting for other tasks
+    DUE = auto()  # waiting for the leader's decision
+    CONFIRMING = auto()  # waiting for an admin, because its order relative to other deployments is unknown
+    ASKING = auto()  # waiting for the approval of its task
+    QUEUED = auto()  # waiting for the environment's lock
+    RUNNING = auto()  # holds the environment's lock
     SUPERSEDED = auto()
     REFUSED = auto()
-    KEPT = auto()  # its run is a retry that did not repeat it
+    KEPT = auto()  # carried over by a retry that did not repeat it
 
 
 class EnvironmentRule(Frozen):
-    """Which repositories may deploy, and with patterns, which of their refs. Without repositories there is no rule.
+    """The repositories, and optionally the branch and tag patterns, that may deploy to an environment.
 
-    It is bound to `repository_ids`: the repositories that had these names when it was set.
+    A rule without repositories means that the environment has no rule. Repositories are matched by `repository_ids`,
+    which were resolved from their names when the rule was set.
     """
 
     repositories: tuple[str, ...] = ()
@@ -39,17 +40,17 @@ class EnvironmentRule(Frozen):
     tags: tuple[str, ...] = ()
 
     def allows(self, repository_id: str | None, ref: str) -> bool:
-        """Whether a run of this repository and ref may deploy."""
+        """Return whether a run of this repository and ref may deploy."""
         is_any_ref = not self.branches and not self.tags
         return repository_id in self.repository_ids and (is_any_ref or is_among(ref, self.branches, self.tags))
 
     @property
     def text(self) -> str:
-        """In words: "branch main of shop/prices"."""
+        """Return a description of the rule, such as "branch main of shop/prices"."""
         return f"{refs_text(self.branches, self.tags) or 'any ref'} of {' or '.join(self.repositories)}"
 
 
 def is_environment_name(text: str) -> bool:
-    """Whether a string can be the name of an environment."""
+    """Return whether `text` is a valid environment name."""
     is_word = len(text) <= limits.NAME_CHARS_MAX and text.isprintable() and " " not in text
     return is_word and all(part.strip(".") for part in text.split("/"))

@@ -1,4 +1,4 @@
-"""The state of a branch, tag or pull request. It has succeeded only if that is proven of the commit at its head."""
+"""The overall CI state of a branch, tag or pull request. It is a success only if its latest commit has passed."""
 
 from __future__ import annotations
 
@@ -12,30 +12,33 @@ _WORST_FIRST: Final = (State.FAILED, State.LOST, State.RUNNING, State.QUEUED, St
 
 
 class HeadRun(Frozen):
-    """The newest run of a file on a head."""
+    """The newest run of one pipeline file on a branch, tag or pull request."""
 
     id: str
     file: str
     state: State
-    is_current: bool  # it is of the head's commit, or `paths` relies on it for that
+    is_current: bool  # the run is for the ref's latest commit, or `paths` relies on it for that commit
     is_scheduled: bool = False
     is_debugged: bool = False
 
 
 class HeadState(Frozen, kw_only=False):
-    """`summary` is the state in words, or why there is none."""
+    """The overall state of a ref. `summary` describes the state, or the reason why there is none."""
 
     state: State | None
     summary: str
 
 
 def state_of_all(states: Collection[str]) -> State | None:
-    """The state of a head whose runs have these: a failure goes first, then what goes on. None without runs."""
+    """Return the worst of the run states: failures first, then unfinished runs. Return None if there are no runs."""
     return next((state for state in _WORST_FIRST if state in states), None)
 
 
 def head_state_of(runs: Sequence[HeadRun], due: Mapping[str, bool], *, is_lost: bool = False) -> HeadState:
-    """The state of a head with these runs. `due` says of a file whether the head's commit has asked for a run of it."""
+    """Compute the state of a ref from the newest run of each pipeline file.
+
+    `due` maps each file to whether the ref's latest commit required a run of it.
+    """
     state = state_of_all([run.state for run in runs])
     current = [run for run in runs if run.is_current]
     if state is None:

@@ -1,4 +1,7 @@
-"""The branches of GitHub's merge queue. Each has a pull request merged onto its base and onto those ahead of it."""
+"""Recognizes the branches of GitHub's merge queue.
+
+Each such branch holds one pull request, merged onto its base and onto the entries ahead of it in the queue.
+"""
 
 from __future__ import annotations
 
@@ -10,12 +13,15 @@ from pistage.core.plans.git import PullRequest
 from pistage.core.repositories.comparison import SeenHead
 from pistage.value import replace
 
-# It ends in the commit that the pull request was put onto.
+# The name ends with the commit that the pull request was merged onto.
 _ENTRY: Final = re.compile(r"refs/heads/gh-readonly-queue/(?P<base>.+)/pr-(?P<number>[0-9]{1,9})-[0-9a-f]+")
 
 
 def queued_in(ref: str, pull_requests: Mapping[int, PullRequest]) -> PullRequest | None:
-    """The pull request in a branch of the queue; None for another ref. One that is not known counts as a fork's."""
+    """Return the pull request of a merge queue branch, or None for any other ref.
+
+    An unknown pull request is assumed to come from a fork.
+    """
     if (found := _ENTRY.fullmatch(ref)) is None:
         return None
     number = int(found["number"])
@@ -23,9 +29,10 @@ def queued_in(ref: str, pull_requests: Mapping[int, PullRequest]) -> PullRequest
 
 
 def has_code_of_fork(added: Set[str], seen: Mapping[str, SeenHead], pull_requests: Mapping[int, PullRequest]) -> bool:
-    """Whether a fork's code may be among the commits that a branch of the queue has `added` to its base.
+    """Return whether the commits that a merge queue branch has `added` to its base may include code from a fork.
 
-    That is so if an entry among them is a fork's, or was put onto one that has left the queue and is no longer known.
+    That is the case if one of these entries comes from a fork, or was merged onto an entry that has left the queue and
+    is therefore unknown.
     """
     entries = {ref: about for ref in seen if seen[ref].commit in added and (about := queued_in(ref, pull_requests))}
     known = {seen[ref].commit for ref in entries}

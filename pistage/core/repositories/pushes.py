@@ -1,4 +1,4 @@
-"""What a forge says about who moved a ref, and which of these moves have caused a run."""
+"""Push attribution: who moved a ref according to the Git provider, and which pushes caused a run."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from typing import Final
 from pistage.core import limits
 from pistage.value import Frozen
 
-#: In place of the commit that a ref was at, where the forge does not tell it.
+#: Placeholder for a ref's previous commit when the Git provider does not report it.
 UNTOLD: Final = "?"
 
 
 class ForgeAccount(Frozen, order=True):
-    """An account at a forge. Its `id` outlasts a change of its login; both that and `email` may be unknown."""
+    """A user account at a Git provider. `id` survives a change of `login`. `id` and `email` may be unknown."""
 
     login: str
     id: str = ""
@@ -20,10 +20,11 @@ class ForgeAccount(Frozen, order=True):
 
 
 class Push(Frozen):
-    """An account has moved a ref from one commit to another; "" is a ref that is not there.
+    """A record that an account moved a ref from one commit to another. "" means that the ref did not exist.
 
-    One that `is_author` has opened the pull request that brought the commit, whoever pushed or merged it. `at` is the
-    time of a deletion by the forge's clock, if its history tells of that and no delivery.
+    With `is_author`, the account opened the pull request that contained the commit, regardless of who pushed or merged
+    it. `at` is the time of a deletion by the Git provider's clock, if it is known from the provider's history and not
+    from a webhook.
     """
 
     ref: str
@@ -35,20 +36,20 @@ class Push(Frozen):
 
 
 class RefSpan(Frozen):
-    """All pushes that took a ref from `before` to `after`; with `UNTOLD`, the last one."""
+    """The sequence of pushes that moved a ref from `before` to `after`. If `before` is `UNTOLD`, only the last push."""
 
     ref: str
     before: str
     after: str
-    is_repeat: bool = False  # the ref has been at `after` before
-    is_traced: bool = False  # each of these pushes is known
+    is_repeat: bool = False  # the ref has pointed to `after` before
+    is_traced: bool = False  # all of these pushes are known
 
 
 class Causes(Frozen):
-    """The pushes behind a commit that arrived `at` some time, and the `accounts` of those that are known.
+    """The pushes that led to a commit, which arrived at the time `at`, and the `accounts` behind the known pushes.
 
-    With `has_gap` there are further causes, which nobody can tell any more. `authors` opened the pull requests that
-    these pushes merged.
+    `has_gap` means that there were further pushes that cannot be identified any more. `authors` opened the pull
+    requests that these pushes merged.
     """
 
     repository_id: str = ""
@@ -65,5 +66,5 @@ class Causes(Frozen):
 
     @property
     def awaited_until(self) -> int:
-        """Up to this time the forge may still be about to tell who pushed."""
+        """Return the time until which the Git provider may still report who pushed, or 0 if all pushes are known."""
         return 0 if self.is_traced else self.at + limits.PUSHER_WAIT_MS

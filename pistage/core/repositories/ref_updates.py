@@ -1,4 +1,4 @@
-"""The move of a head, with the runs that it makes."""
+"""The update of a branch, tag or pull request, with the runs that it starts."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pistage.value import Frozen
 
 
 class FileRun(Frozen):
-    """A run of one file of a commit. Its plan has the facts."""
+    """A run to create for one pipeline file of a commit. Its plan holds the Git context."""
 
     run_id: str
     plan: Plan
@@ -20,17 +20,20 @@ class FileRun(Frozen):
 
 
 class FileSkip(Frozen):
-    """A file that needs no run: its `on` does not match the head, or with a `fingerprint`, it has passed already."""
+    """A pipeline file that needs no run for a commit.
+
+    Either its `on` does not match the ref or, if `fingerprint` is set, it has already passed with the same inputs.
+    """
 
     file: str
     fingerprint: Fingerprint | None = None
 
 
 class HeadMove(Frozen):
-    """A branch, tag or pull request has moved from one commit to another; "" is one that is not there.
+    """The update of a branch, tag or pull request from one commit to another. "" means that the ref does not exist.
 
-    A pull request that gets another base moves, too. `reason` says why files made no run. `files` are the pipelines of
-    the new commit, if they were read; `skips` are those of them that need no run, if that is known.
+    Changing the base of a pull request also counts as an update. `reason` explains why files started no run. `files`
+    lists the pipeline files of the new commit, if they were read, and `skips` lists those that need no run, if known.
     """
 
     ref: str

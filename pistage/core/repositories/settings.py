@@ -1,4 +1,4 @@
-"""Forges and repositories as people set them up."""
+"""The settings of Git providers ("forges" in identifiers) and repositories, including the policy for forks."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pistage.value import Frozen
 
 
 class ForgeKind(StrEnum):
-    """Whose API a forge has. Forgejo has that of Gitea."""
+    """The API dialect of a Git provider. Forgejo uses that of Gitea."""
 
     GITEA = "gitea"
     GITHUB = "github"
@@ -18,32 +18,35 @@ class ForgeKind(StrEnum):
 
 
 class Forge(Frozen):
-    """A server of repositories with an API. `url` is its front page, without a slash at the end."""
+    """A Git provider ("forge"): a Gitea, GitHub or GitLab server. `url` is its home page, without a trailing slash."""
 
     kind: ForgeKind
     url: str
-    authority: str = ""  # PEM of the certificate authority that vouches for it, if the system does not know that
-    app_id: str = ""  # of a GitHub App, which has a key in place of a token
+    authority: str = ""  # its CA certificate as PEM, if the system does not trust it
+    app_id: str = ""  # ID of a GitHub App, which authenticates with a key instead of a token
     has_clone_token: bool = False
 
 
 class ForkRule(StrEnum):
-    """What a pull request from a fork starts. Its runs are untrusted in any case."""
+    """The policy for pull requests from forks. Their runs are always untrusted."""
 
-    APPROVE = "approve"  # runs that wait for a member's approval of the commit
+    APPROVE = "approve"  # runs wait until a project member approves the commit
     RUN = "run"
     IGNORE = "ignore"
 
 
 class Repository(Frozen):
-    """A Git repository at `url`, which is HTTP or HTTPS. With a `forge`, `path` is its name there: `shop/prices`."""
+    """The settings of a Git repository at the HTTP(S) address `url`.
+
+    If it has a Git provider (`forge`), `path` is its name there, such as `shop/prices`.
+    """
 
     url: str
     forge: str = ""
     path: str = ""
-    poll_s: float | None = None  # None: its hook tells of changes; it has both if no test delivery has arrived
+    poll_s: float | None = None  # None if a webhook reports changes; both are used if no test delivery arrived
     forks: ForkRule = ForkRule.APPROVE
-    hook_id: str = ""  # at the forge
-    authority: str = ""  # as that of a forge, for a repository without one
+    hook_id: str = ""  # the webhook's ID at the Git provider
+    authority: str = ""  # CA certificate as PEM, for a repository without a Git provider
     untrusted_branches: Annotated[tuple[str, ...], Since(5)] = ()  # patterns
-    untrusted_authors: Annotated[tuple[str, ...], Since(5)] = ()  # logins at the forge
+    untrusted_authors: Annotated[tuple[str, ...], Since(5)] = ()  # login names at the Git provider

@@ -1,4 +1,7 @@
-"""The status of a commit at its forge: the worst that one of its files has come to, on the refs that ran it."""
+"""Commit statuses that are reported to the Git provider.
+
+Each pipeline file has one status per commit: the worst result among the refs that ran it.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ _PLACE_IN_FILE: Final = re.compile(r"\.pistage/[^\s:]+(:[0-9]+)?")
 
 
 class StatusState(StrEnum):
-    """Each forge has words of its own for these."""
+    """The state of a commit status. Each Git provider has its own names for these."""
 
     PENDING = "pending"
     RUNNING = "running"
@@ -43,48 +46,57 @@ _WORST_FIRST: Final = (
 
 
 class CommitStatus(Frozen):
-    """A newer status replaces one of the same `commit` and `context`. `url` leads to the run, and may be ""."""
+    """A commit status to send to the Git provider. It replaces an older status with the same `commit` and `context`.
+
+    `url` links to the run, and may be "".
+    """
 
     commit: str
     context: str
     state: StatusState
     description: str
     url: str = ""
-    ref: str = ""  # of the run
+    ref: str = ""  # the ref of the run
 
 
 class RunStanding(Frozen):
-    """What the status of a run is made of."""
+    """The details of a run from which its commit status is computed."""
 
     number: int
     state: State
     reason: str = ""
-    seconds: int | None = None  # from its start to its end, without waits for approvals; None if no task has started
+    seconds: int | None = None  # duration excluding approval waits; None if no task has started
     waits_for_approval: bool = False
     is_debugged: bool = False
-    repeats_blind_skip: bool = False  # it retries a run of release 0.3.0, whose `paths` relied on no result
+    # Retries a run of release 0.3.0, whose `paths` skipped tasks without a passing result.
+    repeats_blind_skip: bool = False
     is_untrusted: bool = False
-    success: str = ""  # what is said of a success, in place of its duration
-    may_fail: bool = False  # of a deployment
+    success: str = ""  # text to show for a success instead of its duration
+    may_fail: bool = False  # `may_fail` of a deployment task
     failed_tests: int = 0
-    failed_test_names: tuple[str, ...] = ()  # of the first of them
-    warnings: int = 0  # about its pipeline file
+    failed_test_names: tuple[str, ...] = ()  # names of the first few failed tests
+    warnings: int = 0  # number of warnings about the pipeline file
 
     def without_gates(self, tasks: Sequence[CheckedTask], failed_before: Collection[str]) -> RunStanding:
-        """That of the check of a run with deployments."""
+        """Return this summary adjusted for the run's check, which ignores gated deployments that have not run."""
         if (found := check_without_gates(tasks, failed_before)) is None:
             return self
-        seconds = (self.seconds or 0) if any(task.has_run for task in tasks) else None  # the run may not have ended
+        # The run may still be unfinished.
+        seconds = (self.seconds or 0) if any(task.has_run for task in tasks) else None
         return replace(
             self, state=found[0], reason=found[1], seconds=seconds, success="succeeded, not counting its deployment"
         )
 
     def of_deployments(self, tasks: Sequence[CheckedTask]) -> dict[str, RunStanding]:
-        """By environment, that of each deployment whose turn has come: most commits are never deployed everywhere."""
+        """Return a status summary for each environment whose deployment has become due.
+
+        Other environments get no status, since most commits are never deployed everywhere.
+        """
         return {
             task.environment: replace(
                 self,
-                state=State.RUNNING if task.state == State.PENDING and task.has_run else State(task.state),  # a matrix
+                # A matrix task stays pending while its jobs run.
+                state=State.RUNNING if task.state == State.PENDING and task.has_run else State(task.state),
                 reason=task.reason,
                 waits_for_approval=task.approval == ApprovalState.WAITING,
                 success="was deployed",
@@ -99,17 +111,17 @@ class RunStanding(Frozen):
 
 
 class RefStanding(Frozen):
-    """The part that one ref has in a status."""
+    """One ref's contribution to a commit status: its run for that commit."""
 
     ref: str
     run_id: str
-    run: RunStanding | None  # None: it has not passed, and was removed
-    is_at_head: bool  # the ref is still at the commit
-    is_covered: bool = False  # it is of a fork, and the run of a trusted ref has all of its steps
+    run: RunStanding | None  # None if the run did not pass and has been removed
+    is_at_head: bool  # the ref still points to the commit
+    is_covered: bool = False  # a fork's run, all of whose steps a run of a trusted ref also has
 
     @property
     def is_abandoned(self) -> bool:
-        """Whether its ref has gone elsewhere, and its run has ended without finding out anything about the commit."""
+        """Return whether the ref has moved on and its run was cancelled or failed before it tested the commit."""
         if self.is_at_head or self.run is None:
             return False
         return self.run.state is State.CANCELLED or (self.run.state is State.FAILED and self.run.seconds is None)
@@ -122,9 +134,9 @@ class RefStanding(Frozen):
 
 
 def verdict_of(refs: Sequence[RefStanding]) -> tuple[StatusState, str, str]:
-    """State and description of a status that these refs share, and the id of the run that decides it.
+    """Combine several refs' runs into one status. Return its state, its description and the deciding run's ID.
 
-    The worst state counts. But anybody can open a pull request with any commit, so a fork's run counts only if it has
+    The worst state wins. However, anyone can open a pull request with any commit, so a fork's run counts only if it has
     steps that no trusted run has.
     """
     counted = [one for one in refs if not (one.is_abandoned or one.is_covered)] or refs
@@ -136,38 +148,51 @@ def verdict_of(refs: Sequence[RefStanding]) -> tuple[StatusState, str, str]:
 
 
 def context_of(git: GitFacts) -> str:
-    """The name of a file's status. Pushes and pull requests share it, so that a forge can require it of both."""
+    """Return the status name for a pipeline file.
+
+    Pushes and pull requests share the name, so that one required check at the Git provider covers both.
+    """
     name = f"{_PREFIX}/{PurePosixPath(git.file).stem}" if git.file else _PREFIX
     return f"{name} ({git.event})" if git.event in {GitEvent.TAG, GitEvent.SCHEDULE, GitEvent.MANUAL} else name
 
 
 def deployment_context(context: str, environment: str) -> str:
-    """The name of a deployment's status. It begins unlike that of any check, so `Pistage*` does not match it either."""
+    """Return the status name for a deployment. Its prefix differs from a check's, so `Pistage*` does not match it."""
     return f"Deploy to {environment}: {context}"
 
 
 def in_scope(context: str, scope: str) -> str:
-    """The name of a status of a repository with this scope. No file has a slash in its name, so none can take it."""
+    """Insert a repository's `scope` into a status name.
+
+    File names contain no slash, so no pipeline file can produce the same name without the scope.
+    """
     if not scope:
         return context
     return f"{_PREFIX}/{scope}/{context.removeprefix(_PREFIX).removeprefix('/').lstrip()}"
 
 
 def source_ref_of(git: GitFacts) -> str:
-    """The ref whose pipeline at GitLab a run belongs to. A merge request shows that of its branch."""
+    """Return the ref of the GitLab pipeline that a run's status belongs to.
+
+    A merge request shows the pipeline of its source branch.
+    """
     is_of_branch = git.event is GitEvent.PULL_REQUEST and not (git.is_of_fork or git.queue_branch)
     return BRANCHES + git.pull_request.branch if is_of_branch and git.pull_request is not None else git.ref
 
 
 def rank_of(git: GitFacts) -> int:
-    """How many rights a run has: 0 for a fork, 2 for the default branch."""
+    """Return the privilege level of a run: 0 for a fork, 2 for the default branch, and otherwise 1."""
     if git.is_of_fork:
         return 0
     return 2 if git.branch and git.branch == git.default_branch else 1
 
 
 def state_and_description(run: RunStanding) -> tuple[StatusState, str]:
-    """What a status says of a run. With a shell in it, it proves nothing; that comes first, since forges cut texts."""
+    """Return the state and description of the commit status for one run.
+
+    A run in which a debug shell was opened never counts as passed. That note comes first, because Git providers
+    truncate descriptions.
+    """
     state, description = _standing(run)
     if run.warnings:  # before the reason, because Git providers truncate descriptions
         count = f"over {limits.RUN_WARNINGS_MAX}" if run.warnings > limits.RUN_WARNINGS_MAX else run.warnings
@@ -200,7 +225,10 @@ def _standing(run: RunStanding) -> tuple[StatusState, str]:
 
 
 def _failed_tests(run: RunStanding) -> str:
-    """These come before the reason, since forges cut texts. A stranger does not get to write in the project's name."""
+    """Describe the failed tests. This precedes the reason, because Git providers truncate descriptions.
+
+    Untrusted runs get "", so that an external contributor cannot publish text in the project's name.
+    """
     if run.is_untrusted or not run.failed_tests:
         return ""
     names = [short_line(name, _TEST_CHARS_MAX) for name in run.failed_test_names[:TESTS_NAMED_MAX]]
@@ -209,7 +237,10 @@ def _failed_tests(run: RunStanding) -> str:
 
 
 def _for_strangers(reason: str) -> str:
-    """A reason may name anything of the project. Strangers get no more than a place in their own files."""
+    """Redact the failure reason of an untrusted run, since a reason may name any resource of the project.
+
+    External contributors see at most a position in their own pipeline files.
+    """
     place = _PLACE_IN_FILE.match(reason)
     return "members of the project can see why" if place is None else f"{place[0]}: `pistage lint` checks this file"
 

@@ -1,4 +1,4 @@
-"""Addresses of submodules: what `.gitmodules` says as an HTTP(S) URL, and whether two URLs mean the same."""
+"""Submodule URLs: resolves the entries of `.gitmodules` to HTTP(S) URLs, and compares repository URLs."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ _CHARS_MAX: Final = 2_000
 
 
 def submodule_url(written: str, parent: str, forge: str = "") -> str | None:
-    """The URL, without a login, of a submodule of the repository at `parent`; None if it has none over HTTP(S).
+    """Resolve a submodule URL of the repository at `parent` to an HTTP(S) URL without credentials, or return None.
 
-    What is relative, or is for SSH at the host of `parent`, is found at the server of `parent`. Paths for SSH
-    begin at `forge`, if that is the front page of this server.
+    Relative URLs, and SSH URLs on the host of `parent`, resolve to the server of `parent`. SSH paths are appended to
+    `forge` if that is the home page of the same server.
     """
     if len(written) > _CHARS_MAX or (base := _HTTP.fullmatch(parent)) is None:
         return None
@@ -35,7 +35,7 @@ def submodule_url(written: str, parent: str, forge: str = "") -> str | None:
 
 
 def redirected_url(url: str, location: str) -> str | None:
-    """The same for a repository that has moved from `url`; `location` may be a path at its server."""
+    """Resolve a redirect from `url` to an HTTP(S) URL without credentials, or return None. `location` may be a path."""
     if len(location) > _CHARS_MAX or (base := _HTTP.fullmatch(url)) is None:
         return None
     start = f"{base['scheme']}:" if location.startswith("//") else _server(base) if location.startswith("/") else ""
@@ -43,20 +43,23 @@ def redirected_url(url: str, location: str) -> str | None:
 
 
 def public_url(written: str) -> str:
-    """The address of a remote without its credentials; "" unless it is for HTTP(S), or for SSH without a password."""
+    """Return a Git remote's URL without credentials. Return "" unless it is HTTP(S), or SSH without a password."""
     is_ssh = _SSH.fullmatch(written) or _SCP.fullmatch(written)
     has_password = "@" in written and ":" in written.removeprefix("ssh://").rpartition("@")[0]
     return _without_login(written) or (written if is_ssh and not has_password else "")
 
 
 def is_same_server(one: str, other: str) -> bool:
-    """Whether two URLs have the same scheme, host and port."""
+    """Return whether two URLs have the same scheme, host and port."""
     first, second = _HTTP.fullmatch(one), _HTTP.fullmatch(other)
     return first is not None and second is not None and _server(first) == _server(second)
 
 
 def is_same_repository(one: str, other: str, *, ignores_case: bool = False) -> bool:
-    """Whether two URLs differ in no more than `.git` at their ends. Forges ignore the case of paths."""
+    """Return whether two URLs name the same repository, ignoring a trailing `.git`.
+
+    Set `ignores_case` for Git providers, which ignore the case of paths.
+    """
     if ignores_case:
         one, other = one.lower(), other.lower()
     return is_same_server(one, other) and _name(one) == _name(other)

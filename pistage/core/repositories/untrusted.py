@@ -1,4 +1,4 @@
-"""Which runs of a repository's own refs are untrusted: those of the branches and authors that its settings mark."""
+"""Marks runs of a repository's own refs as untrusted, by the branches and authors listed in its settings."""
 
 from __future__ import annotations
 
@@ -9,13 +9,17 @@ from pistage.core.plans.git import GitFacts, PullRequest
 from pistage.core.repositories.settings import Repository
 from pistage.value import Frozen, replace
 
-#: Dependabot and Renovate push versions of packages that nobody has read. The separator after their name is a setting.
+#: Dependabot and Renovate push package versions that no one has reviewed. The separator after their name is
+#: configurable.
 BOT_BRANCHES: Final = ("dependabot/**", "dependabot-*", "dependabot_*", "renovate/**")
 BOT_AUTHORS: Final = ("dependabot", "dependabot[bot]", "renovate", "renovate[bot]", "renovate-bot")
 
 
 class Distrust(Frozen):
-    """Patterns of `branches`, and logins of `authors` in lower case. With `needs_sender`, an unknown one is marked."""
+    """The branch patterns and (lowercase) author logins whose runs are untrusted.
+
+    With `needs_sender`, a run is also untrusted if it is not known who pushed.
+    """
 
     branches: tuple[str, ...] = ()
     authors: frozenset[str] = frozenset()
@@ -23,7 +27,11 @@ class Distrust(Frozen):
 
     @staticmethod
     def of(settings: Repository, *, is_strict: bool) -> Distrust:
-        """Bots are known by their branches as well, so only the repository's own authors need a known sender."""
+        """Build the rules from a repository's settings. A strict project also distrusts dependency bots.
+
+        Bots are recognized by their branches too, so a known sender is required only if the repository lists authors
+        itself.
+        """
         branches, authors = (BOT_BRANCHES, BOT_AUTHORS) if is_strict else ((), ())
         return Distrust(
             branches=(*settings.untrusted_branches, *branches),
@@ -32,9 +40,9 @@ class Distrust(Frozen):
         )
 
     def marked(self, git: GitFacts, *others: str) -> GitFacts:
-        """The facts, with the mark if it is due. What is merged into the default branch is trusted.
+        """Return the Git context, marked as untrusted if the rules match. The default branch is always trusted.
 
-        `others` are further senders of the same event, "" for one that is not known.
+        `others` lists further senders of the same event, with "" for an unknown sender.
         """
         if git.is_of_fork or (git.branch and git.branch == git.default_branch):
             return git
@@ -46,7 +54,7 @@ class Distrust(Frozen):
         return replace(git, is_marked_untrusted=True) if is_marked else git
 
     def covers(self, request: PullRequest) -> bool:
-        """Whether the branch or the author of a pull request is marked."""
+        """Return whether the branch or the author of a pull request is untrusted."""
         return request.author.casefold() in self.authors or self._covers_branch(request.branch)
 
     def _covers_branch(self, branch: str) -> bool:

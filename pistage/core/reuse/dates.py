@@ -1,4 +1,4 @@
-"""The logical date of a task with `reuse`. The agent sets these variables, and the leader puts them into the key."""
+"""The logical date variables of a task with `reuse`. The agent sets them, and the leader adds them to the key."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from pistage.core.plans.scheduled_time import ScheduledTime
 
 
 def date_variables(task: Task, time: ScheduledTime | None, git: GitFacts | None) -> dict[str, str]:
-    """Return the variables of the logical date that a task with `reuse` gets.
+    """Return the logical date variables that a task with `reuse` gets.
 
-    A run of a schedule, and a run that follows it, has all of them. A push is only for the present moment, which never
-    repeats, so there the task has only the variables that its steps name.
+    A scheduled run, and any run downstream of it, gets all of them. The date of a push is the current moment, which
+    never repeats, so there the task gets only the variables that its steps mention.
     """
     if time is None:
         return {}

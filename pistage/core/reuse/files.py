@@ -1,4 +1,4 @@
-"""The files in a key: those of a commit or a working tree that `reuse.paths` select."""
+"""Digests of the input files in a reuse key: the files of a commit or working tree that `reuse.paths` selects."""
 
 from __future__ import annotations
 
@@ -15,18 +15,22 @@ from pistage.core.paths.filters import NOT, expression_of_list, reached_submodul
 from pistage.core.paths.selection import Selection, root_of
 from pistage.errors import Code, PistageError
 
-#: How the names of single files begin among the inputs.
+#: The prefix of the input names that denote single files.
 FILE: Final = "the file "
 _ATTRIBUTES: Final = ".gitattributes"
 _SUBMODULE: Final = "160000"
-_AT_OR_BELOW: Final = (("", "\0"), ("/", "0"))  # after a path, the bounds of itself and of what is below it
-_AT_ONCE: Final = 5_000  # lines in one call, which holds the interpreter's lock
-_CHUNK_BYTES: Final = 1 << 19  # the same
-_NAMED_MAX: Final = 2_000  # files of a working tree; more are named by their directories
+# Suffixes that bound the sorted range of a path itself, and of everything below it.
+_AT_OR_BELOW: Final = (("", "\0"), ("/", "0"))
+_AT_ONCE: Final = 5_000  # lines per call, limited because the call holds the GIL
+_CHUNK_BYTES: Final = 1 << 19  # bytes per call, for the same reason
+_NAMED_MAX: Final = 2_000  # files of a working tree that are named individually; more are grouped by directory
 
 
 class CommitFiles:
-    """The output of `git ls-tree -r -z`. It takes time in proportion to that, so use it on a thread."""
+    """Computes digests of the files in a commit, from the output of `git ls-tree -r -z`.
+
+    The work is proportional to the size of that listing, so use this class in a thread.
+    """
 
     def __init__(self, listed: bytes) -> None:
         self._listed = listed
@@ -35,7 +39,10 @@ class CommitFiles:
         self._matches_left = limits.REUSE_MATCHES_MAX
 
     def digest(self, patterns: Sequence[str]) -> str:
-        """Changes with whatever the checkout of these files depends on. PistageError `too_large`."""
+        """Return a digest of everything that affects the checkout of the files that `patterns` select.
+
+        Raise a `too_large` error if matching exceeds the limit.
+        """
         patterns = ("**", *patterns) if patterns[0].startswith(NOT) else tuple(patterns)
         if patterns == ("**",):
             return hashlib.sha256(self._listed).hexdigest()
@@ -47,7 +54,7 @@ class CommitFiles:
     def empty_patterns(self, patterns: Sequence[str]) -> tuple[str, ...]:
         """Return the patterns that select no file.
 
-        A pattern is assumed to select some if it reaches into a submodule, or if the limit on matches is exhausted.
+        A pattern is assumed to select files if it reaches into a submodule, or if the limit on matches is exhausted.
         """
         return tuple(term[0] for term in _terms_of(patterns) if term != ("**",) and self._is_empty(term))
 
@@ -89,7 +96,7 @@ class CommitFiles:
 
     @cached_property
     def _sorted(self) -> tuple[list[str], list[str]]:
-        """The paths, and their lines. Git does not check the order of a tree that it lists."""
+        """Return the sorted paths and their listing lines. Git does not verify that a tree that it lists is sorted."""
         lines = [line for some in _lines_of(self._listed) for line in some]
         paths = [line.partition("\t")[2] for line in lines]
         if all(one < other for one, other in pairwise(paths)):
@@ -98,7 +105,9 @@ class CommitFiles:
 
     @cached_property
     def _special(self) -> dict[str, str]:
-        """By path, the lines of submodules and of the files that Git reads itself."""
+        """Return the listing lines, by path, of submodules and of files that Git itself reads, such as
+        `.gitattributes`.
+        """
         pairs = zip(*self._sorted, strict=True)
         return {path: line for path, line in pairs if line.startswith(_SUBMODULE) or ".git" in path}
 
@@ -113,7 +122,10 @@ def selecting_patterns(patterns: Sequence[str], paths: Collection[str]) -> tuple
 
 
 def shapes_checkout(patterns: Sequence[str], path: str, submodules: Sequence[str] = ()) -> bool:
-    """Whether Git reads this file to check out the selected ones, which include these submodules."""
+    """Return whether Git reads the file `path` when it checks out the files that `patterns` select.
+
+    `submodules` lists the submodules in that selection.
+    """
     directory, _, name = path.rpartition("/")
     if name != _ATTRIBUTES:
         return path == ".gitmodules" and bool(submodules)
@@ -122,12 +134,12 @@ def shapes_checkout(patterns: Sequence[str], path: str, submodules: Sequence[str
 
 
 def digest_of_files(paths: Sequence[str], contents: Mapping[str, str]) -> str:
-    """One digest of these paths, in this order, and of the texts that stand for their contents."""
+    """Return one digest over `paths`, in order, and their content digests in `contents`."""
     return _hashed([f"{contents[path]}\t{path}" for path in paths])
 
 
 def digest_of_file(mode: int, target: str, content: Iterable[bytes]) -> str:
-    """A text that changes with the mode, the content, or the `target` of a link."""
+    """Return a digest of a file's mode, its content, and its `target` if it is a symbolic link."""
     digest = hashlib.blake2b(f"{mode} {target}\0".encode(errors="surrogateescape"), digest_size=12)
     for part in content:
         digest.update(part)
@@ -135,7 +147,10 @@ def digest_of_file(mode: int, target: str, content: Iterable[bytes]) -> str:
 
 
 def named_files(digests: Mapping[str, str]) -> dict[str, str]:
-    """The files of a working tree as inputs, for explanations: unlike those of a commit, they cannot be read later."""
+    """Return the files of a working tree as named inputs, to explain later reuse misses.
+
+    They must be recorded now because, unlike the files of a commit, they cannot be read later.
+    """
     groups = {path: [path] for path in digests}
     depth = max((path.count("/") for path in digests), default=0)
     while len(groups) > _NAMED_MAX and depth:
@@ -149,7 +164,7 @@ def named_files(digests: Mapping[str, str]) -> dict[str, str]:
 
 
 def printable(path: str) -> str:
-    """A path as text that JSON and SQLite take, even if its bytes are not UTF-8."""
+    """Escape a path that may not be UTF-8, so that JSON and SQLite accept it."""
     return path.encode(errors="surrogateescape").decode(errors="backslashreplace")
 
 

@@ -1,6 +1,7 @@
-"""The key of a task's result: a digest of the resolved task and of all its inputs.
+"""The reuse key of a task: a digest of the resolved task and of all its inputs.
 
-Each input also has a digest of its own, under the name that people know it by, so that a miss can say what changed.
+Each input also has its own digest under a user-facing label, so that a miss can report what changed. These labels are
+part of the key, so changing one invalidates stored results.
 """
 
 from __future__ import annotations
@@ -17,15 +18,15 @@ from pistage.core.plans.shared_parameters import with_shared_parameters
 from pistage.core.values.nodes import shortened
 from pistage.value import Frozen, field
 
-#: Raise it when the same inputs could give another result than before, as with a new predefined variable.
+#: Increment this when the same inputs could give a different result than before, as with a new predefined variable.
 _FORMAT: Final = 2
-#: The name of the input that is the checkout.
+#: The label of the input that represents the checkout.
 FILES: Final = "the checkout"
-_NAMES_MAX: Final = 300  # of the inputs that are kept for explanations
-_DIGEST_CHARS: Final = 12  # the same
+_NAMES_MAX: Final = 300  # number of input labels that are stored to explain misses
+_DIGEST_CHARS: Final = 12  # length of each input's stored digest
 _OF_BLOCKS: Final = {"the order of the steps": "name children when is_async may_fail"}
-#: The fields in the key, by what a miss calls them. There, `{}` stands for the id of a step, or a name.
-#: Every field of a task must be here or in `NOT_KEYED`, and so must those of the classes that are named.
+#: The fields that enter the key, grouped by the label that a miss reports. `{}` in a label is replaced by a step ID or
+#: a name. Every field of `Task`, and of the other classes listed, must be here or in `NOT_KEYED`.
 KEYED: Final[Mapping[type, Mapping[str, str]]] = {
     Task: {
         "the task's name": "name",
@@ -61,7 +62,8 @@ KEYED: Final[Mapping[type, Mapping[str, str]]] = {
     },
     Parameter: {"the parameter {}": "name value"},
 }
-#: Lists of values with names of their own. An empty one adds nothing, or its first item would count as two changes.
+#: Lists whose items have their own labels. An empty list adds nothing to the key; otherwise adding its first item would
+#: count as two changes.
 _LISTS: Final = frozenset({"parameters", "services"})
 #: The fields that no step can observe, with the reason.
 NOT_KEYED: Final[Mapping[type, Mapping[str, str]]] = {
@@ -81,26 +83,26 @@ NOT_KEYED: Final[Mapping[type, Mapping[str, str]]] = {
 
 
 class TaskInputs(Frozen):
-    """All that a result depends on. Each value of the mappings changes with the content that it stands for."""
+    """All inputs that a task's result depends on. The mappings hold digests or versions that change with the content."""
 
-    scope: tuple[str, ...]  # whose results these are: see `cache_owners`
-    task: Task  # with its late values; of a matrix job, with its name
+    scope: tuple[str, ...]  # the scope in which results are shared; see `cache_owners`
+    task: Task  # with runtime expressions resolved; for a matrix job, with the job's name
     matrix: Mapping[str, str] = field(default_factory=dict)
-    files: str = ""  # the digest of its checkout
-    artifacts: Mapping[str, str] = field(default_factory=dict)  # by the directory that they go to
+    files: str = ""  # digest of the checkout
+    artifacts: Mapping[str, str] = field(default_factory=dict)  # keyed by destination directory
     secrets: Mapping[str, str] = field(default_factory=dict)  # versions, never values
-    dates: Mapping[str, str] = field(default_factory=dict)  # the variables of its logical date
+    dates: Mapping[str, str] = field(default_factory=dict)  # the logical date variables
 
 
 class ResultKey(Frozen):
-    """The key, and a short digest of each input by its name."""
+    """A task's reuse key, with a short digest of each input by its label."""
 
     key: str
     inputs: Mapping[str, str]
 
 
 def key_of(inputs: TaskInputs) -> ResultKey:
-    """The key for these inputs."""
+    """Compute the reuse key for `inputs`."""
     parts: defaultdict[str, list[object]] = defaultdict(list)
     for name, value in (
         ("the cache scope", (_FORMAT, *inputs.scope)),
@@ -109,7 +111,8 @@ def key_of(inputs: TaskInputs) -> ResultKey:
         *((f"the artifact in {place}", digest) for place, digest in inputs.artifacts.items()),
         *((f"the secret {name}", version) for name, version in inputs.secrets.items()),
         *(("the logical date", variable) for variable in inputs.dates.items()),
-        *(("the order of the services", one.name) for one in inputs.task.services),  # it gives their logs their ids
+        # The order determines the IDs of their logs.
+        *(("the order of the services", one.name) for one in inputs.task.services),
         *_parts_of(with_shared_parameters(inputs.task), ""),
     ):
         parts[name].append(value)
@@ -126,12 +129,12 @@ def files_key_of(scope: tuple[str, ...], task: str, files: str) -> str:
 
 
 def changed_inputs(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
-    """The names of the inputs that differ, were added or are gone."""
+    """Return the labels of the inputs that changed, were added or were removed."""
     return [name for name in {**new, **old} if old.get(name) != new.get(name)]
 
 
 def _parts_of(value: Any, place: str) -> Iterator[tuple[str, object]]:
-    """The keyed fields of a value at any depth. `place` is the id of the step around it."""
+    """Yield the label and value of each keyed field in `value`, recursively. `place` is the enclosing step's ID."""
     kind, place = type(value), value.id if isinstance(value, Step) else place
     yield from [("the order of the steps", _shape_of(value))] if isinstance(value, Block) else ()
     for label, names in KEYED[kind].items():

@@ -1,4 +1,4 @@
-"""What rules out reuse: effects that a hit would skip, and inputs that no key can cover."""
+"""Conditions that rule out result reuse: side effects that a hit would skip, and inputs that no key can cover."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pistage.core.plans.env_files import texts_in
 from pistage.core.plans.plan import Step, Task
 from pistage.core.plans.secrets import ID_TOKEN
 
-#: The variables of Pistage that a task with `reuse` does not have.
+#: The predefined variables that a task with `reuse` does not get.
 RUN_VARIABLE: Final = re.compile(r"PISTAGE_(?:(?:RUN|GIT)_\w+|ATTEMPT|FENCE|AGENT)")
 _VARIABLE: Final = re.compile(r"\b(?:PISTAGE|GITHUB|GITLAB|CI)_[A-Z_]+\b")
 _COMMENT: Final = re.compile(r"^[ \t]*#.*", re.MULTILINE)
@@ -19,14 +19,14 @@ _APART: Final = "move that to a task without 'reuse', and pass files to it as ar
 
 
 class Obstacle(NamedTuple):
-    """Why a task cannot be reused, and what to do."""
+    """A reason why a task's result cannot be reused, with a hint on how to fix it."""
 
     reason: str
     hint: str
 
 
 def obstacles_of(task: Task) -> Iterator[Obstacle]:
-    """The reasons why an earlier result cannot replace the task."""
+    """Yield the reasons why an earlier result cannot replace the task."""
     if task.deploys is not None:
         yield Obstacle("it has 'deploys'", _APART)
     if task.approval is not None:
@@ -51,7 +51,7 @@ def obstacle_of_action(name: str) -> Obstacle:
 
 
 def absent_variables(step: Step) -> Iterator[str]:
-    """The variables of the run and the commit that a step names, although a task with `reuse` does not have them."""
+    """Yield the run and commit variables that a step mentions, but that a task with `reuse` does not get."""
     named = dict.fromkeys(name for text in texts_in(step) for name in _VARIABLE.findall(_COMMENT.sub("", text)))
     for name in (name for name in named if name not in step.env):
         if RUN_VARIABLE.fullmatch(name) or (step.compat is not None and is_fact_of_run(step.compat, name)):

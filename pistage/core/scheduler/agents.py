@@ -1,4 +1,4 @@
-"""Agents as the scheduler sees them: their free and reserved resources, and their score for a task."""
+"""The scheduler's view of agents: their free and reserved resources, and their score for a task."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Score = tuple[int, float, str]
 
 
 class Reservation(Mutable):
-    """The resources that an attempt reserves, with their owner and project."""
+    """The resources that one attempt reserves on an agent, with the user and project that they are charged to."""
 
     agent_id: str
     owner: str
@@ -30,7 +30,7 @@ class Reservation(Mutable):
 def reservation_for(
     demand: Demand, agent_id: str, owner: str, task: TaskId, project: str = DEFAULT_PROJECT
 ) -> Reservation:
-    """The reservation for a task with this demand."""
+    """Build the reservation for a task with `demand` on the agent `agent_id`."""
     want = demand.resources
     return Reservation(
         agent_id=agent_id,
@@ -44,7 +44,7 @@ def reservation_for(
 
 
 class Amounts(Mutable, kw_only=False):
-    """Sums of reservations or capacities: thousandths of a core, bytes, GPUs, and the number of tasks."""
+    """A total of reservations or capacities: CPU in thousandths of a core, memory in bytes, GPUs, and task slots."""
 
     cpus_milli: int = 0
     memory_bytes: int = 0
@@ -64,7 +64,10 @@ class Amounts(Mutable, kw_only=False):
         self.slots -= 1
 
     def share_of(self, whole: Amounts) -> float:
-        """The dominant share: the largest of its shares (Ghodsi et al., "Dominant Resource Fairness", 2011)."""
+        """Return the dominant share: the largest fraction of any resource in `whole`.
+
+        See Ghodsi et al., "Dominant Resource Fairness", 2011.
+        """
         return max(
             self.cpus_milli / max(whole.cpus_milli, 1),
             self.memory_bytes / max(whole.memory_bytes, 1),
@@ -74,23 +77,23 @@ class Amounts(Mutable, kw_only=False):
 
 
 class AgentLoad(Mutable, kw_only=False):
-    """An agent with its state and its reservations."""
+    """The scheduler's record of an agent: its state and the resources reserved on it."""
 
     info: AgentInfo
     epoch: int
     is_up: bool = True
     is_draining: bool = False
-    is_present: bool = False  # it has a session with the leader, and accepts work
-    refusal: str = ""  # else why not
+    is_present: bool = False  # connected to the leader and accepting tasks
+    refusal: str = ""  # why the agent does not accept tasks
     reason: str = ""
     used: Amounts = field(default_factory=Amounts)
-    kept_for: TaskId | None = None  # a starving task for which it is kept free: nothing else is placed here
-    projects: frozenset[str] | None = None  # to which it is given; None if it is shared
+    kept_for: TaskId | None = None  # a starving task that the agent is reserved for; nothing else is placed here
+    projects: frozenset[str] | None = None  # the projects that the agent is dedicated to; None if it is shared
     once: Once | None = None
 
     @property
     def is_spent(self) -> bool:
-        """Whether it is a one-task agent with its task, even if that placement is not committed yet."""
+        """Return whether this is a single-task agent that has its task, even if the placement is not committed yet."""
         return self.once is not None and (self.once == "spent" or self.used.slots > 0)
 
     @property
@@ -99,7 +102,10 @@ class AgentLoad(Mutable, kw_only=False):
 
     @property
     def finishes_gangs(self) -> bool:
-        """Whether it takes the tasks whose volumes it has. Low disk space is no obstacle: their end frees the space."""
+        """Return whether the agent accepts the remaining co-located tasks whose volumes it holds.
+
+        Low disk space does not prevent this, since finishing these tasks frees the space.
+        """
         return self.is_up and not self.is_draining and (self.is_present or self.refusal.startswith(LOW_DISK))
 
     def change(self, change: AgentChanged) -> None:
@@ -108,7 +114,7 @@ class AgentLoad(Mutable, kw_only=False):
         self.once = change.once
 
     def has_room(self, want: Resources) -> bool:
-        """Whether these resources are free now."""
+        """Return whether the agent currently has a free slot and the resources `want`."""
         whole, used = self.info.capacity, self.used
         return (
             used.slots < whole.slots
@@ -118,7 +124,11 @@ class AgentLoad(Mutable, kw_only=False):
         )
 
     def score(self, want: Resources, placing: Placing) -> Score:
-        """Score the agent: unneeded GPUs count most against it, then being shared, then how full or empty it is."""
+        """Score the agent for a task; lower is better.
+
+        Having GPUs that the task does not need counts most against it, then being shared. Its load decides the rest,
+        according to `placing`.
+        """
         whole, used = self.info.capacity, self.used
         fill = max(
             used.slots / max(whole.slots, 1),
@@ -129,7 +139,7 @@ class AgentLoad(Mutable, kw_only=False):
         return (rank, fill if placing == "spread" else -fill, self.info.id)
 
     def obstacles(self, want: Resources, task: TaskId | None) -> Iterator[str]:
-        """The reasons, in words, why a task cannot be placed here now."""
+        """Yield a message for each reason why a task cannot be placed on this agent right now."""
         whole, used = self.info.capacity, self.used
         if not self.is_up:
             yield f"lost: {self.reason}" if self.reason else "lost"

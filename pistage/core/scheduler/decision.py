@@ -1,12 +1,14 @@
-"""Decides which waiting tasks are placed on which agents now, and which have expired.
+"""The scheduling algorithm: decides which queued tasks are placed on which agents, and which have timed out.
 
-Bands take turns. The most urgent one is first (`Band.level`: the priority of queue and run, plus a point for each
-minute without a placement, so that no band starves). Among equals it is the one whose owner has reserved the smallest
-share of the cluster, then the one that was served longest ago. Within a band the oldest run is first.
-Once projects are kept apart, each offers its first band, and these take turns without the priority of their runs.
+Tasks are grouped into bands (see `Band`), which take turns. The most urgent band goes first (`Band.level`: the priority
+of queue and run, plus one point per minute without a placement, so that no band starves). Ties go to the band whose
+user has reserved the smallest share of the cluster (fair share), then to the one that was served longest ago. Within a
+band, the oldest run goes first. If projects are isolated, each project offers its first band, and these take turns
+regardless of run priorities.
 
-A task for which no agent has room is passed over, so that small tasks use the room that large ones leave. After
-`KEEP_AFTER_MS` an agent is kept free for such a task until it fits. The same holds within the quota of a project.
+A task for which no agent has capacity is passed over, so that small tasks fill the gaps that large ones leave. After
+`KEEP_AFTER_MS`, an agent is reserved for such a task until enough of it is free. The same applies within a project's
+quota.
 """
 
 from __future__ import annotations
@@ -27,12 +29,12 @@ from pistage.value import Frozen, replace
 
 KEEP_AFTER_MS: Final = 5 * 60_000
 _KEEP_LOOK_EVERY_MS = 5_000
-_RANKED_AT_ONCE_MAX = 32  # shapes for which all agents are ranked: a millisecond each with a thousand agents
-PLACED_AT_ONCE_MAX: Final = 256  # they become one entry of the Raft log
+_RANKED_AT_ONCE_MAX = 32  # shapes per decision for which all agents are ranked; each takes 1 ms with 1,000 agents
+PLACED_AT_ONCE_MAX: Final = 256  # the placements become one entry of the Raft log
 
 
 class Placement(Frozen):
-    """The decision to assign a task to an agent in its current epoch."""
+    """The scheduler's decision to assign a task to an agent, valid for that agent's current epoch."""
 
     run_id: str
     position: int
@@ -42,11 +44,10 @@ class Placement(Frozen):
 
 
 class Decision(Frozen):
-    """The result of `decide`.
+    """The result of one scheduling pass.
 
-    `expired` tasks have waited too long. `wake_at` is when to decide again if nothing else changes.
-
-    If `is_more`, more tasks can be placed: decide again at once.
+    `expired` lists the tasks that timed out in the queue. `wake_at` is when to run the next pass if nothing else
+    changes. `is_more` means that more tasks can be placed, so the next pass should run immediately.
     """
 
     placements: tuple[Placement, ...] = ()
@@ -56,10 +57,10 @@ class Decision(Frozen):
 
 
 def decide(view: View, now: int, *, most: int = PLACED_AT_ONCE_MAX) -> Decision:
-    """Place tasks at `now` (milliseconds UTC), at most `most` of them.
+    """Run one scheduling pass at `now` (milliseconds UTC), and place at most `most` tasks.
 
-    The view counts each placement as done: `View.take` confirms it once it is committed, `View.give_back` undoes it.
-    The cost depends on the changes since the last decision, not on the number of waiting tasks.
+    The view treats each placement as done: `View.take` confirms it once it is committed, and `View.give_back` undoes
+    it. The cost depends on the changes since the last pass, not on the number of queued tasks.
     """
     expired = view.advance(now)
     placements = _place_on_kept_agents(view, now)
@@ -76,7 +77,8 @@ def decide(view: View, now: int, *, most: int = PLACED_AT_ONCE_MAX) -> Decision:
         entry = view.entry(line.first[1:])
         assert entry is not None, "who stands in a line waits"
         agent = line.shape.best(view.fleet, line.band.queue.placing, entry.task.tried_on)
-        if agent is not None and agent.info.id == entry.task.returned_by:  # worse than one on which it has failed
+        # An agent that handed the task back is worse than one where it failed.
+        if agent is not None and agent.info.id == entry.task.returned_by:
             agent = line.shape.best(view.fleet, line.band.queue.placing, {agent.info.id})
         if agent is None:
             line.shape.block()
@@ -98,27 +100,31 @@ def _placed(view: View, entry: QueuedTask, agent: AgentLoad, now: int) -> Placem
 
 
 def _is_allowed(view: View, line: WaitingLine) -> bool:
-    """Whether limits and quotas let the first task of the line be placed."""
+    """Return whether concurrency limits and quotas allow the first task of `line` to be placed."""
     return view.gates.is_open(line.band, line.gate) and view.held.admits(line.shape)
 
 
 class _Turns:
-    """The order of bands. The lines of a band are only sorted when its turn comes, which rarely happens for most."""
+    """Priority queues that determine which band's task is placed next during one scheduling pass.
+
+    A band's lines are sorted only when its turn comes, which for most bands is rare.
+    """
 
     def __init__(self, view: View, now: int) -> None:
         self._view = view
         self._now = now
-        self._lines: dict[int, list[tuple[Place, int, WaitingLine]]] = {}  # by the identity of the band
+        self._lines: dict[int, list[tuple[Place, int, WaitingLine]]] = {}  # keyed by `id(band)`
         self._count = 0
         view.joined.clear()
         self._bands: dict[str, list[tuple[int, float, int, int, Band]]] = {}  # by project
-        self._projects: list[tuple[int, float, int, int, str]] = []  # each at least once, and no later than its turn
+        # Each project is here at least once, with a key no later than its real turn.
+        self._projects: list[tuple[int, float, int, int, str]] = []
         for band in view.bands.values() if view.due else ():
             if band.lines:
                 self._add(band)
 
     def next(self) -> WaitingLine | None:
-        """The line with the next task to place; None if there is none."""
+        """Return the waiting line that holds the next task to place, or None."""
         self._join_new_lines()
         while self._projects:
             *said, _, project = self._projects[0]
@@ -139,7 +145,7 @@ class _Turns:
         while bands:
             *said, _, band = bands[0]
             turn = self._turn_of(band)
-            if turn > tuple(said):  # its position has become worse
+            if turn > tuple(said):  # the band's rank has dropped since it was pushed
                 heapreplace(bands, (*turn, self._next_number(), band))
                 continue
             line = self._first_of(band)
@@ -155,7 +161,7 @@ class _Turns:
         return -band.level_among_projects(self._now), self._view.fleet.share_of(band.owner), band.served_at
 
     def _first_of(self, band: Band) -> WaitingLine | None:
-        """The line with the band's oldest task that may be placeable."""
+        """Return the waiting line with the band's oldest task that may be placeable, or None."""
         lines = self._lines.get(id(band))
         if lines is None:
             lines = self._lines[id(band)] = self._due_in(band)
@@ -171,7 +177,8 @@ class _Turns:
 
     def _due_in(self, band: Band) -> list[tuple[Place, int, WaitingLine]]:
         due = self._view.due
-        if band.project.quota.limits_resources:  # what its quota holds is not looked at again for each further band
+        # Drop the shapes that the quota blocks, so that other bands do not check them again.
+        if band.project.quota.limits_resources:
             for shape in [one for one in band.lines if one in due and not self._view.held.admits(one)]:
                 del due[shape]
         shapes = due if len(due) < len(band.lines) else band.lines
@@ -185,7 +192,10 @@ class _Turns:
         return found
 
     def _join_new_lines(self) -> None:
-        """Add lines that a decision created: for the rest of a run that has started, or of a gang that has an agent."""
+        """Add the waiting lines that this pass created.
+
+        They hold the remaining tasks of a run that has just started, or of co-located tasks that just got an agent.
+        """
         for line in self._view.joined:
             lines = self._lines.get(id(line.band))
             if lines is not None and line:
@@ -214,7 +224,7 @@ def _place_on_kept_agents(view: View, now: int) -> list[Placement]:
 
 
 def _forget_refusals(view: View, now: int) -> None:
-    """A task goes back to the agents that have refused it once no other is left, and fails or runs there."""
+    """Clear a task's list of agents that refused it once no other agent is left, so that it runs or fails on them."""
     for shape in [one for one in view.shapes if one.refused_by and one.lines]:
         if not any(agent.is_up and shape.suits(agent) for agent in view.fleet.agents.values()):
             while shape.lines and (entry := view.entry(next(iter(shape.lines)).first[1:])) is not None:
@@ -222,7 +232,10 @@ def _forget_refusals(view: View, now: int) -> None:
 
 
 def _place_on_short_agents(view: View, now: int, most: int) -> list[Placement]:
-    """An agent that lacks disk space gets the tasks that no other could run, if only their run's end frees a volume."""
+    """Place tasks on agents that are low on disk space and hold volumes of their runs.
+
+    This applies only to tasks that no other agent could run, since only finishing the run frees the volumes.
+    """
     agents = view.fleet.agents
     short = {agent_id for agent_id, agent in agents.items() if agent.finishes_gangs and not agent.takes_work}
     has_other_agent = cache(partial(_has_agent, view))
@@ -237,7 +250,7 @@ def _place_on_short_agents(view: View, now: int, most: int) -> list[Placement]:
 
 
 def _keep_agents_for_starving_tasks(view: View, now: int) -> None:
-    """Keep agents free for tasks that have been passed over for too long, except those of backfills."""
+    """Reserve agents for tasks that have been passed over for too long. Backfill tasks get no reservation."""
     left = max(1, len(view.fleet.agents) // 4) - len(view.fleet.kept)
     firsts = (view.entry(line.first[1:]) for shape in view.shapes if shape.is_blocked for line in shape.lines)
     starving = [entry for entry in firsts if entry is not None and now - entry.task.ready_at >= KEEP_AFTER_MS]
@@ -256,7 +269,7 @@ def _keep_agents_for_starving_tasks(view: View, now: int) -> None:
 
 
 def _keep_quota_for_starving_tasks(view: View, now: int) -> None:
-    """In each project, keep quota for the held task whose turn it is, if that has been passed over for too long."""
+    """In each project, reserve quota for the next quota-blocked task if it has been passed over for too long."""
     for project, shapes in view.held.contenders().items():
         lines = [
             line
@@ -273,7 +286,7 @@ def _keep_quota_for_starving_tasks(view: View, now: int) -> None:
 
 
 def _could_run(view: View, shape: Shape) -> bool:
-    """Whether a task of this shape would be placed if nothing else ran."""
+    """Return whether a task of this shape could be placed if nothing else were running."""
     is_within = shape.project.quota.has_room((0, 0, 0), amounts_of(shape.demand.resources))
     return is_within and _has_agent(view, shape)
 

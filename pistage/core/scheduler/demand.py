@@ -1,4 +1,4 @@
-"""Counts the tasks that would start now if there were enough agents: the demand that autoscalers read."""
+"""Autoscaling demand: counts the tasks that would start now if there were enough agents."""
 
 from __future__ import annotations
 
@@ -14,25 +14,27 @@ from pistage.core.scheduler.task_queues import Gate, Gates, WaitingLine
 from pistage.core.scheduler.view import View
 from pistage.value import Frozen
 
-#: For each shape. There are more only if runs have a queue or a group each; those count once the first have started.
+#: Waiting lines that are examined per shape. There are more only if each run has its own queue or concurrency group;
+#: the rest are counted once the first have started.
 LINES_MAX: Final = 100
 _UNGROUPED, _BEGUN = Gate(), Gate(is_begun=True)
 
 
 class Shortage(Frozen):
-    """So many tasks of a project with the same demand wait only for a machine."""
+    """The number of a project's tasks with the same demand that are waiting only for an agent."""
 
     project: str
     demand: Demand
     tasks: int
-    followers: int = 0  # those that go to the agent of another waiting task of their gang
-    begun: int = 0  # those whose runs have begun
+    followers: int = 0  # tasks that will share the agent of another waiting, co-located task
+    begun: int = 0  # tasks whose runs have started
 
 
 def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shortage]:
-    """Of 100 runs with `concurrency: 1`, one counts. The cost depends on shapes and limits, not on the tasks.
+    """Count the tasks that are waiting only for an agent, respecting concurrency limits and quotas.
 
-    Only `is_detailed` looks at single tasks: as many of each line as a matrix can have.
+    For example, of 100 runs with `concurrency: 1`, only one counts. The cost depends on the number of shapes and
+    limits, not of tasks. Only `is_detailed` examines single tasks, up to the size of a matrix per waiting line.
     """
     lines = [line for one in view.shapes if one.pin is None for line in islice(_open_lines(view, one), LINES_MAX)]
     lines.sort(key=lambda line: (-line.band.level(now), line.first))
@@ -54,7 +56,10 @@ def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shorta
 
 
 def _shortage(view: View, line: WaitingLine, count: int, gangs: set[tuple[str, str]], examined: int) -> Shortage:
-    """The first `count` tasks of a line. Adds the gangs of those that are `examined` to `gangs`."""
+    """Build the `Shortage` for the first `count` tasks of a waiting line.
+
+    The co-location groups of the first `examined` tasks are added to `gangs`.
+    """
     followers = begun = 0
     for _, run_id, position in islice(line, min(count, examined)):
         begun += run_id in view.gates.begun
@@ -76,7 +81,10 @@ def _open_lines(view: View, shape: Shape) -> Iterator[WaitingLine]:
 
 
 def _let_through(gates: Gates, line: WaitingLine, most: int, begun: list[str]) -> int:
-    """How many tasks of the line its limits admit. Their runs hold places in `gates`, and are added to `begun`."""
+    """Return how many tasks of the waiting line its concurrency limits admit.
+
+    Their runs occupy slots in `gates` and are added to `begun`, so that the caller can release them.
+    """
     band, gate = line.band, line.gate
     if gate.is_begun or (gate.group is None and band.queue.limit is None and band.project.quota.runs is None):
         return most

@@ -1,4 +1,7 @@
-"""Authentication: which credential a request shows, and whether that is of the kind that its route takes."""
+"""Authentication middleware: identifies a request's credential, and checks that its route accepts that kind.
+
+A credential is the cluster token, a user's API token, a session cookie, an agent's secret or the masters' credential.
+"""
 
 from __future__ import annotations
 
@@ -18,24 +21,24 @@ from pistage.master.web.credentials import KEY_PROOFS, credential_of
 from pistage.master.web.http import Handler
 from pistage.master.web.permissions import INTERNAL, OPEN, Permission, Permissions, no_credential, permission_for
 
-#: The key of a request under which the id of an agent stands that has shown a secret of its own.
+#: The request key that holds the id of an agent that authenticated with its own secret.
 AGENT: Final = web.RequestKey("agent_id", str)
 
 
 class AgentRegister(Protocol):
-    """Knows the agents that have a secret of their own."""
+    """The interface for identifying agents that authenticate with their own secret."""
 
     async def find(self, secret: str) -> str | None:
-        """The id of the agent with this secret, if there is one."""
+        """Return the id of the agent that has this secret, or None."""
 
 
 class ClientAdmission(Protocol):
-    """Knows users, and decides on the requests of clients."""
+    """The interface that resolves a client's credential to a user and authorizes the request."""
 
     async def admit(
         self, request: web.Request, credential: Credential, needed: Permission, handler: Handler
     ) -> web.StreamResponse:
-        """Answer the request by `handler`, or raise PistageError."""
+        """Run `handler` if the credential has the permission `needed`, otherwise raise PistageError."""
 
 
 def require_token(
@@ -47,12 +50,13 @@ def require_token(
     *,
     gate: ClientAdmission | None = None,
 ) -> Middleware:
-    """Middleware: 401 without a credential, 403 with one that lacks the permission, before the body is read.
+    """Return middleware that responds 401 to a missing credential and 403 to an insufficient one.
 
-    The masters' own routes accept only the masters' credential, so that no client can speak for a master. Instead of
-    the token a browser may show the cookie of its login, which `logins` looks up, an agent its own secret, which
-    `agents` know, and a user a token, which `gate` knows. Without a `token` nobody needs one, and browsers must ask for
-    a loopback address or one of `names`.
+    The check happens before the body is read. Routes between masters accept only the masters' credential, so that no
+    client can impersonate a master. Instead of the cluster token, a browser may send a session cookie (checked by
+    `logins`), an agent its own secret (checked by `agents`), and a user an API token (checked by `gate`).
+
+    If `token` is None, no credential is required, and browsers must use a loopback address or a host name in `names`.
     """
     expected, masters, declared = _digest(token), _digest(credential_of(token)), permissions or {}
 
@@ -102,9 +106,10 @@ def require_token(
 def require_cluster_key(
     key_proofs: Collection[str], is_needed: Callable[[], bool], permissions: Permissions | None = None
 ) -> Middleware:
-    """Middleware: while `is_needed`, 403 at the masters' own routes for whoever shows none of these proofs.
+    """Return middleware that requires one of `key_proofs` on routes between masters, while `is_needed()` is true.
 
-    Clients and agents can work out the masters' credential from the token, but have no cluster key.
+    Other requests to those routes get 403. Clients and agents can derive the masters' credential from the cluster
+    token, but they do not have the cluster key.
     """
     known, declared = {_digest(proof) for proof in key_proofs}, permissions or {}
 
@@ -129,7 +134,10 @@ async def _agent_of(
     agents: AgentRegister | None,
     logins: csrf.LoginRegister | None,
 ) -> str:
-    """The id of the agent whose secret is shown. PistageError if it is nobody's, or if the route is not for agents."""
+    """Return the id of the agent that presented this secret.
+
+    Raises PistageError if the secret is unknown, or if the route is not for agents.
+    """
     if agents is None or (agent_id := await agents.find(shown)) is None:
         raise _unauthenticated(request, logins.cookie if logins else "")
     if needed is not Permission.AGENT:
@@ -148,7 +156,10 @@ def _unauthenticated(request: web.Request, cookie: str) -> PistageError:
 
 
 def _secret_in(request: web.Request, cookie: str, needed: Permission) -> str:
-    """The secret of a browser's login, "" if there is none, if the token is there, or if a login is not enough."""
+    """Return the secret from the session cookie.
+
+    Returns "" if there is no cookie, if the request has an Authorization header, or if the route is internal.
+    """
     is_internal = needed in INTERNAL and request.match_info.http_exception is None
     return "" if is_internal or request.headers.get("Authorization") else request.cookies.get(cookie, "")
 

@@ -1,4 +1,4 @@
-"""Reads JSON request bodies, and checks them against the models of `api_types.requests`."""
+"""Reads JSON request bodies, and validates them against the models in `api_types.requests`."""
 
 from __future__ import annotations
 
@@ -18,12 +18,15 @@ T = TypeVar("T", bound=Body)
 
 
 async def read(request: web.Request, kind: type[T], *, expected: str) -> T:
-    """Read and check the body of a request; an empty one counts as `{}`. PistageError `invalid` names the wrong key."""
+    """Read and validate the body of a request. An empty body is treated as `{}`.
+
+    Raises PistageError `invalid`, naming the invalid key.
+    """
     return parse(await http.read_body(request, bytes_max=limits.MIB), kind, expected=expected)
 
 
 def parse(body: bytes, kind: type[T], *, expected: str) -> T:
-    """Check a body that was read before."""
+    """Parse and validate a body that has already been read."""
     try:
         return kind.model_validate(loads(body) if body.strip() else {})
     except UnreadableError as error:
@@ -33,12 +36,12 @@ def parse(body: bytes, kind: type[T], *, expected: str) -> T:
 
 
 def problem_of(error: InvalidValueError, *_: type[Model]) -> str:
-    """The mistake in a body, with its path, such as `runs[3].with`."""
+    """Describe a validation error in a body, starting with its path, such as `runs[3].with`."""
     near = None if error.known is None else closest_match(str(error.path[-1]), error.known)
     return f"{error.where or 'the body'}: {error.problem}" + (f"; did you mean {near!r}?" if near else "")
 
 
 def unreadable(error: UnreadableError, expected: str) -> PistageError:
-    """The error for a body that is no JSON."""
+    """Build the error for a body that is not valid JSON."""
     where = f"line {error.at.line}, column {error.at.column}"
     return PistageError(Code.INVALID, f"the body: {error.message} ({where})", hint=f"send {expected}")

@@ -1,4 +1,4 @@
-"""Who sends a request: the credential that it shows, and the caller for whom that stands."""
+"""Types for a request's credential and authenticated caller, and the format of API tokens."""
 
 from __future__ import annotations
 
@@ -14,33 +14,33 @@ from aiohttp import web
 from pistage.core.access import ANONYMOUS, DEFAULT_PROJECT, Role, Session, Token
 from pistage.value import Frozen, Hidden, field
 
-#: How the tokens of users begin, so that scanners for leaked secrets can know them.
+#: The prefix of API tokens, which lets secret scanners recognize leaked tokens.
 TOKEN_PREFIX: Final = "pst_"
 _ID_BYTES, _SECRET_BYTES = 6, 32
 
 
 class CredentialKind(Enum):
-    """What a client shows."""
+    """The kind of credential that a client presented."""
 
     NOTHING = auto()
-    NOT_NEEDED = auto()  # the master has no token
+    NOT_NEEDED = auto()  # the cluster has no token
     CLUSTER_TOKEN = auto()
     USER_TOKEN = auto()
     COOKIE = auto()
 
 
 class Credential(Frozen, kw_only=False):
-    """What a client has shown. `secret` is the token of a user or the value of a cookie, and may be neither."""
+    """The credential that a client presented. `secret` is its API token or session cookie, and may be invalid."""
 
     kind: CredentialKind
     secret: Hidden[str] = ""
 
 
 class Caller(Frozen):
-    """A client, with what it may do by the credential that it has shown."""
+    """An authenticated client, with the rights that its credential grants."""
 
-    name: str  # of a user, or one of the owners that are none
-    credential: str  # for people: "token 1f2e…", "session 9a8b…", "cluster token" or "none"
+    name: str  # a user name, or a reserved name for callers that are not users
+    credential: str  # for display: "token 1f2e…", "session 9a8b…", "cluster token" or "none"
     is_operator: bool = False
     roles: Mapping[str, Role] = field(default_factory=dict)  # by project
     token: Token | None = None
@@ -48,48 +48,49 @@ class Caller(Frozen):
 
     @property
     def ends_at(self) -> int | None:
-        """When the credential expires, milliseconds UTC."""
+        """Return when the credential expires, in Unix milliseconds, or None if it does not."""
         lasting = self.token or self.session
         return None if lasting is None else lasting.ends_at
 
     @property
     def default_project(self) -> str:
-        """The project of requests that name none."""
+        """Return the project to use for requests that specify none."""
         return (self.token and self.token.project) or DEFAULT_PROJECT
 
     @property
     def witnesses(self) -> tuple[str, ...]:
-        """Who may see the answers to this client: its user, and whoever has seen its token."""
+        """Return the users who could read this client's responses: its own user, and all who have seen its token."""
         return tuple(sorted({self.name, *(self.token.makers if self.token else ())}))
 
     def role_in(self, project: str) -> Role | None:
-        """The role in a project. An operator is an admin of all."""
+        """Return the caller's role in a project, or None. A cluster administrator is an admin of every project."""
         return Role.ADMIN if self.is_operator else self.roles.get(project)
 
 
 NOBODY: Final = Caller(name=ANONYMOUS, credential="none")
-#: The caller of a request, also of one that is refused. Routes that are open or internal have none.
+#: The caller of a request, which is set even if the request is rejected. Open and internal routes have none.
 CALLER: Final = web.RequestKey("caller", Caller)
-#: The project of the run that a request is about, once that is found. For an operator it may be another than is named.
+#: The project of the requested run, once it is resolved. For a cluster administrator, it may differ from the project
+#: that the request specifies.
 PROJECT_OF_RUN: Final = web.RequestKey("project_of_run", str)
-#: Decides again whether the request is allowed, if anything has changed since; raises PistageError if it is not.
+#: Authorizes the request again if anything has changed, and raises PistageError if it is now denied.
 Confirm = Callable[[], Awaitable[None]]
 CONFIRM: Final[web.RequestKey[Confirm]] = web.RequestKey("confirm")
-#: A handler that puts an event here is told by it when its caller loses access, and is not hung up on.
+#: If a handler stores an event here, the event is set when the caller loses access, and the connection stays open.
 WITHDRAWN: Final = web.RequestKey("withdrawn", asyncio.Event)
 
 
 def project_named(request: web.Request, caller: Caller) -> str:
-    """The name of the project that a request is in, whether or not there is such a project."""
+    """Return the name of a request's project, without checking that the project exists."""
     return request.get(PROJECT_OF_RUN) or request.query.get("project", caller.default_project)
 
 
 def new_token(request_digest: str = "") -> tuple[str, str]:
-    """The id and the text of a new token for a user. Requests with the same digest get the same id."""
+    """Generate an API token, and return its id and secret string. The same `request_digest` produces the same id."""
     token_id = request_digest[: 2 * _ID_BYTES] or secrets.token_hex(_ID_BYTES)
     return token_id, f"{TOKEN_PREFIX}{token_id}_{secrets.token_urlsafe(_SECRET_BYTES)}"
 
 
 def digest_of_token(text: str) -> str:
-    """The digest by which the state knows a user's token."""
+    """Return the digest under which an API token is stored."""
     return hashlib.sha256(text.encode("utf-8", "surrogateescape")).hexdigest()

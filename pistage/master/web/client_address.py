@@ -1,4 +1,4 @@
-"""The address that a request comes from, also through a proxy that is trusted and through another master."""
+"""Determines a client's IP address, including behind trusted proxies and when another master forwards the request."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pistage.master.web.credentials import credential_of
 from pistage.master.web.http import Handler
 from pistage.value import Frozen
 
-#: A master that passes a request on names its client here, with a signature.
+#: The header in which a forwarding master passes the client's address, with a signature.
 _NAMED: Final = "Pistage-Client"
 
 
@@ -35,7 +35,10 @@ _TRUST: Final = web.RequestKey("trust", _Trust)
 
 
 def trust_proxies(token: str | None, proxies: Sequence[str]) -> Middleware:
-    """Middleware: lets `address_of` believe these addresses or networks. PistageError `usage` if one is neither."""
+    """Return middleware that makes `address_of` trust the given proxy addresses or networks.
+
+    Raises PistageError `usage` if an entry is neither an address nor a network.
+    """
     try:
         networks = tuple(ip_network(one, strict=False) for one in proxies)
     except ValueError as error:
@@ -51,7 +54,7 @@ def trust_proxies(token: str | None, proxies: Sequence[str]) -> Middleware:
 
 
 def address_of(request: web.Request) -> str:
-    """The IP address of the client. No client can choose it."""
+    """Return the client's IP address. Clients cannot spoof it with headers."""
     address, trust = request.remote or "", request.get(_TRUST)
     if trust is None:
         return address
@@ -59,7 +62,7 @@ def address_of(request: web.Request) -> str:
         named = said.partition(" ")[0]
         if said.isascii() and hmac.compare_digest(said, trust.signed(named)) and _is_address(named):
             return named
-    # Each proxy appends its own client. What stands before the first that is not trusted may be forged.
+    # Each proxy appends the address of its client. Entries to the left of the first untrusted one may be forged.
     hops = [hop.strip() for hop in ",".join(request.headers.getall(hdrs.X_FORWARDED_FOR, ())).split(",")]
     while hops and hops[-1] and _is_address(hops[-1]) and trust.is_proxy(address):
         address = hops.pop()
@@ -67,7 +70,7 @@ def address_of(request: web.Request) -> str:
 
 
 def naming_client(request: web.Request) -> dict[str, str]:
-    """The header by which another master knows the address of this request."""
+    """Return the signed header that passes this request's client address to another master."""
     trust = request.get(_TRUST)
     return {} if trust is None else {_NAMED: trust.signed(address_of(request))}
 
@@ -77,4 +80,4 @@ def _is_address(text: str) -> bool:
         ip_address(text)
     except ValueError:
         return False
-    return "%" not in text  # a zone can be any text
+    return "%" not in text  # an IPv6 zone can contain arbitrary text

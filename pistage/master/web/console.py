@@ -1,4 +1,4 @@
-"""The web console: static files of this package, for every address of a page."""
+"""Serves the web console's static files, and its HTML page at every console URL."""
 
 from __future__ import annotations
 
@@ -19,13 +19,14 @@ from pistage.master.web.csrf import is_for_person, top_of
 from pistage.master.web.http import Handler
 from pistage.value import Frozen
 
-#: What a page may load, from where. Text can never become markup or script: browsers refuse every way to do that.
+#: The Content Security Policy. It limits what pages may load, and prevents XSS by blocking every way to turn a string
+#: into markup or script.
 POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self' data:; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
     "require-trusted-types-for 'script'; trusted-types 'none'"
 )
-#: Each of these answers with the same document, which shows what its address says.
+#: All of these paths return the same HTML document, which renders the page that matches its URL.
 PAGES: Final = (
     "/",
     "/login",
@@ -63,10 +64,10 @@ PAGES: Final = (
 FILES: Final = "/console/{file:.+}"
 
 _VERSION_CHARS: Final = 16
-_VERSION: Final = re.compile(rf"[0-9a-f]{{{_VERSION_CHARS}}}")  # also that of a page from before an upgrade
-#: Modules that a page imports long after it was opened, perhaps after an upgrade.
+_VERSION: Final = re.compile(rf"[0-9a-f]{{{_VERSION_CHARS}}}")  # also matches versions from before an upgrade
+#: Modules that a page imports lazily, possibly after an upgrade.
 _PAGE_MODULES: Final = "pages/"
-#: On these pages browsers fetch their list, and who is logged in, while the modules still come.
+#: On these pages, browsers preload the list and the session while the modules are still loading.
 _LISTS: Final = {"/": "statistics?limit=50", "/runs": "runs?limit=50"}
 _PRELOAD: Final = "<{top}/api/v1/{path}>; rel=preload; as=fetch; crossorigin"
 _TYPES: Final = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
@@ -80,16 +81,17 @@ class _File(Frozen, kw_only=False):
 
 
 class _Console(Frozen, kw_only=False):
-    """All files by name. Their addresses hold `version`, so that browsers need not ask for them again."""
+    """The console's static files, by name. Their URLs include `version`, so that browsers can cache them indefinitely."""
 
     version: str
     files: dict[str, _File]
 
 
 def console_routes(is_outsider: Callable[[web.Request], bool] = lambda _: False) -> list[tuple[str, str, Handler]]:
-    """The routes of the console, which anybody may load: all it shows comes from the API, which asks who they are.
+    """Return the console's routes. They need no login, because all data comes from the authenticated API.
 
-    A browser that `is_outsider` to the default project is not told to fetch its runs, which would be refused.
+    If `is_outsider` reports that a browser has no access to the default project, its runs are not preloaded, because
+    that request would be rejected.
     """
 
     async def send_page(request: web.Request) -> web.Response:
@@ -110,7 +112,7 @@ async def _send_page(request: web.Request) -> web.Response:
 
 @web.middleware
 async def answer_mistyped(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Middleware: a person who asks for a page that there is not gets one that says so. Programs get an error."""
+    """Serve the console's not-found page when a browser requests an unknown path. Other clients get a JSON error."""
     is_unknown = request.match_info.http_exception is not None and request.method in {"GET", "HEAD"}
     is_person = is_for_person(request) and not request.path.startswith("/api/")
     if not (is_unknown and is_person):
@@ -124,7 +126,7 @@ async def _send_file(request: web.Request) -> web.Response:
     console, name = await _loaded(), request.match_info["file"]
     version, _, rest = name.partition("/")
     file = console.files.get(name) or (console.files.get(rest) if _VERSION.fullmatch(version) else None)
-    is_mixed = rest.startswith(_PAGE_MODULES) and version != console.version  # refused, the page loads itself again
+    is_mixed = rest.startswith(_PAGE_MODULES) and version != console.version  # the 404 makes the outdated page reload
     if file is None or is_mixed:
         raise web.HTTPNotFound
     return _answer(request, file, is_lasting=version == console.version)

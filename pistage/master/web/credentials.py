@@ -1,4 +1,4 @@
-"""What masters show each other: a credential that follows from the token, and proofs of their cluster keys."""
+"""Authentication between masters: a credential derived from the cluster token, and proofs of the cluster keys."""
 
 from __future__ import annotations
 
@@ -7,17 +7,20 @@ import hmac
 from collections.abc import Sequence
 from typing import Final
 
-#: The header with a proof for each cluster key that a master has. Masters of earlier releases ignore it.
+#: The header that carries a proof for each cluster key that a master has. Masters of earlier releases ignore it.
 KEY_PROOFS: Final = "Pistage-Master-Proofs"
 
 
 def credential_of(token: str | None) -> str | None:
-    """The masters' credential. It keeps clients and agents off their routes, unless these work it out."""
+    """Derive the masters' credential from the cluster token.
+
+    It keeps clients and agents off the routes between masters, unless they deliberately derive it too.
+    """
     return token and hmac.new(token.encode(), b"pistage masters", hashlib.sha256).hexdigest()
 
 
 def headers_of_master(token: str | None, key_proofs: Sequence[str]) -> dict[str, str]:
-    """The headers of each request to another master."""
+    """Return the authentication headers for requests to other masters."""
     if not token:
         return {}
     proofs = {KEY_PROOFS: " ".join(key_proofs)} if key_proofs else {}

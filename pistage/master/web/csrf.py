@@ -1,8 +1,8 @@
-"""What requests of browsers have besides those of programs: a cookie, and pages of others that may have caused them.
+"""Session cookies, CSRF and DNS rebinding protection, and the public URL of a master behind a proxy.
 
-A browser adds the cookie to whatever any page sends here, and on a machine of its own it reaches masters that ask for
-no token. So a change must come from a page of this master. Programs send none of the headers that are looked at here,
-and no page can leave them out or forge them.
+A browser attaches the session cookie to requests from any page, and can reach local masters that require no token.
+Modifying requests must therefore come from one of this master's own pages. Other clients send none of the headers that
+are checked here, and a page can neither omit nor forge them.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from pistage.core import limits
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen
 
-#: How the name of the cookie begins. Browsers show a cookie to all ports of a host, so each cluster has its own name.
+#: The prefix of the cookie name. Browsers send a cookie to all ports of a host, so each cluster uses its own name.
 COOKIE: Final = "pistage_session_"
-#: The host that a request was sent to, where a proxy or another master has passed it on.
+#: The header with the original host of a request that a proxy or another master forwarded.
 FORWARDED_HOST: Final = "X-Forwarded-Host"
 _FORWARDED_SCHEME: Final = "X-Forwarded-Proto"
-#: What a proxy has taken from the beginning of the path.
+#: The header with the path prefix that a proxy removed.
 _FORWARDED_PREFIX: Final = "X-Forwarded-Prefix"
 _PREFIX: Final = re.compile(r"(/[A-Za-z0-9_~%-][A-Za-z0-9_.~%-]{0,99}){1,10}")
-#: From which page a request comes, in the browser's own words (https://www.w3.org/TR/fetch-metadata/). Only addresses
-#: with TLS or of this machine get it.
+#: The header in which the browser reports where a request comes from (https://www.w3.org/TR/fetch-metadata/). Browsers
+#: send it only to HTTPS and local addresses.
 _SITE: Final = "Sec-Fetch-Site"
 _PORT: Final = re.compile(r":\d*$")
 _READS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
@@ -39,43 +39,43 @@ _PUBLIC_URL: Final = web.RequestKey("public_url", str)
 
 
 class Login(Frozen):
-    """A browser that is logged in."""
+    """The login session of a browser."""
 
     owner: str
-    used_at: int  # milliseconds UTC, to within some minutes
+    used_at: int  # Unix milliseconds, accurate to a few minutes
     ends_at: int
 
 
 class LoginRegister(Protocol):
-    """Knows which browsers are logged in, by the secrets in their cookies."""
+    """The interface for finding browser sessions by the secret in their cookie."""
 
     @property
     def cookie(self) -> str:
-        """The name of the cookie."""
+        """Return the name of the session cookie."""
 
     async def find(self, secret: str) -> Login | None:
-        """The login with this secret, None if there is none."""
+        """Return the session that has this secret, or None."""
 
     async def until_ended(self, secret: str) -> None:
-        """Return soon after the end of that login."""
+        """Wait until shortly after the session with this secret has ended."""
 
 
-#: The login by which a request is allowed, if it is not by the token.
+#: The browser session that authenticated a request. It is absent for requests that use a token.
 LOGIN: Final = web.RequestKey("login", Login)
 
 
 class PageOrigin(Enum):
-    """Whose page sent a request."""
+    """Classifies the web page that sent a request as same-origin, cross-origin or unknown."""
 
     OWN = auto()
     FOREIGN = auto()
-    UNKNOWN = auto()  # or none: a program
+    UNKNOWN = auto()  # or not sent by a page at all
 
 
 def origin_of(request: web.Request) -> PageOrigin:
-    """Whose page sent the request, as far as its headers say."""
+    """Classify the page that sent a request, using the Sec-Fetch-Site and Origin headers."""
     site, origin = request.headers.get(_SITE, "none"), request.headers.get(hdrs.ORIGIN)
-    if site != "none":  # which means: no page, but a person who typed the address
+    if site != "none":  # "none" means that the user typed the URL
         return PageOrigin.OWN if site == "same-origin" else PageOrigin.FOREIGN
     if origin is None:
         return PageOrigin.UNKNOWN
@@ -83,10 +83,10 @@ def origin_of(request: web.Request) -> PageOrigin:
 
 
 def refuse_foreign_page(request: web.Request, *, is_by_cookie: bool = False) -> None:
-    """PistageError `forbidden` for a change, a WebSocket or an event stream that a page of others asks for.
+    """Raise PistageError `forbidden` for a cross-origin modifying request, WebSocket or event stream.
 
-    One that `is_by_cookie` must say whose page it is. Event streams need not: a browser says nothing of a page of the
-    same origin where there is no TLS, and never shows the stream to any other page.
+    If `is_by_cookie` is true, the request must also state its origin. Event streams are exempt from that: without TLS,
+    browsers send no origin for same-origin streams, and they never expose a stream to another origin.
     """
     page, is_socket = origin_of(request), request.headers.get(hdrs.UPGRADE, "").lower() == "websocket"
     is_change = request.method not in _READS or is_socket
@@ -106,14 +106,15 @@ def refuse_foreign_page(request: web.Request, *, is_by_cookie: bool = False) -> 
 
 
 def is_stream(request: web.Request) -> bool:
-    """Whether the answer may go on for ever."""
+    """Return whether the request asks for a streaming response that may never end."""
     return _EVENTS in request.headers.get(hdrs.ACCEPT, "") or "follow" in request.query
 
 
 def refuse_unknown_name(request: web.Request, names: Collection[str]) -> None:
-    """PistageError `forbidden` if a browser asks a master without a token by a name that is not its own.
+    """Raise PistageError `forbidden` if a browser reaches a master that has no token under an unknown host name.
 
-    Names of others may lead here, too (DNS rebinding). To the browser their pages would be pages of this master.
+    This prevents DNS rebinding: an attacker's name may resolve to this master, and the browser would then treat the
+    attacker's pages as same-origin.
     """
     name = _PORT.sub("", request.headers.get(hdrs.HOST, "")).strip("[]").removesuffix(".").lower()
     is_ours = not name or is_loopback(name) or name.endswith(".localhost") or name in names
@@ -126,7 +127,7 @@ def refuse_unknown_name(request: web.Request, names: Collection[str]) -> None:
 
 
 def _is_from_browser(request: web.Request) -> bool:
-    # Every browser sends the language, and no page can prevent that.
+    # Every browser sends Accept-Language, and a page cannot suppress it.
     headers = request.headers
     return any(name in headers for name in (_SITE, hdrs.ORIGIN, hdrs.ACCEPT_LANGUAGE)) or headers.get(
         hdrs.USER_AGENT, ""
@@ -134,12 +135,12 @@ def _is_from_browser(request: web.Request) -> bool:
 
 
 def host_of(request: web.Request) -> str:
-    """Host and port that the request was sent to, before any proxy."""
+    """Return the host and port that the client originally requested, before any proxy."""
     return request.headers.get(FORWARDED_HOST, request.host).partition(",")[0].strip()
 
 
 def name_cluster(public_url: str) -> Middleware:
-    """Middleware: tells `url_of` and `is_over_tls` the URL at which people reach the cluster."""
+    """Return middleware that attaches the cluster's public URL to each request, for `url_of` and `is_over_tls`."""
 
     @web.middleware
     async def middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -150,29 +151,31 @@ def name_cluster(public_url: str) -> Middleware:
 
 
 def url_of(request: web.Request) -> str:
-    """The URL for links: `public_url`, else that of this master for whoever sent the request."""
+    """Return the base URL for links: `public_url` if it is set, otherwise the URL at which the client reached this
+    master.
+    """
     scheme = "https" if is_over_tls(request) else "http"
     return request.get(_PUBLIC_URL) or f"{scheme}://{host_of(request)}{_prefix_of(request)}"
 
 
 def link_to(request: web.Request, path: str) -> dict[str, str | bool]:
-    """The keys of an answer that hands out a link: clients keep a URL that begins with `public_url`."""
+    """Return the response fields for a link to `path`. Clients use a URL that is marked `is_public_url` unchanged."""
     url = url_of(request) + path
     return {"url": url, "is_public_url": True} if has_public_url(request) else {"url": url}
 
 
 def has_public_url(request: web.Request) -> bool:
-    """Whether `url_of` gives a setting, and no guess from the request."""
+    """Return whether `url_of` returns the configured `public_url`, as opposed to a guess from the request."""
     return _PUBLIC_URL in request
 
 
 def is_at_public_url(request: web.Request) -> bool:
-    """Whether the request was sent to the host and port of `public_url`."""
+    """Return whether the request was sent to the host and port of `public_url`."""
     return has_public_url(request) and urlsplit(request[_PUBLIC_URL]).netloc.lower() == host_of(request).lower()
 
 
 def top_of(request: web.Request) -> str:
-    """What an answer puts before a path of this master. It is relative unless a proxy names its prefix."""
+    """Return the prefix to put before this master's paths in a response. It is relative unless a proxy reports its own."""
     return _prefix_of(request) or "/".join([".."] * (request.rel_url.raw_path.count("/") - 1)) or "."
 
 
@@ -182,19 +185,19 @@ def _prefix_of(request: web.Request) -> str:
 
 
 def is_for_person(request: web.Request) -> bool:
-    """Whether a browser will show the answer as a page."""
+    """Return whether the request comes from a browser that will display the response as a page."""
     return "text/html" in request.headers.get(hdrs.ACCEPT, "")
 
 
 def is_over_tls(request: web.Request) -> bool:
-    """Whether the browser speaks TLS, to this master or to a proxy."""
+    """Return whether the browser uses TLS, either to this master or to a proxy."""
     said = request.headers.get(_FORWARDED_SCHEME, "").partition(",")[0].strip().lower()
     is_known = request.get(_PUBLIC_URL, "").startswith("https:") and is_at_public_url(request)
     return (said or ("https" if is_known else request.scheme)) == "https"
 
 
 def set_cookie(request: web.Request, response: web.Response, name: str, secret: str) -> None:
-    """Give the browser the secret of its login; "" takes it away."""
+    """Set the session cookie to `secret`, or delete the cookie if `secret` is ""."""
     age_s = limits.LOGIN_AGE_MS // 1000 if secret else 0
     response.set_cookie(
         name, secret, max_age=age_s, path="/", httponly=True, samesite="Lax", secure=is_over_tls(request)

@@ -1,4 +1,4 @@
-"""What all routes share: limits on bodies, JSON answers, and errors as problem+json."""
+"""HTTP helpers for all routes: body size limits, query parameters, JSON responses, and errors as problem+json."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ log = logging.getLogger(__name__)
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
-_EXPLAINING: Final = ("Allow", "Content-Range")  # headers that belong to an error
+_EXPLAINING: Final = ("Allow", "Content-Range")  # headers to copy to an error response
 _PART_BYTES: Final = 256 * limits.KIB
 
-#: The id of the last event of a stream, above all others.
+#: The id of a stream's final event, which is greater than all other ids.
 LAST_EVENT: Final = 1 << 53
 
 
 class HeadSent(Exception):  # noqa: N818 - no error, but the end of an answer
-    """Ends a handler after the header of an answer to HEAD, which has no body."""
+    """Raised to stop a streaming handler after it has sent the headers for a HEAD request, which gets no body."""
 
     def __init__(self, response: web.StreamResponse) -> None:
         super().__init__()
@@ -41,7 +41,7 @@ class HeadSent(Exception):  # noqa: N818 - no error, but the end of an answer
 
 
 async def begin(request: web.Request, response: web.StreamResponse) -> None:
-    """Send the header of a streamed answer. Raises HeadSent if the request was HEAD."""
+    """Send the headers of a streaming response. Raises HeadSent if the request method is HEAD."""
     await response.prepare(request)
     if request.method == "HEAD":
         raise HeadSent(response)
@@ -49,7 +49,7 @@ async def begin(request: web.Request, response: web.StreamResponse) -> None:
 
 @web.middleware
 async def read_names(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Middleware: replace the look-alikes of a space in names in the path, as in the names of definitions."""
+    """Replace space-like characters in the path's `name` and `id` with plain spaces, as is done for pipeline names."""
     for key in {"name", "id"} & request.match_info.keys():
         request.match_info[key] = with_plain_spaces(request.match_info[key])
     return await handler(request)
@@ -57,7 +57,7 @@ async def read_names(request: web.Request, handler: Handler) -> web.StreamRespon
 
 @web.middleware
 async def explain_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Middleware: answer every error as problem+json. An unexpected exception is logged, and its details stay here."""
+    """Convert every error to a problem+json response. Unexpected exceptions are logged, and their details hidden."""
     try:
         return await handler(request)
     except HeadSent as head:
@@ -66,7 +66,7 @@ async def explain_errors(request: web.Request, handler: Handler) -> web.StreamRe
         return problem(error)
     except web.HTTPException as error:
         if error.status < 400:
-            # Programs put the URL of their server before a path. A browser would leave out the path of a proxy.
+            # API clients prepend their server URL to a path, but a browser would drop the proxy's path prefix.
             if csrf.is_for_person(request) and (to := error.headers.get("Location", "")).startswith("/"):
                 error.headers["Location"] = csrf.top_of(request) + to
             raise
@@ -76,20 +76,20 @@ async def explain_errors(request: web.Request, handler: Handler) -> web.StreamRe
         answer.headers.update({name: error.headers[name] for name in _EXPLAINING if name in error.headers})
         return answer
     except ConnectionError:
-        return web.Response(status=499)  # the client hung up during the answer; nobody reads this one
+        return web.Response(status=499)  # the client disconnected, so this is never read
     except Exception:
         log.exception("%s %s failed", request.method, request.path)
         return problem(PistageError(Code.INTERNAL, "the master failed to answer; its log has the reason"))
 
 
 def problem(error: PistageError, *, status: int | None = None) -> web.Response:
-    """An error as RFC 9457 problem+json."""
+    """Convert an error to an RFC 9457 problem+json response."""
     headers = {"Retry-After": "1"} if error.code is Code.UNAVAILABLE else {}
     if error.code is Code.UNAUTHENTICATED:
         headers["WWW-Authenticate"] = 'Bearer realm="pistage"'
     text = json.dumps(error.to_problem() | {"status": status or error.http_status}, ensure_ascii=False)
     return web.Response(
-        text=text.encode(errors="replace").decode(),  # it may quote half a surrogate pair from the request
+        text=text.encode(errors="replace").decode(),  # may quote an unpaired surrogate from the request
         status=status or error.http_status,
         content_type="application/problem+json",
         headers=headers,
@@ -97,13 +97,13 @@ def problem(error: PistageError, *, status: int | None = None) -> web.Response:
 
 
 def answer(value: object, *, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
-    """A JSON answer."""
+    """Build a JSON response."""
     text = json.dumps(value, ensure_ascii=False)
     return web.Response(text=text, status=status, content_type="application/json", headers=headers)
 
 
 def answer_cached(request: web.Request, value: Mapping[str, object]) -> web.Response:
-    """A JSON answer with an ETag, which ignores `applied_index`; 304 if the client has it already."""
+    """Build a JSON response with an ETag, or 304 if the client has it cached. The ETag ignores `applied_index`."""
     text = json.dumps(value, ensure_ascii=False)
     said = json.dumps({key: item for key, item in value.items() if key != "applied_index"}, ensure_ascii=False)
     etag = f'W/"{hashlib.sha256(said.encode()).hexdigest()[:32]}"'
@@ -118,9 +118,10 @@ async def read_body(
     bytes_max: int = limits.REQUEST_BODY_BYTES_MAX,
     rate: int = limits.REQUEST_BODY_RATE_MIN_BYTES_S,
 ) -> bytes:
-    """The whole body. PistageError `too_large` beyond `bytes_max`, `timeout` below `rate` bytes a second.
+    """Read the whole request body.
 
-    A body may take hours, so its caller is checked again at its end.
+    Raises PistageError `too_large` if it exceeds `bytes_max`, or `timeout` if it arrives at less than `rate` bytes per
+    second. An upload may take hours, so the caller's access is checked again at the end.
     """
     if (request.content_length or 0) > bytes_max:
         raise _too_large(bytes_max)
@@ -129,7 +130,7 @@ async def read_body(
     size = 0
     while not request.content.at_eof():
         patience_s = limits.REQUEST_HEADER_TIMEOUT_S + size / rate
-        left_s = None if request.content.is_eof() else started + patience_s - time.monotonic()  # None: it is all here
+        left_s = None if request.content.is_eof() else started + patience_s - time.monotonic()  # None: fully received
         try:
             async with asyncio.timeout(left_s):
                 pieces.append(await request.content.readany())
@@ -150,7 +151,7 @@ def _too_large(bytes_max: int) -> PistageError:
 
 
 def error_in(body: bytes) -> PistageError:
-    """The error that another master answered with."""
+    """Parse another master's error response into a PistageError."""
     try:
         return PistageError.from_problem(json.loads(body))
     except (ValueError, AttributeError):
@@ -158,26 +159,27 @@ def error_in(body: bytes) -> PistageError:
 
 
 async def in_parts(raw: bytes | memoryview) -> AsyncIterator[memoryview]:
-    """Split a body, so that the event loop can answer heartbeats while it is sent."""
+    """Yield a body in chunks, so that the event loop can handle heartbeats while it is sent."""
     for start in range(0, len(raw), _PART_BYTES):
         yield memoryview(raw)[start : start + _PART_BYTES]
 
 
 def no_more_events() -> web.Response:
-    """The answer to a client that has had the last event: an EventSource reconnects after each end, except after a 204.
+    """Build the 204 response for a client that already has the final event.
 
-    See https://html.spec.whatwg.org/multipage/server-sent-events.html#sse-processing-model
+    An EventSource reconnects whenever a stream ends, unless it gets a 204. See
+    https://html.spec.whatwg.org/multipage/server-sent-events.html#sse-processing-model
     """
     return web.Response(status=204)
 
 
 def in_project(path: str, project: str) -> str:
-    """A path without a query, with the one that names its project."""
+    """Append ?project= to a path that has no query string, unless the project is the default one."""
     return path if project == DEFAULT_PROJECT else f"{path}?project={quote(project, safe='')}"
 
 
 def number_in(request: web.Request, name: str, default: int, *, least: int = 0, most: int | None = None) -> int:
-    """An integer of the query, `default` without one. PistageError `usage` if it is out of bounds."""
+    """Return an integer query parameter, or `default` if it is absent. Raises PistageError `usage` if it is invalid."""
     text = request.query.get(name)
     if text is None:
         return default
@@ -189,5 +191,5 @@ def number_in(request: web.Request, name: str, default: int, *, least: int = 0, 
 
 
 def is_set(request: web.Request, name: str) -> bool:
-    """Whether a flag of the query is set: `?follow`, `?follow=1` or `?follow=true`."""
+    """Return whether a query flag is set, as in `?follow`, `?follow=1` or `?follow=true`."""
     return request.query.get(name, "0").lower() in {"", "1", "true", "yes"}

@@ -1,4 +1,7 @@
-"""A port with TLS, and plain HTTP too while a cluster changes to TLS: the first byte of a connection says which."""
+"""Serves TLS and plain HTTP on one port, so that a cluster can migrate to TLS.
+
+The first byte of a connection identifies the protocol.
+"""
 
 from __future__ import annotations
 
@@ -19,15 +22,16 @@ log = logging.getLogger(__name__)
 _HANDSHAKE: Final = b"\x16"  # the first byte of every TLS connection (RFC 8446, section 5.1)
 _HANDSHAKE_S: Final = 10.0
 _CLOSING_S: Final = 1.0
-_AGAIN_S: Final = 0.5  # after a connection could not be accepted, for want of descriptors
+_AGAIN_S: Final = 0.5  # retry delay when accept fails, for example for lack of file descriptors
 
 ProtocolFactory = Callable[[], asyncio.BaseProtocol]
 
 
 class MixedServer:
-    """Accepts the connections to `bound`, and gives each to a protocol of `factory`.
+    """A server that accepts both TLS and plain connections on the sockets of `bound`.
 
-    `group` owns the handshakes. Unless `takes_plain`, a plain request is answered with what to do.
+    Each connection gets a protocol from `factory`, and handshakes run as tasks in `group`. If `takes_plain` is false,
+    plain HTTP requests get an error that explains how to use TLS.
     """
 
     def __init__(
@@ -41,8 +45,8 @@ class MixedServer:
     ) -> None:
         self._factory, self._tls, self._group, self._takes_plain = factory, tls, group, takes_plain
         self._loop = asyncio.get_running_loop()
-        self._waiting: dict[socket.socket, asyncio.TimerHandle] = {}  # connections that have not said anything yet
-        self._beginning: dict[asyncio.Task[None], socket.socket] = {}  # those whose handshake is under way
+        self._waiting: dict[socket.socket, asyncio.TimerHandle] = {}  # connections that have sent nothing yet
+        self._beginning: dict[asyncio.Task[None], socket.socket] = {}  # connections with a handshake in progress
         self.sockets = [socket.socket(fileno=os.dup(one.fileno())) for one in bound.sockets]
         bound.close()
         for listener in self.sockets:
@@ -51,14 +55,14 @@ class MixedServer:
             self._loop.add_reader(listener, self._accept, listener)
 
     def close(self) -> None:
-        """Take no more connections. Those that are served go on."""
+        """Stop accepting connections. Established connections stay open."""
         for listener in self.sockets:
             self._loop.remove_reader(listener)
             listener.close()
         for connection in list(self._waiting):
             self._forget(connection)
             connection.close()
-        for handshake in self._beginning:  # a client may never end it
+        for handshake in self._beginning:  # a client may never complete it
             handshake.cancel()
 
     def _accept(self, listener: socket.socket) -> None:
@@ -115,13 +119,13 @@ class MixedServer:
         more = {"ssl_handshake_timeout": _HANDSHAKE_S, "ssl_shutdown_timeout": _CLOSING_S} if is_tls else {}
         try:
             await self._loop.connect_accepted_socket(factory, connection, ssl=self._tls if is_tls else None, **more)
-        except (OSError, TimeoutError) as error:  # includes SSLError: of a browser that does not know the certificate
+        except (OSError, TimeoutError) as error:  # includes SSLError, from a browser that distrusts the certificate
             log.debug("a connection was given up before its first request: %s", error)
             connection.close()
 
 
 class _PlainRefusal(asyncio.Protocol):
-    """Answers plain HTTP on a port that speaks TLS alone."""
+    """Responds with an error to plain HTTP requests on a TLS-only port."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)

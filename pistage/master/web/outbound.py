@@ -1,7 +1,7 @@
-"""HTTP requests to URLs that users configured, guarded against server-side request forgery (SSRF).
+"""Sends HTTP requests to user-configured URLs, with protection against server-side request forgery (SSRF).
 
-No request reaches a loopback, link-local or private address unless the configuration allows it. A name is resolved
-once, every address is checked, and the connection goes to a checked one.
+No request reaches a loopback, link-local or private address unless the configuration allows it. A host name is resolved
+once, all of its addresses are checked, and the connection goes to a checked address.
 """
 
 from __future__ import annotations
@@ -29,17 +29,20 @@ from pistage.value import Frozen
 
 log = logging.getLogger(__name__)
 
-_ANSWER_S: Final = 2.0  # for the rest of an answer after its status, so that the server sees a clean end
-#: Look-ups have their own threads, twice as many as requests: a silent name server holds one beyond the timeout.
+_ANSWER_S: Final = 2.0  # time to read the rest of a response, so that the server sees a clean close
+#: DNS lookups have their own threads, two per request, because a silent name server blocks one beyond the timeout.
 _LOOKUPS_AT_ONCE: Final = 2 * limits.NOTICES_AT_ONCE
 _RULE_HINT: Final = "the masters' notice_allow says which addresses are allowed"
 
-#: The addresses of a name.
+#: A function that resolves a host name to its IP addresses.
 Lookup = Callable[[str], Awaitable[Sequence[str]]]
 
 
 class PostResult(Frozen):
-    """The result of one request. `retry_after_ms` is what the receiver asked for. `reason` never contains the URL."""
+    """The result of one outbound POST request.
+
+    `retry_after_ms` is the delay that the server requested. `reason` never contains the URL.
+    """
 
     verdict: NoticeState
     status: int | None = None
@@ -48,10 +51,10 @@ class PostResult(Frozen):
 
 
 class _ForbiddenAddressError(Exception):
-    """A name stands for a forbidden address. Not an OSError, which aiohttp would report as a network failure."""
+    """A host name resolves to a forbidden address. This is not an OSError, which aiohttp treats as a network failure."""
 
 
-#: Reasons by error, the narrower class first. The text of the error itself may contain the URL or an address.
+#: The reason to report for each error class, most specific first. The error's own text may leak the URL or an address.
 _FAULTS: Final[tuple[tuple[type[Exception] | tuple[type[Exception], ...], str], ...]] = (
     (aiohttp.InvalidURL, "its URL cannot be used"),
     (
@@ -66,7 +69,7 @@ _FAULTS: Final[tuple[tuple[type[Exception] | tuple[type[Exception], ...], str], 
 
 
 class OutboundHttp:
-    """Sends requests to receivers. One per master; close it at the end."""
+    """The HTTP client that sends notifications, with SSRF protection. Each master has one, and must close it."""
 
     def __init__(self, rules: AddressRules, *, lookup: Lookup | None = None) -> None:
         self._rules = rules
@@ -75,13 +78,13 @@ class OutboundHttp:
         self._session: aiohttp.ClientSession | None = None
 
     async def close(self) -> None:
-        """Close the connections, and leave look-ups that are stuck behind."""
+        """Close the connections, without waiting for stuck DNS lookups."""
         if self._session is not None:
             await self._session.close()
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     def problem_of(self, url: str) -> str | None:
-        """Why this URL is refused without a look-up, because its host is a forbidden address; None if it is not."""
+        """Return why a URL is rejected without a DNS lookup, such as a forbidden IP address as its host, or None."""
         try:
             address = literal_in(URL(url, encoded=True).raw_host or "")
         except ValueError:
@@ -90,7 +93,10 @@ class OutboundHttp:
         return None if problem is None else f"its host is {problem}, which is refused: {_RULE_HINT}"
 
     async def post(self, url: str, body: bytes, headers: Mapping[str, str]) -> PostResult:
-        """Send a request once. Ignores redirects and proxies of the environment, and discards the answer's body."""
+        """Send one POST request, without retries.
+
+        Ignores redirects and proxy variables, and discards the response body.
+        """
         if (problem := self.problem_of(url)) is not None:
             return PostResult(verdict=NoticeState.GIVEN_UP, reason=problem)
         try:
@@ -107,7 +113,7 @@ class OutboundHttp:
 
     def _client(self) -> aiohttp.ClientSession:
         if self._session is None:
-            # One request a connection, so that no connection outlives the check of its address.
+            # Use one connection per request, so that no connection outlives the check of its address.
             connector = aiohttp.TCPConnector(
                 resolver=_CheckedResolver(self._rules, self._lookup),
                 use_dns_cache=False,
@@ -126,7 +132,7 @@ class OutboundHttp:
         return self._session
 
     def _socket(self, info: tuple[Any, Any, int, str, tuple[Any, ...]]) -> socket.socket:
-        """Make the socket of a connection, after a last check of the address that it will connect to."""
+        """Create the socket for a connection, after a final check of the address that it will connect to."""
         family, kind, protocol, _, place = info
         if (problem := self._rules.problem_of(ip_address(place[0]))) is not None:
             raise OSError(f"refusing to connect to {problem}")
@@ -143,7 +149,7 @@ class OutboundHttp:
 
 
 class _CheckedResolver(AbstractResolver):
-    """Resolves names to checked addresses. aiohttp connects to these without another look-up."""
+    """A DNS resolver that rejects forbidden addresses. aiohttp connects to its results without another lookup."""
 
     def __init__(self, rules: AddressRules, lookup: Lookup) -> None:
         self._rules, self._lookup = rules, lookup
@@ -182,12 +188,12 @@ def _result_of(response: aiohttp.ClientResponse) -> PostResult:
 
 
 def reason_of_fault(error: Exception) -> str:
-    """Why a request got no answer, without its URL."""
+    """Describe why a request got no response, without revealing its URL."""
     return next(reason for kinds, reason in _FAULTS if isinstance(error, kinds))
 
 
 def retry_after_ms(response: aiohttp.ClientResponse) -> int | None:
-    """The delay that the header Retry-After asks for, at most an hour."""
+    """Return the delay in milliseconds that the Retry-After header requests, capped at one hour, or None."""
     text = response.headers.get("Retry-After", "").strip()[:40]
     if text.isascii() and text.isdigit():
         return min(int(text) * 1000, limits.NOTICE_RETRY_AFTER_MAX_MS)

@@ -1,4 +1,4 @@
-"""The permissions that routes need, the one that a request needs, and whether a caller has it."""
+"""Authorization: the permissions that routes can require, and the check of a caller's role against them."""
 
 from __future__ import annotations
 
@@ -15,30 +15,33 @@ from pistage.master.web.http import Handler
 
 
 class Permission(StrEnum):
-    """What a route needs of its caller. An operator, and so the cluster's token, has `USER` to `OPERATOR`."""
+    """The permission that a route requires of its caller.
+
+    Cluster administrators, including the cluster token, have all permissions from `USER` to `OPERATOR`.
+    """
 
     PUBLIC = auto()
-    TICKET = auto()  # in the path
-    WEBHOOK = auto()  # a signature by the secret of a webhook
+    TICKET = auto()  # a signed ticket in the path
+    WEBHOOK = auto()  # a signature made with the webhook's secret
     INVITATION = auto()  # the secret of a join token
 
-    USER = auto()  # whatever their roles
-    VISITOR = auto()  # reads runs: a viewer, or anybody if the project is public
-    VIEWER = auto()  # reads what a project has
-    RUNNER = auto()  # runs what is registered, cancels and retries
-    SUBMITTER = auto()  # by the body: `RUNNER` for a registered action, `EDITOR` for a definition
-    EDITOR = auto()  # runs any code, and sets up actions, triggers and secrets
-    KEEPER = auto()  # by the change: `EDITOR` for the value of a secret, `ADMIN` for who may use it
-    ADMIN = auto()  # decides who is a member, who may use a secret, and what is kept
-    OPERATOR = auto()  # of the cluster
+    USER = auto()  # any user, regardless of roles
+    VISITOR = auto()  # read runs: a viewer, or anyone if the project is public
+    VIEWER = auto()  # read a project's resources
+    RUNNER = auto()  # run registered pipelines, cancel and retry
+    SUBMITTER = auto()  # depends on the body: `RUNNER` for a registered action, `EDITOR` for a pipeline file
+    EDITOR = auto()  # run any code, and set up actions, triggers and secrets
+    KEEPER = auto()  # depends on the change: `EDITOR` for a secret's value, `ADMIN` for its restrictions
+    ADMIN = auto()  # manage members, secret restrictions and retention
+    OPERATOR = auto()  # a cluster administrator
 
-    AGENT = auto()  # an agent's own secret, or the cluster's token
+    AGENT = auto()  # an agent's own secret, or the cluster token
     PEER = auto()  # the masters' credential
 
 
-#: These need no credential of the cluster. The handler checks the ticket, the signature or the invitation.
+#: These permissions need no cluster credential. The handler verifies the ticket, signature or join token.
 OPEN: Final = frozenset({Permission.PUBLIC, Permission.TICKET, Permission.WEBHOOK, Permission.INVITATION})
-#: The lowest role that has a permission.
+#: The lowest role that grants each permission.
 LEAST_ROLE: Final = {
     Permission.VISITOR: Role.VIEWER,
     Permission.VIEWER: Role.VIEWER,
@@ -48,24 +51,27 @@ LEAST_ROLE: Final = {
     Permission.KEEPER: Role.EDITOR,
     Permission.ADMIN: Role.ADMIN,
 }
-#: These hold in the project that ?project= names.
+#: These permissions apply to the project in ?project=.
 IN_PROJECT: Final = frozenset({*LEAST_ROLE, Permission.WEBHOOK})
-#: Of routes between the parts of a cluster, whose formats belong to the version of the program.
+#: The permissions of internal routes between masters and agents, whose formats depend on the Pistage version.
 INTERNAL: Final = frozenset({Permission.INVITATION, Permission.AGENT, Permission.PEER})
 
-_NAMED_MAX: Final = 20  # projects in a hint
+_NAMED_MAX: Final = 20  # projects listed in a hint
 
 Permissions = Mapping[Handler, Permission]
 
 
 def permission_for(request: web.Request, declared: Permissions) -> Permission:
-    """The permission that the route of a request declares."""
+    """Return the permission that a request's route declares."""
     return declared.get(request.match_info.handler) or _without_route(request.path)
 
 
 def refuse_unless_permitted(caller: Caller, needed: Permission, project: str, projects: Mapping[str, Project]) -> None:
-    """The one decision about clients. PistageError `unauthenticated`, `forbidden`, or `not_found` for a project that
-    the caller cannot see, as for one that does not exist."""
+    """Raise PistageError unless the caller has the permission `needed` in `project`.
+
+    All authorization of clients goes through this function. The error is `unauthenticated` or `forbidden`, or
+    `not_found` if the caller cannot see the project, exactly as if it did not exist.
+    """
     is_public = project in projects and projects[project].is_public
     if needed is Permission.VISITOR and is_public:
         return
@@ -92,12 +98,12 @@ def refuse_unless_permitted(caller: Caller, needed: Permission, project: str, pr
 
 
 def visible_projects(caller: Caller, projects: Mapping[str, Project]) -> list[Project]:
-    """The projects that a caller has a role in, and the public ones."""
+    """Return the projects in which the caller has a role, and the public projects."""
     return [project for project in projects.values() if project.is_public or caller.role_in(project.name)]
 
 
 def no_project(name: str, caller: Caller, projects: Mapping[str, Project]) -> PistageError:
-    """The error for a project that does not exist, or that is hidden from the caller."""
+    """Build the error for a project that does not exist or is hidden from the caller."""
     known = ", ".join(project.name for project in visible_projects(caller, projects)[:_NAMED_MAX])
     choose = f"known: {known}; name one by --project, PISTAGE_PROJECT or `project:` in client.yaml"
     hint = choose if known else "ask an admin of the project for a role: pistage member add"
@@ -105,7 +111,7 @@ def no_project(name: str, caller: Caller, projects: Mapping[str, Project]) -> Pi
 
 
 def no_credential() -> PistageError:
-    """The error for a request without a credential that is known."""
+    """Build the error for a request whose credential is missing or unknown."""
     return PistageError(
         Code.UNAUTHENTICATED,
         "the cluster token is missing or wrong",
@@ -114,7 +120,7 @@ def no_credential() -> PistageError:
 
 
 def _narrowing(caller: Caller, *, of_role: bool = False) -> str:
-    """How the caller's token allows less than its user may, as a hint; "" if it does not."""
+    """Return a hint on how the caller's API token restricts its user's rights, or "" if it does not."""
     if (token := caller.token) is None:
         return ""
     if token.role is not None:
@@ -123,9 +129,9 @@ def _narrowing(caller: Caller, *, of_role: bool = False) -> str:
 
 
 def _without_route(path: str) -> Permission:
-    """Who is told that there is no such route, or not yet.
+    """Return the permission required to get a 404 for an unknown path.
 
-    Masters and agents of a later version need the 404 to tell a route that this master lacks from a wrong credential.
+    Masters and agents of a later version need the 404 to distinguish a missing route from a wrong credential.
     """
     if path.startswith("/raft/"):
         return Permission.PEER

@@ -1,4 +1,4 @@
-"""The HTTP server of a master: one port, with time limits on request headers."""
+"""The master's HTTP server, which listens on one port and enforces a timeout on request headers."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from pistage.master.web.http import Handler
 from pistage.master.web.mixed_server import MixedServer
 from pistage.value import Frozen
 
-_CLOSING_S = 2.0  # for requests under way, when the master stops
+_CLOSING_S = 2.0  # grace period for active requests when the master stops
 
 _PROXY_HEADERS = (hdrs.VIA, hdrs.FORWARDED, hdrs.X_FORWARDED_FOR, "X-Real-IP")
 
 
 class PortTls(Frozen):
-    """TLS of a port; with `takes_plain` plain requests are served, too."""
+    """The TLS configuration of a port. If `takes_plain` is true, the port also serves plain HTTP."""
 
     context: ssl.SSLContext
     takes_plain: bool
@@ -38,9 +38,9 @@ async def listening(
     port: int,
     tls: PortTls | None = None,
 ) -> AsyncIterator[int]:
-    """Serve (method, path, handler) at `host`:`port` while the block runs. Yields the port; 0 lets the system choose.
+    """Serve `routes` at `host`:`port` for the duration of the block, and yield the bound port.
 
-    Handlers of GET also answer HEAD: see `http.HeadSent`.
+    Port 0 lets the system choose. GET handlers also handle HEAD; see `http.HeadSent`.
     """
     app = web.Application(client_max_size=limits.REQUEST_BODY_BYTES_MAX, middlewares=[_note_request, *middlewares])
     for method, path, handler in routes:
@@ -71,7 +71,10 @@ async def listening(
 
 
 async def _close(server: asyncio.Server) -> None:
-    """Take no more connections. Those that were just accepted are made first: asyncio never closes them otherwise."""
+    """Stop accepting connections.
+
+    Connections that were just accepted are set up first, because asyncio would otherwise never close them.
+    """
     try:
         for listener in server.sockets:
             asyncio.get_running_loop().remove_reader(listener.fileno())
@@ -93,17 +96,17 @@ async def _bound(runner: web.AppRunner, host: str, port: int, *, is_mixed: bool)
 
 
 def _reason(error: OSError) -> str:
-    """Why the address cannot be used, without the address, which asyncio repeats in `strerror`."""
+    """Describe why the address cannot be bound. The address, which asyncio repeats in `strerror`, is omitted."""
     if isinstance(error, socket.gaierror) or not error.errno:
         return error.strerror or str(error)
     return os.strerror(error.errno)
 
 
 class _Connection(web.RequestHandler):
-    """A connection that is closed if the header of a request takes too long. aiohttp itself has no such limit.
+    """A connection that is closed if a request's headers take too long to arrive. aiohttp has no such timeout.
 
-    A proxy's connection may stay idle between requests for longer than proxies keep it. If the server closed it first,
-    it could lose a request that is already on its way.
+    A connection from a proxy may stay idle between requests for longer than the proxy's own idle timeout. If the server
+    closed it first, a request that is already in flight could be lost.
     """
 
     __slots__ = ("_body", "_has_next_header", "_is_answering", "_is_from_proxy", "_limit")
@@ -117,7 +120,7 @@ class _Connection(web.RequestHandler):
             access_log=None,  # type: ignore[arg-type]  # aiohttp's annotation omits None
         )
         self._limit: asyncio.TimerHandle | None = None
-        self._body: StreamReader | None = None  # of the newest request
+        self._body: StreamReader | None = None  # the body of the latest request
         self._has_next_header = False  # part of the next request's header has arrived
         self._is_answering = self._is_from_proxy = False
 
@@ -138,7 +141,7 @@ class _Connection(web.RequestHandler):
         super().connection_lost(exc)
 
     def begin(self, request: web.Request) -> None:
-        """The header of a request is complete."""
+        """Record that a request's headers are complete, and cancel the timeout."""
         self._cancel_limit()
         self._is_answering, self._body = True, request.content
         self._is_from_proxy = any(name in request.headers for name in _PROXY_HEADERS)
@@ -146,7 +149,7 @@ class _Connection(web.RequestHandler):
             self._has_next_header = False
 
     def end(self) -> None:
-        """The request is answered."""
+        """Record that the request was handled, and restart the timeout unless this is an idle proxy connection."""
         self._is_answering = False
         if self._has_next_header or not self._is_from_proxy:
             self._expect_header()
@@ -164,8 +167,8 @@ class _Connection(web.RequestHandler):
 async def _note_request(request: web.Request, handler: Handler) -> web.StreamResponse:
     connection = request.protocol
     assert isinstance(connection, _Connection)
-    if connection.transport is None:  # its time limit ended in the same turn of the loop in which the header came
-        return web.Response(status=499)  # nobody reads this, and the body would never arrive
+    if connection.transport is None:  # timed out in the loop iteration in which the headers arrived
+        return web.Response(status=499)  # never read; the request body would never arrive
     connection.begin(request)
     try:
         return await handler(request)

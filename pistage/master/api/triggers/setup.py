@@ -1,4 +1,4 @@
-"""Sets up the schedules and the `after` rule of a submitted definition, which then makes no run at once."""
+"""Sets up the schedules and `after` rule of a submitted pipeline file, instead of running it immediately."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ from pistage.value import replace
 
 
 def may_have_triggers(submission: Submission) -> bool:
-    """Whether a submission might contain triggers. A quick check by words: most documents have none of them."""
+    """Return whether a submission might declare triggers. This is a fast keyword check that rules out most files."""
     return submission.action is None and any(word in submission.text for word in ("crontab", "schedule", "after"))
 
 
 async def set_up_triggers(
     replica: Replica, planner: Planner, submission: Submission, project: str, owner: str, *, may_replace: bool = True
 ) -> TriggersSet | None:
-    """Replace the triggers of a definition. None if it has none.
+    """Replace a pipeline's triggers with the ones in the submitted file. Returns None if the file declares none.
 
-    Unless it `may_replace`, PistageError `conflict` with the `changes` if there would be any.
+    If `may_replace` is false and existing triggers would change, raises PistageError `conflict` with the `changes`.
     """
     found = await planner.lint(submission, project)
     if found.name is None or not (found.schedules or found.afters):
@@ -75,7 +75,7 @@ async def set_up_triggers(
 
 
 def new_schedule(replica: Replica, name: str, schedule: Schedule, given: Mapping[str, Any]) -> NewSchedule:
-    """A schedule as it is stored, with the `given` parameters where it has none of its own."""
+    """Build a schedule in its stored form. Its own parameters take precedence over the `given` ones."""
     stored = to_stored({**given, **schedule.parameters}, is_exact=replica.command_version > versions.FIRST)
     return NewSchedule(id=wire.new_id(), name=name, schedule=replace(schedule, **stored))
 
@@ -83,7 +83,7 @@ def new_schedule(replica: Replica, name: str, schedule: Schedule, given: Mapping
 async def _check(
     replica: Replica, planner: Planner, submission: Submission, found: Lint, project: str
 ) -> list[FindingAnswer]:
-    """Refuse now what could not run when it is triggered. Returns the warnings."""
+    """Reject a pipeline that would fail to plan when it is triggered. Returns the warnings."""
     if submission.mounts:
         raise PistageError(
             Code.INVALID,
@@ -105,7 +105,7 @@ async def _check(
 
 
 def _overridden(given: Mapping[str, Any], schedules: Mapping[str, Schedule]) -> list[FindingAnswer]:
-    """Warnings about given parameters for which a schedule has values of its own."""
+    """Return a warning for each submitted parameter that a schedule's own `with` overrides."""
     return [
         finding_view(
             Finding(

@@ -1,8 +1,8 @@
-"""Deliveries of webhooks: their signature, their payload, and the keys by which a repeat is recognised.
+"""Parses and authenticates webhook deliveries: their signature, payload and deduplication keys.
 
-There are two signatures: GitHub's covers only the body, Pistage's also a timestamp. Two deliveries with the same body
-differ in their id or in their timestamp. GitHub's events of equal content differ in nothing else. GitLab signs nothing,
-but sends the secret itself.
+There are two signature formats. GitHub's covers only the body, and Pistage's also covers a timestamp. Two distinct
+deliveries with the same body differ in their id or timestamp; GitHub events with equal content differ only in their id.
+GitLab does not sign deliveries, but sends the secret itself.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ _REFUSED: Final = "the delivery's signature is wrong, or there is no such webhoo
 
 
 class Proof(Frozen):
-    """How a sender proves that it knows the secret: by a signature, or with `is_secret` by the secret itself.
+    """A sender's proof that it knows the webhook secret: a signature or, if `is_secret` is true, the secret itself.
 
-    `signed_at` is the text of a timestamp, "" if the signature does not cover one.
+    `signed_at` is the timestamp header as sent, or "" if the signature does not cover a timestamp.
     """
 
     text: bytes
@@ -52,7 +52,7 @@ class Proof(Frozen):
 
 
 class Delivery(Frozen):
-    """A delivery as it arrived."""
+    """A webhook delivery as it was received, before its signature is verified."""
 
     proof: Proof
     name: str
@@ -62,12 +62,12 @@ class Delivery(Frozen):
 
     @property
     def signed_at(self) -> str:
-        """The text of the timestamp that is signed, too; "" if there is none."""
+        """Return the signed timestamp as it was sent, or "" if there is none."""
         return self.proof.signed_at
 
     def is_proven_by(self, secret: str) -> bool:
-        """Whether the sender knows `secret`. Takes the same time for every wrong proof of one kind."""
-        if self.proof.is_secret:  # compared as digests, so that the time tells nothing about its length
+        """Return whether the delivery proves knowledge of `secret`. The comparison runs in constant time."""
+        if self.proof.is_secret:  # compare digests, so that timing does not reveal the secret's length
             given, known = (hashlib.sha256(text).digest() for text in (self.proof.text, secret.encode()))
             return hmac.compare_digest(given, known)
         signed = hmac.new(secret.encode(), self._signed_prefix, hashlib.sha256)
@@ -76,11 +76,15 @@ class Delivery(Frozen):
 
     @property
     def _signed_prefix(self) -> bytes:
-        """The signed bytes before the body."""
+        """Return the bytes that precede the body in the signed message."""
         return f"{self.signed_at}.".encode() if self.signed_at else b""
 
     def keys(self) -> tuple[str, ...]:
-        """The keys that identify a repeat: the sender's id for it, and the signed content if that has a timestamp."""
+        """Return the keys that identify a redelivery of this delivery.
+
+        They are digests of the sender's delivery id and of the content. The content key is omitted if there is an id
+        but no signed timestamp.
+        """
         named = hashlib.sha256(b"named\0" + _bytes_of(self.name)).hexdigest()
         if self.name and not self.signed_at:
             return (named,)
@@ -89,13 +93,14 @@ class Delivery(Frozen):
         return (signed.hexdigest(), named) if self.name else (signed.hexdigest(),)
 
     def payload(self) -> bytes:
-        """The JSON object that was sent, directly or as `payload` of a form. PistageError `invalid` for anything else.
+        """Return the JSON object that was sent, either as the body or in the form field `payload`.
 
-        A large payload is not parsed here, but only where its values are read.
+        Raises PistageError `invalid` for anything else. A large payload is not parsed here, but later, when its values
+        are read.
         """
         try:
             text = self.body if encoding_of(self.body) == (b"", "utf-8") else decode_text(self.body).encode()
-            if self.content_type == FORM and not text.lstrip().startswith(b"{"):  # `curl -d` sends JSON as a form
+            if self.content_type == FORM and not text.lstrip().startswith(b"{"):  # `curl -d` labels JSON as a form
                 text = _form_payload(text)
             if len(text) <= limits.WEBHOOK_SMALL_BYTES_MAX:
                 decoded = decode_text(text)
@@ -112,7 +117,7 @@ class Delivery(Frozen):
         return text
 
     def refuse_unless_recent(self, now_ms: int, window_ms: int) -> None:
-        """PistageError `forbidden` if the timestamp differs from now by more than the window."""
+        """Raise PistageError `forbidden` if the signed timestamp is more than `window_ms` from the current time."""
         if self.signed_at and abs(now_ms - int(self.signed_at) * 1000) > window_ms:
             raise PistageError(
                 Code.FORBIDDEN,
@@ -122,14 +127,14 @@ class Delivery(Frozen):
 
 
 class BodySlots:
-    """Limits how many unchecked bodies are in memory at once, since anybody may send. Further ones wait."""
+    """Limits how many unverified webhook bodies are in memory at once, because anyone can send them. Others wait."""
 
     def __init__(self) -> None:
         self._small = asyncio.Semaphore(limits.WEBHOOKS_AT_ONCE)
         self._large = asyncio.Semaphore(limits.WEBHOOKS_LARGE_AT_ONCE)
 
     def of(self, request: web.Request) -> AbstractAsyncContextManager[Any]:
-        """Read and check the body of the request in this block."""
+        """Return a context manager inside which the request's body may be read and verified."""
         size = request.content_length
         if size is not None and size <= limits.WEBHOOK_TINY_BYTES_MAX:
             return nullcontext()
@@ -137,7 +142,7 @@ class BodySlots:
 
 
 def refusal_of(error: PistageError) -> web.Response:
-    """The answer to a delivery that is refused. One without a proof is asked for a signature, not for a token."""
+    """Build the response to a rejected delivery. An unsigned delivery is challenged for a signature, not a token."""
     refusal = http.problem(error)
     if error.code is Code.UNAUTHENTICATED:
         refusal.headers["WWW-Authenticate"] = "HMAC-SHA256"
@@ -145,7 +150,7 @@ def refusal_of(error: PistageError) -> web.Response:
 
 
 def proof_in(headers: Mapping[str, str]) -> Proof:
-    """The proof in the headers of a delivery. PistageError as from `signature_in`."""
+    """Extract the signature or secret from a delivery's headers. Raises the same errors as `signature_in`."""
     if GITLAB_SECRET in headers and SIGNATURE not in headers and GITHUB_SIGNATURE not in headers:
         return Proof(text=_bytes_of(headers[GITLAB_SECRET]), is_secret=True)
     text, signed_at = signature_in(headers)
@@ -153,9 +158,9 @@ def proof_in(headers: Mapping[str, str]) -> Proof:
 
 
 def signature_in(headers: Mapping[str, str]) -> tuple[bytes, str]:
-    """The signature in the headers of a delivery, and the timestamp that it covers.
+    """Return the signature in a delivery's headers, and the timestamp that it covers.
 
-    PistageError `unauthenticated` without a signature, `forbidden` for a malformed one.
+    Raises PistageError `unauthenticated` if there is no signature, or `forbidden` if it is malformed.
     """
     is_ours = SIGNATURE in headers
     signed_at = headers.get(TIMESTAMP, "") if is_ours else ""
@@ -173,17 +178,17 @@ def signature_in(headers: Mapping[str, str]) -> tuple[bytes, str]:
 
 
 def wrong_signature() -> PistageError:
-    """The refusal of a wrong signature. The same for an unknown webhook, so that a stranger cannot find out names."""
+    """Build the error for a wrong signature. An unknown webhook gets the same error, so that names cannot be probed."""
     return PistageError(Code.FORBIDDEN, _REFUSED)
 
 
 def name_in(headers: Mapping[str, str], header: str = GITHUB_DELIVERY) -> str:
-    """The sender's id for the delivery, "" if it has none."""
+    """Return the sender's id for the delivery, or "" if there is none."""
     return headers.get(header, "")[: limits.WEBHOOK_DELIVERY_CHARS_MAX]
 
 
 def delivery_of(request: web.Request, proof: Proof, body: bytes) -> Delivery:
-    """The delivery in a request."""
+    """Build a `Delivery` from a request, its proof and its body."""
     name = name_in(request.headers, GITLAB_DELIVERY if proof.is_secret else GITHUB_DELIVERY)
     return Delivery(
         proof=proof, name=name, event=_event_in(request.headers, proof), content_type=request.content_type, body=body
@@ -191,7 +196,7 @@ def delivery_of(request: web.Request, proof: Proof, body: bytes) -> Delivery:
 
 
 def _event_in(headers: Mapping[str, str], proof: Proof) -> str | None:
-    """The event as GitHub names it: `push`, which GitLab calls `Push Hook`."""
+    """Return the event name in GitHub's spelling. For example, GitLab's `Push Hook` becomes `push`."""
     event = headers.get(GITLAB_EVENT if proof.is_secret else GITHUB_EVENT)
     if event is None:
         return None
@@ -200,7 +205,7 @@ def _event_in(headers: Mapping[str, str], proof: Proof) -> str | None:
 
 
 def _cause_of(error: json.JSONDecodeError) -> str:
-    """What is wrong with a payload, and where; with no more of it than one character."""
+    """Describe a JSON syntax error and its position, quoting at most one character of the payload."""
     came, before = error.doc[error.pos : error.pos + 1], error.doc[: error.pos].rstrip()
     if "trailing comma" in error.msg or (came in {"}", "]"} and before.endswith(",")):
         cause = "a ',' stands before a closing bracket"
@@ -210,16 +215,17 @@ def _cause_of(error: json.JSONDecodeError) -> str:
 
 
 def _form_payload(body: bytes) -> bytes:
-    # Only a body that begins so: a body that was signed with a timestamp in front must not pass for a form without one.
+    # Require this prefix. Otherwise a signed timestamp and body could be replayed as a form without a timestamp.
     if not body.startswith(b"payload="):
         return b""
     value = _LONE_PERCENT.sub(b"%25", body.removeprefix(b"payload=").partition(b"&")[0])
-    # Percent escapes are quoted-printable with another sign, and this decoder is thirty times as fast as urllib's.
+    # Percent-encoding is quoted-printable with another escape character, and this decoder is 30 times as fast as
+    # urllib's.
     return binascii.a2b_qp(value.replace(b"+", b" ").replace(b"=", b"=3D").replace(b"%", b"="))
 
 
 def _bytes_of(text: str) -> bytes:
-    """The bytes of a header value, which may hold any byte."""
+    """Return the raw bytes of a header value, which need not be valid UTF-8."""
     return text.encode("utf-8", "surrogateescape")
 
 

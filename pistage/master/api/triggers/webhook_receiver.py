@@ -1,7 +1,7 @@
-"""The route that receives deliveries of webhooks. An accepted delivery makes its run, even if there is no leader now.
+"""The API route that receives webhook deliveries. An accepted delivery starts its run even if there is no leader yet.
 
-Any master checks the signature and reduces the payload to the values that the webhook uses. The leader makes the run.
-If it does not answer in time, the delivery waits in the inbox of the master that received it.
+Any master verifies the signature and reduces the payload to the values that the webhook uses. The leader creates the
+run. If the leader does not respond in time, the delivery waits in the inbox of the master that received it.
 """
 
 from __future__ import annotations
@@ -44,18 +44,19 @@ from pistage.master.web.permissions import Permission
 from pistage.value import Mutable, asdict, replace
 from pistage.wire.deliveries import AcceptedDelivery, unpack_accepted
 
-_DUMMY_SECRET: Final = "\0" * 32  # checked for unknown webhooks, so that the time tells nothing about their existence
-_FRESH_WAIT_S: Final = 1.5  # to catch up with a majority; an election takes about one second
-_LEADER_WAIT_S: Final = 2.0  # more for a leader; a master that has had none for longer does not wait at all
+_DUMMY_SECRET: Final = "\0" * 32  # used for unknown webhooks, so that timing does not reveal which exist
+_FRESH_WAIT_S: Final = 1.5  # time to catch up with a quorum; an election takes about one second
+# Additional wait for a leader. A master that has had no leader for longer does not wait at all.
+_LEADER_WAIT_S: Final = 2.0
 _RETRY_S: Final = 0.1
 
 
 class _SkippedError(Exception):
-    """The delivery makes no run; the message says why."""
+    """Signals that a delivery is skipped without a run. The message is the reason."""
 
 
 class HookHandlers(Mutable, kw_only=False, dict=True):
-    """Handlers of /hooks, and of deliveries that other masters forward."""
+    """The routes that receive webhook deliveries, either under /hooks or forwarded by another master."""
 
     replica: Replica
     directory: Directory
@@ -101,7 +102,11 @@ class HookHandlers(Mutable, kw_only=False, dict=True):
         return http.answer(asdict(answer))
 
     async def _accept(self, request: web.Request) -> tuple[AcceptedDelivery, OriginalDelivery | None, float]:
-        """Read and check a delivery. Also returns how long its sender may wait for the run."""
+        """Read and verify a delivery.
+
+        Returns the accepted delivery, the original request if an older leader needs it, and how many seconds to wait
+        for the run.
+        """
         proof = proof_in(request.headers)
         async with self._slots.of(request):
             bytes_max = limits.WEBHOOK_BODY_BYTES_MAX * (2 if request.content_type == FORM else 1)
@@ -116,7 +121,7 @@ class HookHandlers(Mutable, kw_only=False, dict=True):
             return accepted, original, limits.WEBHOOK_ANSWER_S if is_fresh else patience_s
 
     async def _is_fresh(self) -> bool:
-        """Whether this master's state is up to date. Without a leader, an old state must do."""
+        """Try to catch up with the leader, and return whether that succeeded. If not, the stale state is used."""
         if self._has_no_leader_for_long():
             return False
         try:
@@ -132,7 +137,10 @@ class HookHandlers(Mutable, kw_only=False, dict=True):
         return replica.leader is None and (contact_s is None or contact_s > _FRESH_WAIT_S + _LEADER_WAIT_S)
 
     async def _check_signature(self, request: web.Request, delivery: Delivery, *, is_fresh: bool) -> AcceptedDelivery:
-        """The accepted delivery, if the webhook's secret signed it. The refusal is the same for an unknown webhook."""
+        """Verify the signature and return the accepted delivery.
+
+        An unknown webhook gets the same error as a wrong signature.
+        """
         project = _project_in(request)
         async with self.replica.reader.snapshot() as snapshot:
             row = await webhook_queries.signing(snapshot, project, request.match_info["name"])
@@ -162,7 +170,7 @@ class HookHandlers(Mutable, kw_only=False, dict=True):
     async def _make_run(
         self, project: str, accepted: AcceptedDelivery, original: OriginalDelivery | None, patience_s: float
     ) -> DeliveryAnswer:
-        """The leader's answer. If there is none in time, the delivery goes to the inbox."""
+        """Have the leader create the run, and return its response. On timeout, store the delivery in the inbox."""
         inbox = self.inbox
         try:
             async with asyncio.timeout(patience_s):
@@ -177,7 +185,7 @@ class HookHandlers(Mutable, kw_only=False, dict=True):
                     await asyncio.sleep(_RETRY_S)
         except TimeoutError:
             pass
-        except asyncio.CancelledError:  # the sender hung up, and may not send it again
+        except asyncio.CancelledError:  # the sender disconnected, and may not retry
             await inbox.keep(accepted, project)
             raise
         await inbox.keep(accepted, project)
@@ -189,7 +197,10 @@ def _project_in(request: web.Request) -> str:
 
 
 def _used_payload(webhook: Webhook, delivery: Delivery) -> str:
-    """What the webhook uses of the payload; _SkippedError for a push that brings nothing that it asks for."""
+    """Return the parts of the payload that the webhook uses.
+
+    Raises `_SkippedError` for a push that deletes a ref or changes none of the files that the webhook watches.
+    """
     payload = delivery.payload()
     used = relevant_payload(webhook, payload)
     if skips_as_deletion(webhook, payload):

@@ -1,4 +1,4 @@
-"""Makes the run of a webhook delivery on the leader, exactly once, or records why there is none."""
+"""Creates the run for a webhook delivery on the leader, exactly once, or records why no run was created."""
 
 from __future__ import annotations
 
@@ -33,21 +33,21 @@ from pistage.master.state.queries import webhook_queries
 from pistage.value import Frozen
 from pistage.wire.deliveries import AcceptedDelivery, pack_accepted
 
-#: Where other masters forward accepted deliveries to the leader.
+#: The path at which the leader receives accepted deliveries from other masters.
 DELIVERY_PATH: Final = "/raft/v1/delivery"
-#: Errors that every repeat of the delivery would meet again, until somebody changes the webhook or what it runs.
+#: Errors that would recur on every redelivery, until the webhook or its pipeline is changed.
 _PERMANENT_CODES: Final = frozenset({Code.INVALID, Code.NOT_FOUND, Code.TOO_LARGE, Code.INTERNAL})
 
 
 class DeliveryAnswer(Frozen, kw_only=False):
-    """The answer for the sender: a status and a JSON object."""
+    """The response to a webhook's sender: an HTTP status and a JSON body (`said`)."""
 
     status: int
     said: dict[str, Any]
 
 
 class OriginalDelivery(Frozen, kw_only=False):
-    """The original request, to forward it to a leader of an older version."""
+    """The original HTTP request of a delivery, for forwarding to a leader that runs an older version."""
 
     path: str
     headers: dict[str, str]
@@ -55,7 +55,7 @@ class OriginalDelivery(Frozen, kw_only=False):
 
 
 class _StoredWebhook(Frozen, kw_only=False):
-    """A webhook as the state has it."""
+    """A webhook as it is stored in the cluster state."""
 
     id: str
     project: str
@@ -67,7 +67,7 @@ class _StoredWebhook(Frozen, kw_only=False):
 
 
 class DeliveryRuns(Frozen, kw_only=False):
-    """Makes the runs of accepted deliveries."""
+    """Creates runs for accepted webhook deliveries."""
 
     masters: Masters
     replica: Replica
@@ -77,10 +77,10 @@ class DeliveryRuns(Frozen, kw_only=False):
     audit: AuditTrail
 
     async def make_run(self, accepted: AcceptedDelivery) -> DeliveryAnswer:
-        """Make the run of a delivery; call it on the leader. A repeat is answered with the first run.
+        """Create the run for a delivery, or return the existing run for a redelivery. Call this only on the leader.
 
-        PistageError says why there is no run. A permanent error is also recorded as a failed run, which sends
-        its notices.
+        Raises PistageError if no run can be created. A permanent error is also recorded as a failed run, which sends
+        the pipeline's notifications.
         """
         async with self.replica.reader.snapshot() as snapshot:
             row = await webhook_queries.webhook_with_id(snapshot, accepted.webhook_id)
@@ -109,7 +109,7 @@ class DeliveryRuns(Frozen, kw_only=False):
     async def make_run_on_leader(
         self, accepted: AcceptedDelivery, original: OriginalDelivery | None = None
     ) -> DeliveryAnswer:
-        """Make the run of a delivery on the leader, which may be this master. PistageError says why there is none."""
+        """Have the leader, which may be this master, create the run for a delivery. Raises PistageError on failure."""
         url = await leader_url(self.masters)
         if url is None:
             return await self.make_run(accepted)
@@ -161,7 +161,10 @@ class DeliveryRuns(Frozen, kw_only=False):
         return _run_answer(str(made["run_id"]), int(str(made["number"])), plan.name, is_new=bool(made["is_new"]))
 
     async def _record_refusal(self, refusal: PistageError, known: _StoredWebhook, accepted: AcceptedDelivery) -> None:
-        """Record a refusal as a failed run, once, since senders do not read answers. A repeat may still succeed."""
+        """Record a rejected delivery as a failed run, because senders do not read responses.
+
+        The failure is recorded only once per delivery, and a redelivery may still succeed.
+        """
         plan = await refused_run.plan_for(
             refusal,
             Submission(known.source, known.action),
@@ -172,7 +175,8 @@ class DeliveryRuns(Frozen, kw_only=False):
         )
         if plan is not None:
             keys = tuple(f"refused {key}" for key in accepted.keys)
-            # Runs come after a failed one, too, and what was refused has not shown that it is no stranger's.
+            # A failed run can also trigger downstream runs, and a rejected delivery may be from an external
+            # contributor.
             command = DeliverWebhook(
                 webhook_id=known.id,
                 fence=known.fence,
@@ -186,7 +190,10 @@ class DeliveryRuns(Frozen, kw_only=False):
     async def _propose(
         self, command: DeliverWebhook, known: _StoredWebhook, accepted: AcceptedDelivery, outcome: AuditOutcome
     ) -> Mapping[str, object]:
-        """Propose with the row of the audit trail. The request of the sender may be another master's, or long over."""
+        """Propose the command together with its audit log entry.
+
+        The entry is built here, because the sender's request may have gone to another master or finished long ago.
+        """
         entry = AuditEntry(
             user=printable(f"webhook:{known.name}"),
             credential="signature",

@@ -1,4 +1,4 @@
-"""Routes to manage webhooks. `webhook_receiver` has the route that receives their deliveries."""
+"""API routes that manage webhook triggers. The route that receives their deliveries is in `webhook_receiver`."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ _DELIVERIES_SHOWN: Final = 20
 
 
 class WebhookHandlers(ClientHandlers, kw_only=False):
-    """Handlers under /api/v1/webhooks."""
+    """The routes under /api/v1/webhooks, which list, show, set and delete webhooks."""
 
     credentials: Credentials
     given_values: GivenValues
@@ -143,7 +143,10 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
         return web.Response(status=204)
 
     async def _needs_new_secret(self, project: str, name: str, sent: str | None) -> bool:
-        """Whether a stopped webhook is taken over without a secret. PistageError `conflict` for its former one."""
+        """Return whether a new secret must be generated because a stopped webhook is taken over without one.
+
+        Raises PistageError `conflict` if the request reuses the stopped webhook's secret.
+        """
         async with self.replica.reader.snapshot() as snapshot:
             row = await webhook_queries.webhook(snapshot, project, name)
             if row is None or not await _stop_reason(snapshot, row):
@@ -155,7 +158,10 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
         return sent is None
 
     async def _refuse_unless_runnable(self, sent: WebhookBody, webhook: Webhook, project: str) -> Sequence[Finding]:
-        """Check now what would fail for every delivery: unknown inputs, wrong constants, missing parameters."""
+        """Reject a webhook whose every delivery would fail, and otherwise return the warnings.
+
+        This catches unknown inputs, invalid constants and missing parameters.
+        """
         planner = self.planner
         given = dict(webhook.inputs) | dict(webhook.parameters)
         submission = Submission(sent.definition or "", sent.action, given, from_payload=tuple(webhook.inputs))
@@ -204,14 +210,14 @@ async def _load(snapshot: Snapshot, project: str, name: str) -> Row:
 
 
 def _line_of(name: str, value: object) -> str:
-    """A parameter in YAML, with escapes only where a text needs them."""
+    """Format a parameter as one line of YAML, escaping only where necessary."""
     is_printable = isinstance(value, str) and value.isprintable()
     written = json.dumps(value, ensure_ascii=False) if is_printable else dumps(value)
     return f"{name if name.isidentifier() else dumps(name)}: {written}"
 
 
 def _refuse_secret(declared: Inputs, parameters: Mapping[str, Any]) -> None:
-    """PistageError if the parameters, which are stored as they are, have one that is secret."""
+    """Raise PistageError if `parameters` sets a secret input, because webhook parameters are stored unencrypted."""
     for name in parameters:
         if name in declared.entries and declared.entries[name].is_secret:
             message = f"the input {name!r} is secret, and what a webhook gives in 'with' is stored as it is"

@@ -1,1 +1,5 @@
-"""Rows of the state as the API shows them."""
+"""Converts rows of the cluster state to the response types in `pistage.api_types`.
+
+The modules `runs`, `repositories`, `triggers` and `statistics` each cover one subject, for the routes and the change
+feed. `git` and `background_steps` provide parts of a run. See docs/reference/api.md.
+"""

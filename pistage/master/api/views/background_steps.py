@@ -1,4 +1,4 @@
-"""Finds the `async` steps that running tasks still wait for: nothing else would explain why such a task goes on."""
+"""Finds the `async` steps that a task is still waiting for, to explain why the task has not finished."""
 
 from __future__ import annotations
 
@@ -11,13 +11,16 @@ from pistage.master.state.queries import task_queries
 
 
 async def background_steps(snapshot: Snapshot, run_id: str) -> dict[int, list[str]]:
-    """The names of the `async` steps that still run, by the position of each task whose other steps have ended."""
+    """Return the names of unfinished `async` steps, by task position, for tasks whose other steps have all finished."""
     running = await task_queries.running_with_async_steps(snapshot, run_id)
     return {position: names for position, task, states in running if (names := still_awaited(task, states))}
 
 
 def still_awaited(task: Task, states: Mapping[str, State]) -> list[str]:
-    """The names of the `async` steps that still run, if all others have ended; `states` are those of begun steps."""
+    """Return the names of a task's unfinished `async` steps if all its other steps have finished, otherwise [].
+
+    `states` has the state of each step that has started.
+    """
     open_steps = [(step, is_async) for step, is_async in _steps(task.body) if not _has_ended(states.get(step.id))]
     return [step.name for step, _ in open_steps] if all(is_async for _, is_async in open_steps) else []
 

@@ -1,4 +1,4 @@
-"""The facts of a run's commit in JSON."""
+"""Converts the Git context of a run to its API form."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _SUBJECT_CHARS_MAX: Final = 200
 
 
 def git_view(stored: str | None, *, with_message: bool = False) -> RunGit | None:
-    """The facts in the JSON of a `GitFacts`; None if there are none."""
+    """Convert a stored `GitFacts` JSON string to its API form, or return None if the run has no Git context."""
     git: GitFacts | None = codec.from_json_or_none(GitFacts, stored) if stored else None
     if git is None:
         return None
@@ -20,7 +20,7 @@ def git_view(stored: str | None, *, with_message: bool = False) -> RunGit | None
 
 
 def facts_view(git: GitFacts) -> RunGit:
-    """The `git` of a run in a list, which has no more of the message than its first line."""
+    """Return the `git` field of a run as shown in lists, with only the first line of the commit message."""
     return {
         "repository": git.repository,
         "event": git.event,
@@ -39,7 +39,7 @@ def facts_view(git: GitFacts) -> RunGit:
 
 
 def pull_request_view(about: PullRequest) -> ShownPullRequest:
-    """A pull request, of a run or of a repository."""
+    """Convert a pull request to its API form, for a run or a repository."""
     return {
         "number": about.number,
         "title": about.title,
@@ -52,5 +52,8 @@ def pull_request_view(about: PullRequest) -> ShownPullRequest:
 
 
 def web_url(url: str) -> str:
-    """The address if it is one of HTTP, else "". Forges name these, and clients make links of them."""
+    """Return `url` if it is an HTTP or HTTPS URL, otherwise "".
+
+    These URLs come from Git providers, and clients render them as links.
+    """
     return url if url.startswith(("http://", "https://")) and url.isprintable() and " " not in url else ""

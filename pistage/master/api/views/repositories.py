@@ -1,4 +1,4 @@
-"""Repositories in JSON: their heads with the newest runs, and their deliveries."""
+"""Converts repositories to their API form, including their refs with the latest runs, and their deliveries."""
 
 from __future__ import annotations
 
@@ -33,14 +33,17 @@ from pistage.master.state.queries.repositories import head_queries, suspension_q
 from pistage.master.state.timestamps import rfc3339
 from pistage.value import Frozen
 
-#: How the refs of each kind of head begin.
+#: The ref prefix for each kind of ref.
 HEAD_KINDS: Final = {"branch": BRANCHES, "tag": TAGS, "pull_request": PULL_REQUESTS}
 _KEY_CHARS: Final = 32
 _UNPOSTED_MAX: Final = 5
 
 
 class RepositoryView(Frozen, kw_only=False):
-    """Shows a row of `head_queries.repository`. `public_url` is that of the cluster, "" if it has none."""
+    """Builds API responses for one repository, from its row in `head_queries.repository`.
+
+    `public_url` is the cluster's public URL, or "" if none is configured.
+    """
 
     snapshot: Snapshot
     row: Row
@@ -48,7 +51,7 @@ class RepositoryView(Frozen, kw_only=False):
     public_url: str
 
     async def repository(self, branch: str | None = None) -> RepositoryState:
-        """The repository with the head of a branch, by default of its default branch."""
+        """Return the repository with the state of `branch`, or of its default branch."""
         row = self.row
         settings: Repository = codec.from_json(Repository, row["spec"])
         head = await head_queries.head(self.snapshot, row["id"], BRANCHES + (branch or row["default_branch"]))
@@ -77,13 +80,13 @@ class RepositoryView(Frozen, kw_only=False):
         }
 
     async def heads(self, heads: Sequence[Row]) -> list[RepositoryHead]:
-        """Heads, each with the newest run of each file."""
+        """Convert refs to their API form, each with the newest run of each pipeline file."""
         newest = [await head_queries.runs_of_head(self.snapshot, self.row, head) for head in heads]
         shown = await runs_of(self.snapshot, [run.id for runs in newest for run in runs])
         found = [self._head(head, runs, shown) for head, runs in zip(heads, newest, strict=True)]
         for branch in (one for one in found if one["kind"] == "branch" and not one["runs"]):
             rows = await head_queries.pull_request_runs(self.snapshot, self.row, branch["commit"])
-            # Only words: a run of a pull request gives no branch a state.
+            # Set only the summary, because a pull request's run does not determine the state of a branch.
             if row := next((row for row in rows if row["state"] in {State.FAILED, State.LOST}), None):
                 branch["summary"] = f"{row['state']} in pull request #{row['pull_request']}"
             elif rows:
@@ -91,7 +94,7 @@ class RepositoryView(Frozen, kw_only=False):
         return found
 
     async def deliveries(self, rows: Sequence[Row]) -> list[RepositoryDelivery]:
-        """Deliveries, each with those of its runs that are not removed."""
+        """Convert deliveries to their API form, each with its runs that still exist."""
         runs = await runs_of(self.snapshot, [run_id for row in rows for run_id in json.loads(row["runs"])])
         return [_delivery(row, runs) for row in rows]
 
@@ -121,7 +124,10 @@ class RepositoryView(Frozen, kw_only=False):
 
 
 def badge_key(repository_id: str, branch: str) -> str:
-    """Opens the badge of one branch. The id has 80 random bits, and unlike tokens and keys it is never rotated."""
+    """Return the key that grants access to one branch's badge.
+
+    It is derived from the repository id, which has 80 random bits and, unlike tokens and keys, is never rotated.
+    """
     return hmac.new(repository_id.encode(), f"badge {branch}".encode(errors="replace"), "sha256").hexdigest()[
         :_KEY_CHARS
     ]

@@ -1,4 +1,4 @@
-"""Runs, tasks and their notices in JSON, read from the state."""
+"""Reads runs, tasks and their notifications from the state, and converts them to their API form."""
 
 from __future__ import annotations
 
@@ -54,11 +54,11 @@ from pistage.master.state.timestamps import rfc3339
 from pistage.value import asdict
 
 WhyWaiting = Callable[[str, int], tuple[str, bool]]
-_EXPLAINED_MAX = 20  # waiting tasks; the route `why` explains all of them
+_EXPLAINED_MAX = 20  # waiting tasks to explain; the `why` route explains all of them
 
 
 def run_head(row: Row) -> RunHead:
-    """A run in JSON, without its tasks."""
+    """Convert a run to its API form, without its tasks."""
     return {
         "id": row["id"],
         "number": row["number"],
@@ -109,17 +109,17 @@ def _concurrency(row: Row) -> ConcurrencyGroup | None:
 
 
 def group_title(group: str) -> str:
-    """The name of a concurrency group in the definition. The state puts the project in front."""
+    """Return a concurrency group's name as written in the pipeline file, without the stored project prefix."""
     return group.partition("/")[2]
 
 
 async def runs_of(snapshot: Snapshot, run_ids: Sequence[str]) -> dict[str, RunHead]:
-    """Those of the runs that exist, as in a list."""
+    """Return the summaries of the given runs, by id. Runs that do not exist are omitted."""
     return {row["id"]: run_head(row) for row in await run_queries.heads(snapshot, run_ids)}
 
 
 async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, task_name: str | None = None) -> Run:
-    """A run with its tasks, or only this one, their attempts and their steps."""
+    """Return a run with its tasks, attempts and steps. If `task_name` is given, include only that task."""
     row = await run_queries.head(snapshot, run_id)
     attempts = await task_queries.attempts_by_position(snapshot, run_id)
     steps = await task_queries.steps_by_attempt(snapshot, run_id) if attempts else {}
@@ -148,13 +148,16 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
 
 
 def warnings_view(head: Row) -> list[Finding]:
-    """Convert the stored warnings of a run to findings."""
+    """Convert the stored warnings of a run to diagnostics."""
     stored = (codec.from_plain(PlanWarning, one) for one in json.loads(head["warnings"]))
     return [finding_view(DefinitionFinding(severity="warning", **asdict(one))) for one in stored]
 
 
 def _former_caption(tasks: Sequence[Row]) -> Caption | None:
-    """A run of an earlier release has its parameters only in the steps of its tasks, which lists do not read."""
+    """Build the caption of a run from an earlier release.
+
+    Such a run has its parameters only in the steps of its tasks, which run lists do not read.
+    """
     first = [with_shared_parameters(codec.from_json(Task, row["spec"]), has_origins=True) for row in tasks[:1]]
     return caption_of("", {name: value for name, value in given_to(first).items() if isinstance(value, str)})
 
@@ -169,25 +172,28 @@ async def _add_holds(snapshot: Snapshot, run_id: str, tasks: Sequence[TaskAnswer
 
 
 def hide_from_visitor(run: dict[str, Any]) -> None:
-    """Take out of a shown run what needs a role. Call this before its ETag is made, which would confirm a guess."""
+    """Remove the fields that visitors may not see from a run, in place.
+
+    Call this before computing the ETag, which could otherwise confirm a guess about a hidden value.
+    """
     seen = anonymous_fields.RUN(run)
     run.clear()
     run |= seen
 
 
 async def approvals_of(snapshot: Snapshot, run_id: str) -> dict[int, Approval]:
-    """The approvals that were asked for in a run, by the positions of their tasks."""
+    """Return the approvals that were requested in a run, by task position."""
     rows = await approval_queries.of_run(snapshot, run_id)
     return {position: approval_queries.approval_view(row) for position, row in rows.items()}
 
 
 def is_waiting(approval: Approval | None) -> bool:
-    """Whether there is an approval, and nobody has decided on it."""
+    """Return whether `approval` exists and is still undecided."""
     return approval is not None and approval["state"] == ApprovalState.WAITING
 
 
 async def notices_of(snapshot: Snapshot, run_id: str) -> list[NoticeOfRun]:
-    """The notices of a run with their state. Of a URL only the host is shown."""
+    """Return the notifications of a run with their delivery state. URLs are reduced to their host."""
     found: list[NoticeOfRun] = []
     for row in await notice_queries.of_run(snapshot, run_id):
         notifies: tuple[Notify, ...] = codec.from_json(tuple[Notify, ...], row["notifies"] or "[]")
@@ -211,7 +217,10 @@ async def notices_of(snapshot: Snapshot, run_id: str) -> list[NoticeOfRun]:
 
 
 async def _waiting_reasons(rows: list[Row], why_waiting: WhyWaiting) -> dict[int, tuple[str, bool]]:
-    """Why tasks wait, by position. Each look at all agents takes time, so other requests get a turn in between."""
+    """Return why each task is waiting, by position.
+
+    Checking all agents for a task is slow, so this yields to the event loop between tasks.
+    """
     found: dict[int, tuple[str, bool]] = {}
     for row in rows:
         if found:
@@ -255,7 +264,7 @@ def _task(
 
 
 def _cleanup_until(row: Row, spec: Task) -> int | None:
-    """Until when a cancelled task may clean up; None if it has no cleanup."""
+    """Return the deadline for a cancelled task's cleanup, or None if it has no cleanup."""
     is_cleaning = row["cancel_reason"] is None or spec.body.cleans_up
     return None if State(row["state"]).is_terminal or not is_cleaning else row["cleanup_until"]
 
@@ -289,7 +298,10 @@ def _attempt(row: Row, spec: Task, steps: dict[str, Row]) -> Attempt:
 
 
 def _service(service: Service, step_id: str, steps: Mapping[str, Row], attempt: Row) -> Step:
-    """Agents report only the end of a service, which runs as long as its attempt."""
+    """Convert a service container to the API form of a step.
+
+    Agents report only when a service ends, so its start and running state come from the attempt.
+    """
     shown: Step = {"id": step_id, "name": service.name, "image": service.image, "action": None, "usage": None}
     shown |= _step(steps.get(step_id), attempt["state"])
     if step_id not in steps and attempt["state"] in {State.RUNNING, State.LOST}:
@@ -300,7 +312,7 @@ def _service(service: Service, step_id: str, steps: Mapping[str, Row], attempt: 
 
 
 def attempt_head(row: Row) -> AttemptHead:
-    """Where an attempt ran, when, and how it ended."""
+    """Return the summary of an attempt: its agent, times and result."""
     return {
         "number": row["number"],
         "agent_id": row["agent_id"],
@@ -353,12 +365,12 @@ def _step(row: Row | None, attempt_state: str) -> Step:
 
 
 def plan_view(plan: Plan) -> Any:
-    """A plan in JSON, without credentials."""
+    """Convert a plan to JSON, with credentials masked."""
     return codec.to_jsonable(Plan, plan_for_display(plan))
 
 
 def usage_by_step(spec: Task, steps: Mapping[str, Row], attempt_state: str) -> dict[str, ShownUsage]:
-    """The usage of each step that was measured, by its id."""
+    """Return the resource usage of each measured step, by step id."""
     measured = {
         step_id: StepUsage(cpu_ms=row["cpu_ms"], memory_bytes=row["memory_bytes"])
         for step_id, row in steps.items()
@@ -372,7 +384,7 @@ def usage_by_step(spec: Task, steps: Mapping[str, Row], attempt_state: str) -> d
     most: dict[Resources, StepLoad] = defaultdict(StepLoad)
     for step_id, resources in reserved.items():
         most[resources] = most[resources].or_more(loads[step_id])
-    is_whole = attempt_state == State.SUCCEEDED  # else a step that needs more may not have run
+    is_whole = attempt_state == State.SUCCEEDED  # otherwise a step that needs more may not have run
     return {
         step_id: {
             "cpu_s": measured[step_id].cpu_ms / 1000,
@@ -386,5 +398,5 @@ def usage_by_step(spec: Task, steps: Mapping[str, Row], attempt_state: str) -> d
 
 
 def _ran_ms(step: Row) -> int:
-    """For how long a step that has ended ran: while it is held it uses no processor."""
+    """Return how long a finished step ran, excluding paused time, during which it used no CPU."""
     return int(step["finished_at"] - step["started_at"] - (step["held_ms"] or 0))

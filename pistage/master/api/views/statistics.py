@@ -1,4 +1,4 @@
-"""The statistics of pipelines in JSON, made of rows of the state."""
+"""Computes pipeline statistics from database rows, and converts them to their API form."""
 
 from __future__ import annotations
 
@@ -27,13 +27,16 @@ from pistage.master.api.views.triggers import next_times
 from pistage.master.state.timestamps import rfc3339
 
 _TASKS_SHOWN, _STEPS_SHOWN, _TESTS_SHOWN = 100, 10, 20
-_PASSED = Timing(state=State.SUCCEEDED, took_ms=None)  # without its deployment, a run is shorter than usual
+_PASSED = Timing(state=State.SUCCEEDED, took_ms=None)  # a run that skipped its deployment is unusually short
 
 
 def pipeline_view(
     name: str, branch: str | None, runs: Sequence[Row], next_at: str | None, waiting_runs: int = 0
 ) -> PipelineStatistics:
-    """A pipeline by its last runs, the newest first. One with a shell in it is listed, and says nothing of the code."""
+    """Return a pipeline's statistics, computed from its recent runs (newest first).
+
+    Runs that had a debug shell are listed but not counted, because their result does not reflect the code.
+    """
     counted = [(_timing_of_run(run), run["has_hits"]) for run in runs if not run["is_debugged"]]
     timings = [Timing(state=one.state, took_ms=None) if has_hits else one for one, has_hits in counted]
     started = [run for run in runs if run["started_at"] is not None]
@@ -54,7 +57,7 @@ def pipeline_view(
 
 
 def timed_run(run: Row) -> TimedRun:
-    """A run with what a bar of its duration needs."""
+    """Return a run's state and times, as needed for a duration chart."""
     return {
         "id": run["id"],
         "number": run["number"],
@@ -69,7 +72,7 @@ def timed_run(run: Row) -> TimedRun:
 
 
 def next_by_pipeline(schedules: Sequence[Row], now: int) -> dict[str, str]:
-    """The first time at which a schedule of each pipeline is due."""
+    """Return the time of each pipeline's next scheduled run, by pipeline name."""
     found: dict[str, str] = {}
     for row in schedules:
         schedule = codec.from_json_or_none(Schedule, row["spec"])
@@ -79,14 +82,14 @@ def next_by_pipeline(schedules: Sequence[Row], now: int) -> dict[str, str]:
 
 
 def task_trends(tasks: Sequence[Row]) -> PipelineDetails:
-    """`tasks` with their durations in each run, the slowest first, the number of `more_tasks`, and their `reuse`."""
+    """Return the `tasks`, `more_tasks` and `reuse` fields of a pipeline's statistics, slowest task first."""
     by_name: dict[str, list[Row]] = defaultdict(list)
     for task in tasks:
         by_name[task["name"]].append(task)
     timings = {name: [_timing(row) for row in rows if row["reuse_state"] != "hit"] for name, rows in by_name.items()}
 
     def usual_s(name: str) -> float:
-        """A task that only hit is ranked by how long it would have taken."""
+        """Return a task's typical duration. If it always reused a result, use the time that it would have taken."""
         return (
             statistics.usual_s(timings[name])
             or statistics.median_s([row["saved_ms"] or 0 for row in by_name[name]])
@@ -107,7 +110,10 @@ def task_trends(tasks: Sequence[Row]) -> PipelineDetails:
 
 
 def slowest_steps(tasks: Sequence[Row], steps: Sequence[Row]) -> list[SlowStep]:
-    """The steps that usually take longest. A step is known by its task and its name, since its id may change."""
+    """Return the steps with the longest typical duration.
+
+    Steps are matched across runs by task and name, because their ids may change.
+    """
     names = {spec: _step_names(spec) for spec in {task["spec"] for task in tasks}}
     task_of = {task["attempt_id"]: task for task in tasks}
     by_name: dict[tuple[str, str, int], list[Row]] = defaultdict(list)
@@ -130,7 +136,7 @@ def slowest_steps(tasks: Sequence[Row], steps: Sequence[Row]) -> list[SlowStep]:
 
 
 def flaky_tests(runs: Sequence[Row], reports: Sequence[Row]) -> list[FlakyTest]:
-    """The tests that were flaky in most of the runs, each with the last of these."""
+    """Return the tests that were flaky in the most runs, each with the latest such run."""
     subject_of: dict[str, str] = {}
     for run in reversed(runs):
         subject_of[run["id"]] = run["git_commit"] or subject_of.get(run["retry_of"], run["retry_of"] or run["id"])
@@ -175,12 +181,12 @@ def _timing_of_run(run: Row) -> Timing:
 
 
 def _timing(row: Row, idle_ms: int = 0) -> Timing:
-    """What was held has waited for a person, so its duration says nothing."""
+    """Return the state and duration of a row. The duration is omitted if it includes a pause on failure."""
     return Timing.between(row["state"], row["started_at"], None if row["was_held"] else row["finished_at"], idle_ms)
 
 
 def _step_names(spec: str) -> dict[str, tuple[str, int]]:
-    """By id, the name of each step, and how many before it have that name."""
+    """Map each step id to the step's name and the number of earlier steps that have the same name."""
     task: Task | None = codec.from_json_or_none(Task, spec)
     names, counts = {}, defaultdict[str, int](int)
     for step in task.steps() if task is not None else ():

@@ -1,4 +1,4 @@
-"""Schedules and `after` rules as the API shows them."""
+"""Converts schedules and `after` rules to their API form."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ from pistage.master.state.queries import after_queries, schedule_queries
 from pistage.master.state.queries.access import dependent_queries
 from pistage.master.state.timestamps import rfc3339
 
-#: Ends the `definition` of a schedule that was set without a document: its own name, then this. No name of a definition
-#: ends in a space, so the two cannot be confused.
+#: A schedule that was not declared in a pipeline file has its own name plus this suffix as its `definition`. Pipeline
+#: names never end in a space, so the two cannot collide.
 WITHOUT_DOCUMENT: Final = " (by hand) "
 _FOLLOWED_SHOWN: Final = 20
 GAPS_SHOWN: Final = 20
@@ -36,7 +36,10 @@ GAPS_SHOWN: Final = 20
 async def show_schedule(
     replica: Replica, project: str, name: str, count: int = 10, gaps: int = GAPS_SHOWN
 ) -> ScheduleAnswer:
-    """Describe a schedule in JSON, with its next `count` times and its latest `gaps`. PistageError `not_found`."""
+    """Return a schedule with its next `count` occurrences and its latest `gaps` gaps.
+
+    Raises PistageError `not_found` if the schedule does not exist.
+    """
     async with replica.reader.snapshot() as snapshot:
         row = await schedule_queries.schedule(snapshot, project, name)
         view = await schedule_view(snapshot, row, count=count)
@@ -109,7 +112,7 @@ def backfill_view(record: Backfill) -> BackfillAnswer:
 
 
 def next_times(schedule: Schedule, since: int, count: int) -> list[str]:
-    """The next nominal times, without jitter."""
+    """Return the next `count` scheduled times after `since`, without jitter."""
     try:
         timer = Timer.of(schedule, 0.0)
     except CronError:  # this machine does not know the time zone
@@ -136,12 +139,12 @@ def fire_view(row: Row) -> Fire:
 
 
 def run_reference(row: Row) -> RunReference:
-    """The run that a trigger has made."""
+    """Return a reference to the run that a trigger created."""
     return {"id": row["run_id"], "name": row["name"], "number": row["number"], "state": row["state"]}
 
 
 async def show_rule(replica: Replica, project: str, name: str) -> FollowingDefinition:
-    """The rule of a definition in JSON. PistageError `not_found`."""
+    """Return the `after` rule of a pipeline. Raises PistageError `not_found` if it has none."""
     async with replica.reader.snapshot() as snapshot:
         row = await after_queries.rule(snapshot, project, name)
         if row is None:

@@ -1,4 +1,7 @@
-"""Parses the Pistages dialect (`run`, `uses`) into groups of steps. Actions and templates are resolved later."""
+"""Parser that turns a pipeline file with `run` or `tasks` into unrendered tasks ("groups") and steps.
+
+Actions and templates are resolved later, by the planner.
+"""
 
 from __future__ import annotations
 
@@ -36,13 +39,13 @@ from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, Sourc
 from pistage.value import Frozen, field, replace
 
 _NO_SETTINGS = MapNode(entries={}, keys={})
-#: In a definition that is one step these keys are for the whole.
+#: In a single-step file, these keys apply to the implicit task rather than to the step.
 _OF_ONLY_TASK = ("artifacts", "reports", "approve", "deploys", "reuse")
 _NOT_OF_ONLY_STEP = DEFINITION.keys - {*TASKS_KEYS, "image", "description"} | {*_OF_ONLY_TASK}
 
 
 class StepSource(Frozen):
-    """A step of a document, not rendered yet."""
+    """A step as written in a pipeline file, before its templates are rendered."""
 
     node: MapNode
     name: str | None
@@ -52,11 +55,11 @@ class StepSource(Frozen):
     is_async: bool
     settings: MapNode
     may_fail: bool = False
-    shell: ShellAsked = field(default_factory=ShellAsked)  # with that of its task and its definition
+    shell: ShellAsked = field(default_factory=ShellAsked)  # merged with the shell of its task and its file
 
 
 class GroupSource(Frozen):
-    """A group of a document, not rendered yet."""
+    """A task ("group" in identifiers) as written in a pipeline file, before its templates are rendered."""
 
     name: str
     node: SourcePosition
@@ -67,7 +70,8 @@ class GroupSource(Frozen):
     settings: MapNode = _NO_SETTINGS
     outputs: tuple[Output, ...] = ()
     matrix: Node | None = None
-    has_matrix_of_action: bool | None = False  # an action with a matrix is all that it does; None: it is not known yet
+    # Whether its only step calls an action with a matrix; None if not yet known.
+    has_matrix_of_action: bool | None = False
     max_parallel: int | None = None
     fail_fast: bool = False
     may_fail: bool = False
@@ -82,7 +86,7 @@ class GroupSource(Frozen):
 
 
 class Definition(Frozen):
-    """A parsed Pistages document. The same document can be registered as an action and run as a pipeline."""
+    """A parsed pipeline file. The same file can be registered as an action or run as a pipeline."""
 
     name: str
     node: MapNode
@@ -101,9 +105,9 @@ class Definition(Frozen):
 def parse_pistages(
     root: MapNode, report: DocumentReport, *, default_name: str | None = None, file: str = ""
 ) -> Definition | None:
-    """The definition in a document; None after an error that leaves nothing to plan.
+    """Parse the root mapping of a pipeline file. Return None after an error that leaves nothing to plan.
 
-    `file` is its path in a repository, to which other files in its `dep` are relative.
+    `file` is the file's path in its repository. File paths in `dep` are relative to it.
     """
     name = default_name
     if root.get("name") is not None or name is None:
@@ -139,7 +143,10 @@ def parse_pistages(
 
 
 def _is_left_to_do(node: MapNode, report: DocumentReport, *, has_work: bool) -> bool:
-    """Report a `todo`. In place of work it is an error, for every release. Beside work it is a note."""
+    """Report a `todo`, and return whether it takes the place of a command or steps.
+
+    In that case it is an error, in every release. Otherwise it is a warning.
+    """
     todo = node.entries.get("todo")
     tell = report.warn if has_work else report.error
     for one in () if todo is None else (isinstance(todo, ListNode) and todo.items) or (todo,):
@@ -149,7 +156,7 @@ def _is_left_to_do(node: MapNode, report: DocumentReport, *, has_work: bool) -> 
 
 
 def _with_shell(steps: tuple[StepSource, ...], far: ShellAsked, report: DocumentReport) -> tuple[StepSource, ...]:
-    """The steps with the shell of their definition, where nothing nearer has one. Their scripts are checked for it."""
+    """Apply the file's shell to the steps that have no closer setting, and check their scripts for that shell."""
     made = tuple(replace(step, shell=step.shell.over(far)) if step.node.get("run") else step for step in steps)
     for step in made:
         if (run := step.node.get("run")) is not None and (lines := texts_field(report, run, "run")) is not None:
@@ -168,7 +175,7 @@ def _with_files_spelt_once(group: GroupSource, file: str) -> GroupSource:
 
 
 def _leaf(root: MapNode, on: Node | None, report: DocumentReport) -> tuple[GroupSource, ...]:
-    """A document without `uses` is one group, `main`, with one step. Settings stay with the definition."""
+    """Parse a single-step file into one task named `main`. The settings remain at the file level."""
     body = root.without(*_NOT_OF_ONLY_STEP)
     step = _step(body if on is None else replace(body, entries={**body.entries, "on": on}), report)
     if step is None:
@@ -190,7 +197,7 @@ def _groups(root: MapNode, key: str, report: DocumentReport) -> tuple[GroupSourc
     groups = [group for name in uses.entries if (group := _group(name, uses, report)) is not None]
     named = {group.name: group for group in reversed(groups)}
     for group in groups:
-        if named[group.name] is not group:  # the keys differ in what looks like a space
+        if named[group.name] is not group:  # the keys differ only in their kind of space
             report.error(group.node, "repeated-name", f"two tasks are called '{group.name}'", "rename one of them")
     return tuple(groups)
 
@@ -217,7 +224,7 @@ def _group(name: str, uses: MapNode, report: DocumentReport) -> GroupSource | No
 
 
 def _described_group(name: str, node: MapNode, at: SourcePosition, report: DocumentReport) -> GroupSource | None:
-    """A group with keys of its own, and with `steps` or the command of its only step."""
+    """Parse a task written as a mapping, which has either `steps` or the command of its only step."""
     if _is_left_to_do(node, report, has_work=any(node.get(key) is not None for key in ("steps", *COMMANDS))):
         return _group_with(name, (), node, report, node)
     if "steps" not in node.entries and any(node.get(key) is not None for key in COMMANDS):
@@ -255,7 +262,7 @@ def _group_with(
         steps=tuple(replace(step, shell=step.shell.over(shell)) if step.node.get("run") else step for step in steps),
         needs=tuple(normalised_reference(need) for need in needs if isinstance(need, ScalarNode)),
         when=keys.get("when"),
-        image=keys.get("image") if "steps" in keys.entries else None,  # else it is the step's
+        image=keys.get("image") if "steps" in keys.entries else None,  # otherwise it belongs to the only step
         settings=_settings(keys),
         outputs=outputs_field(report, keys.get("outputs")),
         matrix=keys.get("matrix"),
@@ -295,7 +302,7 @@ def _listed_step(node: Node, report: DocumentReport) -> StepSource | None:
 
 
 def _step(node: MapNode, report: DocumentReport) -> StepSource | None:
-    """One step. Only the types of its values are checked here; their content is checked once they are rendered."""
+    """Parse one step. This checks only the types of its values; their content is checked after rendering."""
     dep = node.get("dep")
     name = name_field(report, node.get("name"), node) if node.get("name") is not None else None
     is_sound = all([_check_texts(node, report), _check_command(node, report)])
@@ -338,7 +345,7 @@ def _check_command(node: MapNode, report: DocumentReport) -> bool:
         if not report.forgives_slips and any(
             explain_unknown_key(key, STEP, homes=HOMES).called in COMMANDS for key in unknown
         ):
-            return False  # the key of another tool that stands for it was refused
+            return False  # another tool's key for the command was already reported
         report.error(
             node, "no-run", "a step needs 'run' or 'dep'", "write 'run: …' with a command, or 'dep: …' with an action"
         )

@@ -1,4 +1,4 @@
-"""Passwords of registries in `authConfig`: takes them out of the text of a definition, which anybody can read."""
+"""Removal and masking of registry passwords (`authConfig`) in the source of a pipeline file, which users can read."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, Unrea
 
 _MASK: Final = "***"
 _KEY: Final = re.compile("auth_?config", re.IGNORECASE)
-#: Keys of an `authConfig`, in which `_` means nothing. Only the first is used, but people paste all that Docker has.
+#: The secret keys of an `authConfig`, ignoring `_`. Only the first is used, but users paste Docker's whole config.
 _SECRET_KEY: Final = re.compile(
     "|".join(f"{'_*'.join(key)}_*" for key in ("password", "auth", "identitytoken", "registrytoken")), re.IGNORECASE
 )
@@ -24,20 +24,21 @@ _PLAIN: Final = re.compile(
     rf"(?<!{SECRET_GIVEN})(?:{_SECRET_KEY.pattern})\b(?!['\"]?\s*:\s*['\"]?{KEPT_PASSWORD})", re.IGNORECASE
 )
 _LINE_END: Final = re.compile(r"\r\n|\r|\n")
-#: A scalar in quotes as it is written in YAML and in JSON.
+#: Matches a quoted scalar in YAML or JSON source.
 _QUOTED: Final = re.compile(r'"(?:[^"\\]|\\.)*"' + r"|'(?:[^']|'')*'", re.DOTALL)
 _HEAD_OF_BLOCK: Final = re.compile(r"[|>][^\r\n]*")
 
 
 def has_passwords(text: str) -> bool:
-    """Whether there may be any in the text."""
+    """Return whether the source may contain a plaintext registry password."""
     return _KEY.search(text) is not None and _PLAIN.search(text) is not None
 
 
 def without_passwords(text: str, name_of: Callable[[str], str]) -> str:
-    """The text with the names of secrets in place of such passwords; whatever else it says stays the same.
+    """Replace each registry password in the source with a secret name, leaving everything else unchanged.
 
-    `name_of` gives the whole name for a password. A text that cannot be read, or changed so, is returned as it is.
+    `name_of` returns the full secret name for a password. A source that cannot be parsed or safely rewritten is
+    returned unchanged.
     """
     if not has_passwords(text):
         return text
@@ -57,7 +58,7 @@ def without_passwords(text: str, name_of: Callable[[str], str]) -> str:
         name = name_of(node.text)
         parts += [text[end:start], f'"{name}"']
         end = _end_of(node, text, start)
-        force_setattr(node, "text", name)  # nobody else has this tree
+        force_setattr(node, "text", name)  # safe, because this tree is not shared
     changed = "".join([*parts, text[end:]])
     try:
         read = read_tree(changed).root
@@ -67,7 +68,10 @@ def without_passwords(text: str, name_of: Callable[[str], str]) -> str:
 
 
 def with_masked_passwords(text: str) -> str:
-    """A file of a commit as people are shown it. It is empty if it may have a password that cannot be masked."""
+    """Mask the registry passwords in a repository's file for display.
+
+    Return "" if the file may contain a password that cannot be masked.
+    """
     if not has_passwords(text):
         return text
     masked = without_passwords(text, lambda _: _MASK)
@@ -78,11 +82,12 @@ def with_masked_passwords(text: str) -> str:
 
 
 def _passwords_in(root: Node) -> list[ScalarNode]:
-    """Each password once, but none that an alias repeats where it is something else: that place needs the text.
+    """Return each password node once.
 
-    Notes of an author need none.
+    A password that is also used elsewhere through an alias is omitted, because that use needs the real value. Uses in
+    the author's `x-` keys do not count.
     """
-    passwords: dict[int, ScalarNode] = {}  # by identity: an alias is the node that it repeats
+    passwords: dict[int, ScalarNode] = {}  # keyed by identity, since an alias shares its anchor's node
     others: set[int] = set()
     pending = [("", root, False, False)]
     while pending:
@@ -103,7 +108,10 @@ def _passwords_in(root: Node) -> list[ScalarNode]:
 
 
 def _end_of(node: ScalarNode, text: str, start: int) -> int:
-    """Where the scalar ends that begins at `start`. Without quotes, its words stand in the text as they are."""
+    """Return the offset at which the scalar that starts at `start` ends.
+
+    The words of an unquoted scalar appear verbatim in the source.
+    """
     if quoted := _QUOTED.match(text, start):
         return quoted.end()
     end = head.end() if (head := _HEAD_OF_BLOCK.match(text, start)) else start

@@ -1,4 +1,4 @@
-"""Warns of commands in `run` that /bin/sh reads differently than they look."""
+"""Warnings about `run` commands that /bin/sh or YAML would interpret differently than their author expects."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ from pistage.core.values.nodes import ListNode, Node, ScalarNode, shortened
 from pistage.core.values.text import UNSEEN, describe_character
 
 _QUOTED: Final = re.compile(r"^.*?(?P<value>\{\{[^{}]*\|\s*q\s*\}\})", re.MULTILINE)
-_LIKE_SHELL: Final = frozenset({"bash", "ksh", "zsh", "mksh", "busybox"})  # sh runs their scripts if they are plain
-#: A row continues the command of the row before it if it begins with an option or operator, or if that row ends open.
+# Sh can run simple scripts written for these shells.
+_LIKE_SHELL: Final = frozenset({"bash", "ksh", "zsh", "mksh", "busybox"})
+#: A line continues the previous command if it starts with an option or operator, or if that command is incomplete.
 _GOES_ON: Final = re.compile(r"[-|&<>;]|\d>|\{\{")
 _IS_OPEN: Final = re.compile(r"(?:[\\|&,;(]|\bthen|\bdo|\belse|=)$")
 _OPERATOR: Final = re.compile(r"(?<=\s)(?:&&|\|\|?|>>?)(?=\s)")
@@ -27,7 +28,10 @@ _OFFICE: Final = (
 
 
 def check_shell_text(run: Node, lines: Sequence[str], report: DocumentReport, *, has_shell: bool = False) -> None:
-    """Check `run`, whose texts are `lines`. Mistakes are warnings, but a script for another interpreter is an error."""
+    """Check the script in `run`, whose strings are `lines`.
+
+    Mistakes are warnings, but a script written for another interpreter is an error.
+    """
     if not has_shell or interpreter_of(lines[0].lstrip()) not in _LIKE_SHELL:
         _check_interpreter(run, lines[0], report)
     _check_quotes(run, lines, report)
@@ -42,14 +46,14 @@ def check_shell_text(run: Node, lines: Sequence[str], report: DocumentReport, *,
 
 
 def check_command(command: Node, report: DocumentReport) -> None:
-    """Warn of a `command` that is written for a shell: none reads it."""
+    """Warn about shell operators in `command`, which does not run in a shell."""
     if isinstance(command, ScalarNode) and (found := _OPERATOR.search(_IN_QUOTES.sub("", command.text))):
         message = f"no shell reads 'command', so '{found[0]}' and what follows are arguments of its first word"
         report.warn(command, "no-shell", message, "write it as 'run'")
 
 
 def _check_rows(run: ScalarNode, report: DocumentReport) -> None:
-    """Warn if YAML, for want of a `|`, joins several lines into one or reads text after ` #` as a comment."""
+    """Warn if a missing `|` makes YAML join several lines into one, or treat the text after ` #` as a comment."""
     pairs = zip(run.rows, run.rows[1:], strict=False)
     if any(not _IS_OPEN.search(row) and not _GOES_ON.match(following) for row, following in pairs):
         message = f"its {len(run.rows)} lines are one command: {shortened(run.text)}"
@@ -73,9 +77,9 @@ def _check_characters(run: Node, text: str, report: DocumentReport) -> None:
 
 
 def _check_quotes(run: Node, lines: Sequence[str], report: DocumentReport) -> None:
-    """Warn of `| q` within quotes. The filter adds quotes of its own, so the shell would run the text of the value."""
+    """Warn about `| q` inside quotes. The filter adds its own quotes, so the shell could run the value as code."""
     for quoted in _QUOTED.finditer("\n".join(lines)):
-        before = quoted[0][: quoted.start("value") - quoted.start()].rpartition("$(")[2]  # quotes start again there
+        before = quoted[0][: quoted.start("value") - quoted.start()].rpartition("$(")[2]  # quoting restarts inside `$(`
         if before.count('"') % 2 or before.count("'") % 2:
             value = quoted["value"]
             message = (

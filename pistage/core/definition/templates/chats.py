@@ -1,7 +1,7 @@
-"""The chat services that take notices without a template: the URLs of their webhooks, and their payloads.
+"""Built-in notification formats for Slack, Teams, Discord and Mattermost: their webhook URLs and payloads.
 
-Each answers a message with a status of 2xx. Strangers choose most texts of a message, so a payload has them where its
-service reads no markup, and without the characters that begin a mention or a link even there.
+Each service responds with a 2xx status. External contributors control most strings in a message. A payload therefore
+puts them where the service parses no markup, and defuses the characters that start a mention or a link even there.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ from pistage.core.notices import NoticeFormat
 from pistage.core.values.lines import short_line
 from pistage.value import Frozen
 
-#: Of a whole message, in UTF-16. Discord takes the least: 2,000. A text of Slack has 3,000, a card of Teams 28 KB.
+#: Limit for a whole message, in UTF-16 units. Discord allows the least, 2,000; Slack allows 3,000 and Teams 28 KB.
 _UNITS_MAX: Final = 1_900
 _HEADLINE_CHARS_MAX: Final = 240
 _LINE_CHARS_MAX: Final = 400
 _OPEN: Final = "Open in Pistage"
-#: Mattermost expands `<!channel>` and `<URL|text>` before it looks for code. A backtick would end the code.
+#: Mattermost expands `<!channel>` and `<URL|text>` even in code blocks. A backtick would end the block.
 _DEFUSED: Final = str.maketrans({"<": "\u2039", "`": "'", "@": "@\u200b"})
-_SUPPRESS_EMBEDS: Final = 4  # a flag of Discord's messages
+_SUPPRESS_EMBEDS: Final = 4  # a Discord message flag
 
 
 class ChatMessage(Frozen):
-    """A notice for people. `url` is its page, or ""."""
+    """A human-readable notification for a chat service. `url` links to its page in the console, or is ""."""
 
     headline: str
     lines: tuple[str, ...]
@@ -34,7 +34,10 @@ class ChatMessage(Frozen):
 
 
 class _Chat(Frozen, kw_only=False):
-    """`may_want_json`: other servers have such URLs too, and may expect the JSON of a notice."""
+    """A chat service: the pattern of its webhook URLs and its payload builder.
+
+    `may_want_json` means that other servers use such URLs too, and may expect the generic JSON notification.
+    """
 
     webhook: str
     payload: Callable[[ChatMessage], Mapping[str, object]]
@@ -42,13 +45,16 @@ class _Chat(Frozen, kw_only=False):
 
 
 def format_at(url: str, *, is_new: bool) -> NoticeFormat:
-    """The format that a URL asks for. Unless it `is_new` it has got JSON so far, and keeps that if it may want it."""
+    """Detect the notification format from a webhook URL.
+
+    An existing channel (`is_new` is false) has received JSON so far, and stays with JSON if its URL is ambiguous.
+    """
     known = (name for name, chat in _CHATS.items() if is_new or not chat.may_want_json)
     return next((name for name in known if re.fullmatch(_CHATS[name].webhook, url.partition("?")[0])), "json")
 
 
 def payload_of(message: ChatMessage, chat: NoticeFormat) -> Mapping[str, object]:
-    """The JSON for a chat service. Lines that would exceed its limit are left out."""
+    """Build the JSON payload for a chat service, omitting lines that would exceed the size limit."""
     url = quote(message.url, safe=":/?=%[]")
     harmless = ChatMessage(headline=_harmless(message.headline, _HEADLINE_CHARS_MAX), lines=(), url=url)
     room, lines = _UNITS_MAX - _units(_markdown(harmless)), []
@@ -83,7 +89,7 @@ def _slack(message: ChatMessage) -> Mapping[str, object]:
 
 
 def _teams(message: ChatMessage) -> Mapping[str, object]:
-    """A TextRun has no Markdown, unlike a TextBlock."""
+    """Build a Teams card. It uses TextRun elements because, unlike a TextBlock, they do not parse Markdown."""
     runs = [{"text": message.headline, "weight": "Bolder"}, *({"text": line} for line in message.lines)]
     card = {
         "type": "AdaptiveCard",

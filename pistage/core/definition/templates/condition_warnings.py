@@ -1,4 +1,4 @@
-"""Finds conditions that do not say what they seem to: most of them hold always, or never."""
+"""Detection of misleading `when` conditions, most of which are always true or never true."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _LIKE_A_CONDITION: Final = re.compile(r"^\s*(?:not )?\.\w|[=!]=")
 
 
 class Oddity(NamedTuple):
-    """What is odd about a condition, and what to write. `is_slip`: it cannot be meant."""
+    """A problem found in a condition, with a hint. `is_slip` means that it is certainly a mistake."""
 
     what: str
     hint: str
@@ -33,7 +33,7 @@ class Oddity(NamedTuple):
 
 
 def oddities_of(text: str, tree: nodes.Node, scope: Scope) -> Iterator[Oddity]:
-    """Those of the condition `text`, whose expression is `tree`."""
+    """Yield the problems in the condition `text`, whose parsed expression is `tree`."""
     if isinstance(tree, nodes.Const) and _LIKE_A_CONDITION.search(str(tree.value)):
         yield Oddity("all is in quotes twice, and a string is always true", "take one pair of quotes away")
     if any(text[one.end() : other.start()].isspace() for one, other in pairwise(_QUOTED.finditer(text))):
@@ -50,7 +50,7 @@ def oddities_of(text: str, tree: nodes.Node, scope: Scope) -> Iterator[Oddity]:
 
 
 def _of_version(node: nodes.Compare, versions: Mapping[str, str]) -> Iterator[Oddity]:
-    """A list of a matrix that has 3.10, compared with a number such as 3.9."""
+    """Yield a problem if a matrix list with a version such as 3.10 is compared with a number such as 3.9."""
     names = [path[1] for path in paths_of({MATRIX}, node) if len(path) == 2 and path[1] in versions]
     numbers = [str(one.value) for one in walk(node) if isinstance(one, nodes.Const) and isinstance(one.value, float)]
     for version in (versions[name] for name in names):
@@ -103,7 +103,7 @@ def _of_comparison(left: nodes.Node, right: nodes.Operand, scope: Scope) -> Iter
 
 
 def _of_fact(left: nodes.Node, texts: list[str], scope: Scope) -> Iterator[Oddity]:
-    """A fact of the commit, compared with texts that it never has."""
+    """Yield a problem if a field of `.git` is compared with a string that it can never equal."""
     if not has_facts(scope) or not is_path(left):
         return
     path = next(paths_of({GIT}, left), ())
@@ -116,13 +116,13 @@ def _of_fact(left: nodes.Node, texts: list[str], scope: Scope) -> Iterator[Oddit
 
 
 def _options_of(name: str, scope: Scope) -> tuple[str, ...]:
-    """The texts that an input can be, unless a `with` has given the name another one."""
+    """Return the allowed strings of an input, unless a `with` has overridden it with another value."""
     options = scope.options.get(name, ())
     return options if scope.values.get(name) in (None, *options) else ()
 
 
 def _parts_of(node: nodes.Node, kind: type[nodes.BinExpr]) -> Iterator[nodes.Node]:
-    """The operands of `a or b or c`."""
+    """Yield the operands of a chain such as `a or b or c`."""
     if isinstance(node, kind):
         yield from _parts_of(node.left, kind)
         yield from _parts_of(node.right, kind)

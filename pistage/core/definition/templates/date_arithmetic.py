@@ -1,4 +1,4 @@
-"""Adds days to dates and times in templates: `.schedule.date - 1`."""
+"""Date arithmetic in templates, such as `.schedule.date - 1`."""
 
 from __future__ import annotations
 

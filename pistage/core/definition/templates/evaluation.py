@@ -1,4 +1,4 @@
-"""Evaluates checked expressions; each operation spends fuel, which bounds time and memory."""
+"""Interpreter for validated template expressions. Each operation spends fuel, which limits time and memory."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from pistage.core.definition.templates.values import (
 from pistage.core.values.scalars import ScalarKind, kind_of
 
 
-def evaluate(  # noqa: PLR0911  # one return a construct
+def evaluate(  # noqa: PLR0911  # one return for each construct
     tree: nodes.Expr, names: Mapping[str, Value], fuel: Fuel
 ) -> Value:
-    """The value of `tree`; a parameter without a value is a MissingParameter, an error only once it is used."""
+    """Evaluate `tree`. A parameter without a value yields a MissingParameter, which is an error only when used."""
     fuel.spend(NODE_FUEL_BYTES)
     match tree:
         case nodes.Const():
@@ -50,7 +50,7 @@ def evaluate(  # noqa: PLR0911  # one return a construct
             return _operation(tree, names, fuel)
 
 
-def _operation(  # noqa: PLR0911  # one return an operation
+def _operation(  # noqa: PLR0911  # one return for each operation
     tree: nodes.Expr, names: Mapping[str, Value], fuel: Fuel
 ) -> Value:
     match tree:
@@ -87,7 +87,7 @@ def _item(tree: nodes.Expr, owner: Value, key: Value) -> Value:
         case str() | None:
             pass
         case bool() | Boolean() if _spelled(tree) == "git.pull_request" and not is_truthy(owner):
-            return False if name == "is_fork" else ""  # so one condition serves pushes and pull requests
+            return False if name == "is_fork" else ""  # lets one condition work for both pushes and pull requests
         case Sequence():
             index = key.value if isinstance(key, Number) else key
             if isinstance(index, bool) or not isinstance(index, int):
@@ -154,7 +154,8 @@ def _compared(tree: nodes.Compare, names: Mapping[str, Value], fuel: Fuel) -> bo
     return True
 
 
-def _holds(operator: str, left: Value, right: Value, fuel: Fuel) -> bool:  # noqa: PLR0911  # one return an operator
+# One return for each operator.
+def _holds(operator: str, left: Value, right: Value, fuel: Fuel) -> bool:  # noqa: PLR0911
     match operator:
         case "eq":
             return _is_equal(left, right, fuel)
@@ -167,7 +168,7 @@ def _holds(operator: str, left: Value, right: Value, fuel: Fuel) -> bool:  # noq
     one, other = _paired(left, right, fuel)
     match operator:
         case "lt":
-            return one < other  # type: ignore[operator]  # a TypeError becomes the reader's
+            return one < other  # type: ignore[operator]  # the caller turns a TypeError into a TemplateError
         case "lteq":
             return one <= other  # type: ignore[operator]
         case "gt":
@@ -202,8 +203,8 @@ def _is_list(value: Value) -> bool:
 def _paired(left: Value, right: Value, fuel: Fuel) -> tuple[Value, Value]:
     """Convert two values so that Python can compare them.
 
-    Compared with a text, a value counts as it was written. A number or a boolean that stands in the condition itself,
-    as in `.x == 3`, converts a text that spells one.
+    A value compared with a string is taken as it was written. A literal number or boolean in the condition, as in `.x
+    == 3`, converts a string that spells such a value.
     """
     if isinstance(left, str) and isinstance(right, str):
         fuel.spend(len(left) + len(right))
@@ -245,7 +246,7 @@ def _sum(tree: nodes.Add | nodes.Sub, names: Mapping[str, Value], fuel: Fuel) ->
 
 
 def _joined(left: Value, right: Value, fuel: Fuel) -> str:
-    """Concatenate two texts; a number or a boolean among them counts as it was written."""
+    """Concatenate two values as strings. A number or boolean keeps its original spelling."""
     if not all(isinstance(one, str | Number | Boolean | bool) for one in (_present(left), _present(right))):
         raise TemplateError("'+' in a template takes numbers", "use the filter 'int' on a string, '~' to join strings")
     return text_of(left, fuel) + text_of(right, fuel)

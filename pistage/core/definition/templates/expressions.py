@@ -1,7 +1,7 @@
-"""Parses the expressions between `{{` and `}}` with Jinja2, and checks them.
+"""Parsing and validation of the template expressions between `{{` and `}}`, using Jinja2's parser.
 
-Jinja2's own sandbox protects Python but bounds neither time nor memory. So templates are never compiled: constructs
-that are not on a list are refused, and `evaluation` interprets the rest.
+Jinja2's sandbox protects Python but limits neither time nor memory. Templates are therefore never compiled: constructs
+that are not on an allowlist are rejected, and `evaluation` interprets the rest.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 from pistage.core.definition.templates.filters import FILTERS, TESTS
 from pistage.core.definition.templates.values import RAW_HINT, Expression, Fuel, TemplateError
 
-_TOKENS_MAX = 200  # more than anybody reads, and few enough for the parser's recursion
+_TOKENS_MAX = 200  # more than any readable expression, and safe for the parser's recursion
 _NESTING_MAX = 16
-_PARSE_FUEL_BYTES = 128  # for each character: the fuel lasts for about half a second of parsing
+_PARSE_FUEL_BYTES = 128  # per character; the budget allows about half a second of parsing
 _ENVIRONMENT = ImmutableSandboxedEnvironment(undefined=StrictUndefined, autoescape=False)
 QUOTED_TEXT = r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\""""
 _TOKEN = re.compile(
@@ -62,7 +62,7 @@ _REFUSED: dict[type[nodes.Node], str] = {
 
 
 def parse_expression(source: str, fuel: Fuel) -> Expression:
-    """Parse an expression, with or without the leading dots of Go; TemplateError if it is wrong or not allowed."""
+    """Parse an expression, with or without Go-style leading dots. Raise TemplateError if it is invalid or forbidden."""
     if (found := _NAME.fullmatch(source)) and (found["dot"] or found["path"] not in _RESERVED):
         return _plain_name(found["path"].split("."))
     fuel.spend(len(source) * _PARSE_FUEL_BYTES)
@@ -79,7 +79,7 @@ def parse_expression(source: str, fuel: Fuel) -> Expression:
 
 
 def paths_of(names: Collection[str], tree: nodes.Node) -> Iterator[tuple[str, ...]]:
-    """What an expression asks of `names`, each with the parts that follow it: `.a.b['c']` is ("a", "b", "c")."""
+    """Yield the paths that an expression reads below any of `names`. `.a.b['c']` yields ("a", "b", "c")."""
     waiting = [tree]
     while waiting:
         node = waiting.pop()
@@ -99,14 +99,14 @@ def paths_of(names: Collection[str], tree: nodes.Node) -> Iterator[tuple[str, ..
 
 
 def is_path(tree: nodes.Node) -> bool:
-    """Whether an expression only names a value or a part of it: `.a.b[0]`."""
+    """Return whether an expression is only a reference to a value or a part of one, such as `.a.b[0]`."""
     while isinstance(tree, nodes.Getattr) or (isinstance(tree, nodes.Getitem) and isinstance(tree.arg, nodes.Const)):
         tree = tree.node
     return isinstance(tree, nodes.Name)
 
 
 def walk(tree: nodes.Node) -> Iterator[nodes.Node]:
-    """Every node of an expression."""
+    """Yield every node of an expression."""
     pending = [tree]
     while pending:
         node = pending.pop()
@@ -123,7 +123,7 @@ def _plain_name(parts: list[str]) -> Expression:
 
 
 def _without_dots(source: str) -> str:
-    """Remove the dots that begin operands (`.a.b` becomes `a.b`), except in texts, and check length and nesting."""
+    """Remove the leading dots of operands (`.a.b` becomes `a.b`) outside strings, and check length and nesting."""
     pieces: list[str] = []
     is_operand_before = False
     depth = count = 0
@@ -191,7 +191,7 @@ def _names(tree: nodes.Node) -> frozenset[str]:
 
 
 def _guarded(tree: nodes.Node) -> frozenset[str]:
-    """The names to which `default` or `is defined` is applied directly."""
+    """Return the names that are guarded by `default` or `is defined`, and so may lack a value."""
     names: frozenset[str] = frozenset()
     for node in walk(tree):
         is_default = isinstance(node, nodes.Filter) and node.name in ("default", "d")

@@ -1,4 +1,4 @@
-"""The filters and tests that templates may use. Each spends fuel for its output before it makes it."""
+"""The filters and tests available in templates. Each filter spends fuel for its output before it produces it."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def _float(fuel: Fuel, value: Value) -> Value:
 
 
 def _on_text(change: Callable[[str], str], growth: int = 3) -> Filter:
-    """A filter that changes a text; `growth` bounds how much longer it may become (`ß` has two capitals)."""
+    """Build a filter that transforms a string. `growth` limits the factor by which it may grow (`ß` becomes `SS`)."""
 
     def apply(fuel: Fuel, value: Value) -> Value:
         text = text_of(value, fuel)
@@ -110,7 +110,7 @@ def _on_text(change: Callable[[str], str], growth: int = 3) -> Filter:
     return apply
 
 
-#: `default` is not here but in `evaluation`: no other filter accepts a parameter without a value.
+#: `default` is implemented in `evaluation`, because it is the only filter that accepts a missing parameter.
 FILTERS: Mapping[str, Filter] = {
     "q": _on_text(shlex.quote, 5),
     "quote": _on_text(shlex.quote, 5),

@@ -1,6 +1,7 @@
-"""`.git` in templates: the facts of a run's commit, and which texts are made of those that anybody can choose.
+"""The Git context in templates (`.git`), and tracking of the fields that a commit's author controls.
 
-A message or the name of a branch is *free text*. It never becomes a part of a script, nor by way of parameters.
+Fields such as the commit message and the branch name are *free text*. To prevent script injection, free text can never
+become part of a script, not even through parameters.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ GIT: Final = "git"
 _ORIGIN: Final = "the commit"
 _PULL_REQUEST: Final = "pull_request"
 _SHORT_COMMIT_CHARS: Final = 7
-#: The facts that are made of digits and known words alone.
+#: The fields that contain only digits or fixed words, and so are safe in scripts.
 _FIXED: Final = frozenset(
     {("event",), ("commit",), ("short_commit",), (_PULL_REQUEST, "number"), (_PULL_REQUEST, "is_fork")}
 )
@@ -32,17 +33,17 @@ _QUOTING: Final = frozenset({"q", "quote"})
 
 
 def git_parameter(git: GitFacts | None) -> ScopedParameter:
-    """`.git`, which no `with` overrides. Without facts, as in lint, its value is not known."""
+    """Return the `.git` parameter, which no `with` can override. Without `git`, as in lint, its value is unknown."""
     return ScopedParameter({} if git is None else _values_of(git), _ORIGIN, is_binding=True, is_unknown=git is None)
 
 
 def has_facts(scope: Scope) -> bool:
-    """Whether `.git` is that of a commit, and no parameter."""
+    """Return whether `.git` in this scope is the Git context rather than an ordinary parameter."""
     return GIT in scope.entries and scope.entries[GIT].origin == _ORIGIN
 
 
 def problems_of_facts(segments: Sequence[Segment]) -> Iterator[tuple[str, str]]:
-    """A message and a hint for each name below `.git` that a template has and no commit."""
+    """Yield a message and a hint for each field of `.git` that a template reads but that does not exist."""
     from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain texts do not need
 
     for path in (path for one in expressions_in(segments) for path in paths_of({GIT}, one.tree)):
@@ -59,7 +60,10 @@ def problems_of_facts(segments: Sequence[Segment]) -> Iterator[tuple[str, str]]:
 
 
 def facts_read_by(segments: Sequence[Segment], facts: Value) -> Value:
-    """The part of `.git` that a template reads. A late value keeps only that, so it is the same for other commits."""
+    """Return only the fields of `.git` that a template reads.
+
+    A runtime expression stores just those fields, so that it stays identical across commits where possible.
+    """
     from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - see `problems_of_facts`
 
     read = {path[1:2] for one in expressions_in(segments) for path in paths_of({GIT}, one.tree)}
@@ -71,25 +75,25 @@ def facts_read_by(segments: Sequence[Segment], facts: Value) -> Value:
 def free_texts_in(
     segments: Sequence[Segment], scope: Scope, *, trusts_quoting: bool = False
 ) -> Iterator[tuple[str, ...]]:
-    """The facts and parameters with free text that a template prints, as paths. What it only compares is none."""
+    """Yield the paths of the free-text `.git` fields and parameters that a template prints. Comparisons are ignored."""
     for one in printed_in(segments):
         if not (trusts_quoting and _is_quoted(one.tree)):
             yield from (path for path in _printed_by(one.tree) if _is_free(path, scope))
 
 
 def paths_printed_in(segments: Sequence[Segment]) -> Iterator[tuple[str, ...]]:
-    """The names, each with its parts, whose text can get into the value of a template."""
+    """Yield the paths of all values that can appear in a template's output."""
     return (path for one in printed_in(segments) for path in _printed_by(one.tree))
 
 
 def names_printed_by(expression: Expression, *, but_quoted: bool = False) -> list[str]:
-    """The parameters whose text can get into the value of an expression; with `but_quoted`, other than through `q`."""
+    """Return the parameters that can appear in an expression's value. With `but_quoted`, ignore uses through `q`."""
     trees = _unquoted_parts(expression.tree) if but_quoted else [expression.tree]
     return sorted({path[0] for tree in trees for path in _printed_by(tree)})
 
 
 def how_scripts_read_text(path: tuple[str, ...]) -> str:
-    """How a script gets the free text at a path."""
+    """Return a hint on how a script can safely read the free text at `path`."""
     if path[0] == GIT and path[1:] and path[1:] not in _WITHOUT_VARIABLES:
         return f'write "$PISTAGE_{"_".join(path).upper()}"'
     variable = shortened(path[-1], 40).upper()
@@ -125,7 +129,7 @@ def _for_commands(texts: dict[str, str]) -> dict[str, Value]:
 
 
 def expressions_in(segments: Sequence[Segment]) -> Iterator[Expression]:
-    """The expressions that a template prints or tests, in any of its branches."""
+    """Yield the expressions that a template prints or tests, in all of its branches."""
     for segment in segments:
         if isinstance(segment, Expression):
             yield segment
@@ -156,7 +160,7 @@ def _unquoted_parts(tree: nodes.Node) -> list[nodes.Node]:
 
 
 def _printed_by(tree: nodes.Node) -> Iterator[tuple[str, ...]]:
-    """The names, each with its parts, whose text can get into the value of an expression."""
+    """Yield the paths of all values that can appear in the result of an expression."""
     from jinja2 import nodes  # noqa: PLC0415 - see `problems_of_facts`
 
     from pistage.core.definition.templates.expressions import is_path, paths_of  # noqa: PLC0415 - the same
@@ -181,7 +185,7 @@ def _printed_by(tree: nodes.Node) -> Iterator[tuple[str, ...]]:
         yield from _printed_by(part)
 
 
-#: Every name that `.git` can have.
+#: A sample with every field that `.git` can have.
 _ALL: Final = _values_of(
     GitFacts(repository="", event=GitEvent.PUSH, commit="", pull_request=PullRequest(number=0, branch="", base=""))
 )

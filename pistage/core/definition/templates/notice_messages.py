@@ -1,4 +1,4 @@
-"""Makes the HTTP message of a notice: its body, from a template or as JSON, its headers and its signature."""
+"""The HTTP request of a notification ("notice"): its JSON or templated body, its headers and its HMAC signature."""
 
 from __future__ import annotations
 
@@ -22,23 +22,23 @@ from pistage.value import Frozen, replace
 RUN_ENDED: Final = "run.ended"
 APPROVAL_ASKED: Final = "approval.asked"
 SCHEDULE_MISSED: Final = "schedule.missed"
-TEST: Final = "test"  # sent on request, about an invented run
+TEST: Final = "test"  # sent on request, with a sample run
 _NAMES: Final = frozenset({"event", "run", "tasks", "tasks_left_out", "approval", "schedule"})
 _SAMPLE_PUSH: Final = GitFacts(repository="test", event=GitEvent.PUSH, commit="0" * 40, branch="main", author="test")
 
 
 class NoticeContent(Frozen):
-    """The content of a notice, as JSON values. `tasks` has at most 100, first those that did not succeed."""
+    """The content of a notification, as JSON values. `tasks` has at most 100 items, unsuccessful ones first."""
 
     event: str
     run: Mapping[str, object]
     tasks: Sequence[Mapping[str, object]]
     tasks_left_out: int = 0
-    approval: Mapping[str, object] | None = None  # that is asked for
-    schedule: Mapping[str, object] | None = None  # whose times were missed
+    approval: Mapping[str, object] | None = None  # the requested approval
+    schedule: Mapping[str, object] | None = None  # the schedule that missed runs
 
     def to_plain(self) -> dict[str, object]:
-        """The content as the default body has it."""
+        """Return the content in the form of the default JSON body."""
         about = {"approval": self.approval, "schedule": self.schedule}
         return {
             "event": self.event,
@@ -49,7 +49,7 @@ class NoticeContent(Frozen):
 
 
 def problem_of_body(template: str) -> str | None:
-    """Why a template can never make a body; None if it may."""
+    """Return the reason why a body template can never be rendered, or None if it is valid."""
     if len(template.encode("utf-8", "replace")) > limits.NOTICE_TEMPLATE_BYTES_MAX:
         return f"is larger than {limits.NOTICE_TEMPLATE_BYTES_MAX} bytes"
     try:
@@ -64,7 +64,7 @@ def problem_of_body(template: str) -> str | None:
 
 
 def mistake_in_body(template: str) -> str | None:
-    """Why a template without a problem will not make the body that its author expects; None if it may."""
+    """Return a warning if a valid body template would not produce what its author expects, otherwise None."""
     sample = sample_notice("", "", "").to_plain()
     git = codec.to_jsonable(GitFacts, replace(_SAMPLE_PUSH, pull_request=PullRequest(number=1, branch="", base="")))
     run = {**sample_notice("", "", "").run, "git": git, "debugged": {"by": [""], "at": "", "run": "", "task": ""}}
@@ -79,7 +79,10 @@ def mistake_in_body(template: str) -> str | None:
 
 
 def body_of(told: NoticeContent, template: str, format: NoticeFormat = "json") -> bytes:
-    """The body, the same at each try. PistageError `invalid` only for a template that is wrong or far too large."""
+    """Build the request body, which is the same for every retry.
+
+    Raise PistageError `invalid` only if the template is invalid or its output is far too large.
+    """
     plain = told.to_plain()
     if template:
         return rendered_body(template, {"approval": {}, "schedule": {}} | plain)
@@ -88,7 +91,7 @@ def body_of(told: NoticeContent, template: str, format: NoticeFormat = "json") -
 
 
 def sample_notice(name: str, project: str, at: str) -> NoticeContent:
-    """A notice of a run that never existed, to test a receiver."""
+    """Return a notification about a fictitious run, for testing a notification channel."""
     task = {"name": "main", "state": "failed", "reason": "exit code 1", "started_at": at, "finished_at": at}
     run = {
         "id": "0" * 26,
@@ -119,9 +122,9 @@ def sample_notice(name: str, project: str, at: str) -> NoticeContent:
 def headers_of(
     receiver: Receiver, told: NoticeContent, body: bytes, *, delivery: str, at_s: int, agent: str
 ) -> dict[str, str]:
-    """The headers sent with the body.
+    """Build the HTTP headers of a notification.
 
-    `delivery` is the same at each try; `at_s` (Unix seconds) and the signature, which covers it, differ.
+    `delivery` is the same for every retry. `at_s` (Unix seconds) differs, and so does the signature, which covers it.
     """
     headers = {
         "Content-Type": "application/json" if not receiver.body or _is_json(body) else "text/plain; charset=utf-8",
@@ -136,7 +139,7 @@ def headers_of(
 
 
 def signature(secret: str, at_s: int, body: bytes) -> str:
-    """`sha256=` and the HMAC-SHA-256, in hex, of the timestamp, a dot and the body."""
+    """Return `sha256=` followed by the hex HMAC-SHA-256 of the timestamp, a dot and the body."""
     return f"sha256={hmac.new(secret.encode(), b'%d.' % at_s + body, sha256).hexdigest()}"
 
 

@@ -1,4 +1,4 @@
-"""Says in a headline and a few lines what the content of a notice is about, for chats."""
+"""Summary of a notification as a headline and a few lines, for chat services."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pistage.core.definition.templates.chats import ChatMessage
 
 
 def message_of(content: Mapping[str, Any]) -> ChatMessage:
-    """The message for `NoticeContent.to_plain()`. The most important lines come first."""
+    """Build a chat message from `NoticeContent.to_plain()`. The most important lines come first."""
     run, approval = content["run"], content.get("approval") or {}
     if schedule := content.get("schedule"):
         headline = f"Schedule {schedule['name']} did not run"

@@ -1,4 +1,4 @@
-"""Renders the template of a notice. Nobody waits for an error then, so what a run does not have is printed as empty."""
+"""Rendering of notification body templates. No user is waiting for an error, so missing fields render as empty."""
 
 from __future__ import annotations
 
@@ -13,13 +13,16 @@ from pistage.core.definition.templates.template import Segment, parse_template, 
 from pistage.core.definition.templates.values import Expression, Fuel, TemplateError, Value, is_truthy, text_of
 from pistage.errors import Code, PistageError, closest_match
 
-FUEL_BYTES: Final = 4 * limits.MIB  # of CPU that one body may cost: about a tenth of a second
-#: While a body is too large, its texts are cut to these lengths, and its lists to a tenth of them.
-_LENGTHS: Final = (limits.NOTICE_BODY_BYTES_MAX, 200, 64)  # ids and commits stay whole
+FUEL_BYTES: Final = 4 * limits.MIB  # CPU budget for one body: about a tenth of a second
+#: While a body is too large, its strings are cut to each of these lengths in turn, and its lists to a tenth of that.
+_LENGTHS: Final = (limits.NOTICE_BODY_BYTES_MAX, 200, 64)  # 64 leaves ids and commit hashes intact
 
 
 def rendered_body(template: str, content: Mapping[str, Any]) -> bytes:
-    """The body. PistageError `invalid` if the template is wrong, or makes too much of the shortest texts."""
+    """Render a notification body, shortening its values as needed to meet the size limit.
+
+    Raise PistageError `invalid` if the template is invalid, or too large even with the shortest values.
+    """
     problem = f"is larger than {limits.NOTICE_BODY_BYTES_MAX} bytes"
     for length in _LENGTHS:
         fuel = Fuel(FUEL_BYTES)
@@ -36,13 +39,16 @@ def rendered_body(template: str, content: Mapping[str, Any]) -> bytes:
 
 
 def unknown_field_in(template: str, sample: Mapping[str, object]) -> str | None:
-    """Which field a valid template reads without a default, though even the `sample` with all fields lacks it."""
+    """Return a warning if a valid template reads a nonexistent field without a default, otherwise None.
+
+    `sample` is a notification that has all possible fields.
+    """
     expressions = list(expressions_in(parse_template(template).segments))
     guarded = {path for one in expressions if one.guarded for path in _paths_of(one)}
     for path in (path for one in expressions for path in _paths_of(one) if path not in guarded):
         known: Any = sample
         for count, name in enumerate(path):
-            if isinstance(known, list) or known == {}:  # any number of tasks, and any parameter
+            if isinstance(known, list) or known == {}:  # any task index and any parameter name is valid
                 known = known[0] if known else ""
             elif isinstance(known, dict) and name in known:
                 known = known[name]
@@ -65,7 +71,10 @@ def _pieces(segments: Sequence[Segment], names: Mapping[str, Value], fuel: Fuel)
 
 
 def _value_of(expression: Expression, names: Mapping[str, Value], fuel: Fuel) -> Value:
-    """Its value; else that with "" for missing fields; else nothing. Used-up fuel raises at the next use."""
+    """Evaluate an expression, falling back to "" for its missing fields, and then to an empty result.
+
+    Exhausted fuel still raises TemplateError.
+    """
     with suppress(TemplateError):
         return value_of_expression(expression, names, fuel)
     filled: Any = names

@@ -1,4 +1,4 @@
-"""Checks parameters before they enter a scope: their names, and the kinds of values that programs may give."""
+"""Validation of parameters before they enter a scope: their names, and the types of values from API clients."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def _problem_of_parameter(name: str) -> str | None:
 
 
 def given_value(value: object, depth: int = 0) -> Value:
-    """Convert a parameter given by a program; TemplateError if no document could hold such a value."""
+    """Convert a parameter value from an API client. Raise TemplateError if a pipeline file could not hold it."""
     match value:
         case None | bool() | Boolean():
             return value

@@ -1,4 +1,4 @@
-"""Renders the templates in a document's nodes with the parameters of their scope, and reports what is missing."""
+"""Rendering of the templates in a pipeline file with the parameters in scope, and diagnostics for missing ones."""
 
 from __future__ import annotations
 
@@ -76,25 +76,25 @@ from pistage.value import Frozen, Mutable, field, replace
 
 
 class Special(Flag):
-    """Values that are errors wherever they are not expected."""
+    """Kinds of value that are errors unless the key being rendered explicitly allows them."""
 
     NONE = 0
-    LATE = auto()  # known only while the run goes on: a LateString
-    SECRET = auto()  # not to be seen in a plan: a SecretText
-    TEXT = auto()  # free text of whoever started a commit's file: see `input_texts`
+    LATE = auto()  # a runtime expression: a LateString
+    SECRET = auto()  # a value that must not appear in a plan: a SecretText
+    TEXT = auto()  # free text from the user who started a repository's file; see `untrusted_inputs`
 
 
-#: Settings whose values may be late.
+#: Settings whose values may be runtime expressions.
 LATE_SETTINGS: Final = frozenset({"env", "agent"})
 _IN_SETTINGS: Final = dict.fromkeys(LATE_SETTINGS, Special.LATE) | {"env": Special.LATE | Special.SECRET | Special.TEXT}
-#: The same of a service.
+#: Service keys whose values may be runtime expressions.
 LATE_IN_SERVICES: Final = ("image", "env", "environment")
 _GRAMMAR: Final = "write for example .branch == 'main' and not .dry: parameters after a dot, strings in straight quotes"
 _NOTHING_SPECIAL: Final[Mapping[str, Special]] = {}
 
 
 class _ParametersOfSteps(Frozen, kw_only=False):
-    """The parameters of a scope as steps have them, and the values of secret ones."""
+    """The parameters of a scope in the form that steps store, and the values of the secret ones."""
 
     entries: Mapping[str, ScopedParameter]
     written: tuple[Parameter, ...]
@@ -102,30 +102,31 @@ class _ParametersOfSteps(Frozen, kw_only=False):
 
 
 class Renderer(Mutable, kw_only=False, dict=True):
-    """Renders nodes. One renderer serves a whole plan, so that its fuel bounds all templates together.
+    """Renders the templates in nodes. One renderer serves a whole plan, so that its fuel limits all templates together.
 
-    With `is_strict` a missing parameter is an error. Without, as in lint, it is added to `needed` at the root and a
-    warning in an action, and the rendered value counts as unknown.
+    With `is_strict`, a missing parameter is an error. Otherwise, as in lint, it is added to `needed` in the root file
+    or reported as a warning in an action, and the rendered value counts as unknown.
     """
 
     is_strict: bool
     may_share: bool = True  # see `Budget`
     fuel: Fuel = field(default_factory=Fuel)
     needed: dict[str, None] = field(default_factory=dict)
-    keeps_parameters: bool = False  # what is given will be stored as it is
+    keeps_parameters: bool = False  # the supplied parameters will be stored unchanged
     secrets: SecretNames = field(default_factory=SecretNames)
-    git: ScopedParameter | None = None  # `.git` of every scope, in the file of a repository
-    time: ScheduledTime | None = None  # the logical date; lint has none
-    is_dated: bool = False  # a document may have read that
-    _reads_time: dict[int, bool] = field(default_factory=dict)  # by the identity of a document's root
+    git: ScopedParameter | None = None  # `.git` for every scope, if the file belongs to a repository
+    time: ScheduledTime | None = None  # the logical date; None in lint
+    is_dated: bool = False  # a file may have read the logical date
+    _reads_time: dict[int, bool] = field(default_factory=dict)  # keyed by the identity of a file's root node
     _templates: dict[str, Template] = field(default_factory=dict)
-    _parameters: dict[int, _ParametersOfSteps] = field(default_factory=dict)  # by the identity of their entries
+    # Keyed by the identity of the scope's entries.
+    _parameters: dict[int, _ParametersOfSteps] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.scripts = ScriptChecks(self.segments_of)
 
     def node(self, node: Node, scope: Scope, report: DocumentReport, may_have: Special = Special.NONE) -> Node:
-        """`node` with the templates in all its texts rendered; the items of lists are never secret."""
+        """Render the templates in all strings of `node`. List items can never be secret."""
         match node:
             case ScalarNode():
                 return self.scalar(node, scope, report, may_have)
@@ -136,7 +137,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
                 return self.map(node, scope, report, dict.fromkeys(node.entries, may_have))
 
     def late_texts(self, node: Node | None, scope: Scope, report: DocumentReport) -> Node | None:
-        """`node` of pipeline JSON, which has no templates but those that name outputs of tasks."""
+        """Render a node of pipeline JSON, in which only runtime expressions count as templates."""
         match node:
             case ScalarNode() if is_template(node.text) and scope.late_names_in(self.names_in(node.text)):
                 return self.scalar(node, scope, report, Special.LATE)
@@ -152,9 +153,9 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def map(
         self, node: MapNode, scope: Scope, report: DocumentReport, may_have: Mapping[str, Special] = _NOTHING_SPECIAL
     ) -> MapNode:
-        """A mapping with the templates in its values rendered, which `may_have` special ones by their keys.
+        """Render the values of a mapping. `may_have` gives the special values allowed for each key.
 
-        The keys are never templates.
+        Keys are never rendered.
         """
         if not node.entries:
             return node
@@ -164,14 +165,14 @@ class Renderer(Mutable, kw_only=False, dict=True):
         return replace(node, entries=entries)
 
     def settings(self, node: MapNode, scope: Scope, report: DocumentReport) -> MapNode:
-        """Settings of a definition, a group or a step, rendered."""
+        """Render the settings of a file, task or step."""
         for name, item in env.entries.items() if isinstance(env := node.get("env"), MapNode) else ():
             if self.git is not None and chooses_code(name):
                 self.refuse_input_text(item, scope, report, f"as ${shortened(name, 40)}")
         if not node.entries:
             return node
         node = with_each_service(node, lambda service: self._service(service, scope, report))
-        is_wrong = isinstance(node.entries.get("env"), ScalarNode)  # the error would quote a secret in it
+        is_wrong = isinstance(node.entries.get("env"), ScalarNode)  # the type error would quote any secret in the value
         may_have = dict.fromkeys(LATE_SETTINGS, Special.LATE) if is_wrong else _IN_SETTINGS
         others = self.map(node.without("services"), scope, report, may_have)
         return replace(node, entries={**node.entries, **others.entries})
@@ -185,7 +186,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def code(
         self, node: Node, scope: Scope, report: DocumentReport, *, are_words: bool = False, after: Sequence[str] = ()
     ) -> Node:
-        """A script or a command, rendered. With `are_words` the items of a list are arguments `after` other words."""
+        """Check a script or command for injection, and render it.
+
+        With `are_words`, the items of a list are arguments that follow the words in `after`.
+        """
         self.refuse_free_text(node, scope, report, are_words=are_words, after=after)
         return self.node(node, scope, report)
 
@@ -198,10 +202,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
         are_words: bool = False,
         after: Sequence[str] = (),
     ) -> None:
-        """Report texts of a commit that would become a part of the code in `node`, also where that is skipped.
+        """Report free text from the commit that would become part of the code in `node`, even in a skipped step.
 
-        An action takes any text for a parameter, so it is trusted where it quotes one or makes an argument of it.
-        Other foreign values are judged by what they are: see `ScriptChecks`.
+        An action accepts any string as a parameter, so it is trusted if it quotes the value or passes it as an
+        argument. Other untrusted values are judged by their content (see `ScriptChecks`).
         """
         if node is not None:
             check = self.scripts.check if self.is_strict else self.scripts.warn
@@ -214,7 +218,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
             report.error(at, "free-text", message, how_scripts_read_text(path))
 
     def refuse_input_text(self, node: Node, scope: Scope, report: DocumentReport, place: str = "here") -> None:
-        """Report the free text of a starter that `node` prints, also where that is skipped."""
+        """Report each free-text input that `node` prints, even in a skipped step."""
         for at, name in self._input_texts(node, scope):
             report.error(at, "free-text", *problem_of_text(name, place))
 
@@ -234,7 +238,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def scalar(
         self, node: ScalarNode, scope: Scope, report: DocumentReport, may_have: Special = Special.NONE
     ) -> ScalarNode:
-        """A scalar rendered to text."""
+        """Render a scalar to a string."""
         if node.kind is not ScalarKind.TEXT or not is_template(node.text):
             return node
         try:
@@ -247,7 +251,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def value(
         self, node: Node, scope: Scope, report: DocumentReport, may_have: Special = Special.NONE
     ) -> tuple[Value, bool]:
-        """The value of a node for a parameter, and whether it is known. `{{ .x }}` alone keeps the type of x."""
+        """Render a node as a parameter value, and return it with whether it is known.
+
+        A lone `{{ .x }}` preserves the type of x.
+        """
         match node:
             case ScalarNode(kind=ScalarKind.TEXT) if is_template(node.text):
                 return self._lone_value(node, scope, report, may_have)
@@ -284,30 +291,30 @@ class Renderer(Mutable, kw_only=False, dict=True):
         return found, is_expected
 
     def condition(self, source: ScalarNode, scope: Scope, report: DocumentReport) -> Value:
-        """The value of an expression without braces; True after an error, or if the value is not known yet."""
+        """Evaluate an expression written without braces. Return True after an error or if the value is still unknown."""
         wrapped = replace(source, text="{{" + source.text + "}}")
         try:
             self._template(wrapped.text)
         except TemplateError as error:
-            if error.hint == RAW_HINT:  # its author wrote no braces
+            if error.hint == RAW_HINT:  # the author wrote no braces, so that hint would mislead
                 report.error(source, error.code, error.message.replace("the template", "the condition", 1), _GRAMMAR)
                 return True
         value, is_known = self._lone_value(wrapped, scope, report, Special.TEXT)
         return value if is_known else True
 
     def is_late(self, condition: ScalarNode, scope: Scope) -> bool:
-        """Whether a condition, with or without braces, uses something that is known only while the run goes on."""
+        """Return whether a condition, with or without braces, is a runtime expression."""
         return bool(scope.late_names_in(self.names_in(_in_braces(condition.text))))
 
     def late_condition(self, node: ScalarNode, scope: Scope, report: DocumentReport) -> LateString | None:
-        """Such a condition; None after an error."""
+        """Return a condition as a runtime expression, or None after an error."""
         text = self.scalar(replace(node, text=_in_braces(node.text)), scope, report, Special.LATE | Special.TEXT).text
         return text if isinstance(text, LateString) else None
 
     def entries(
         self, node: MapNode | None, scope: Scope, report: DocumentReport, origin: str, *, is_binding: bool = False
     ) -> dict[str, ScopedParameter]:
-        """The parameters of a `with`, rendered in `scope`. Nulls are skipped."""
+        """Render the parameters of a `with` in `scope`. Null values are skipped."""
         found: dict[str, ScopedParameter] = {}
         self._refuse_own_git(node, report)
         for name, item in node.entries.items() if node is not None else ():
@@ -329,16 +336,16 @@ class Renderer(Mutable, kw_only=False, dict=True):
             self.refuse_git_parameter(with_.keys[GIT], report)
 
     def refuse_git_parameter(self, at: SourcePosition, report: DocumentReport) -> None:
-        """Report a parameter that would hide the facts of the commit."""
+        """Report a parameter that would shadow the Git context."""
         message = f"no parameter can be called '{GIT}' in the run of a commit: '.{GIT}' has the facts of that"
         report.error(at, "hidden-name", message, "rename it")
 
     def defaults(
         self, node: MapNode | None, given: Scope, report: DocumentReport, origin: str, inputs: Node | None = None
     ) -> Scope:
-        """The scope of a document: the given parameters, and defaults from its `with` for those that are not given.
+        """Build a file's scope from the `given` parameters and the defaults in its `with`.
 
-        A default can use the given parameters and the defaults before it.
+        A default can use the given parameters and earlier defaults.
         """
         entries = dict(given.entries)
         if self.git is not None:
@@ -354,7 +361,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
         return scope
 
     def with_time(self, root: MapNode, with_: MapNode | None, given: Scope) -> Scope:
-        """The scope with `.schedule` if the document at `root` reads it, and has no parameter of that name."""
+        """Add `.schedule` to the scope if the file at `root` reads it and has no parameter of that name."""
         if id(root) not in self._reads_time:
             self._reads_time[id(root)] = reads_schedule(root)
         self.is_dated |= self._reads_time[id(root)]
@@ -366,7 +373,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
         return given.with_entries({SCHEDULE: schedule_parameter(self.time)})
 
     def names_in(self, text: str) -> frozenset[str]:
-        """The names that a template uses, optional ones included; none if the template is wrong."""
+        """Return the names that a template uses, including optional ones. An invalid template has none."""
         try:
             template = self._template(text)
         except TemplateError:
@@ -374,14 +381,14 @@ class Renderer(Mutable, kw_only=False, dict=True):
         return template.names | template.optional
 
     def segments_of(self, condition: str) -> Sequence[Segment]:
-        """The texts, expressions and `if` blocks of a condition, with or without braces; none if it is wrong."""
+        """Parse a condition, with or without braces, into literals, expressions and `if` blocks. Return () if invalid."""
         try:
             return self._template(_in_braces(condition)).segments
         except TemplateError:
             return ()
 
     def parameters(self, scope: Scope, report: DocumentReport, at: SourcePosition) -> tuple[Parameter, ...]:
-        """The parameters of a scope as steps carry them, sorted by name. Steps with the same scope share the result."""
+        """Return a scope's parameters as steps store them, sorted by name. Steps with one scope share the result."""
         made = self._parameters.get(id(scope.entries))
         if made is None or made.entries is not scope.entries:
             made = _ParametersOfSteps(scope.entries, self._written(scope, report, at), secret_texts_in(scope))
@@ -389,7 +396,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
         return made.written
 
     def hide_secrets(self, step: Step, scope: Scope) -> Step:
-        """The step with secrets in place of the secret texts in its variables, and in the `parameters` of the scope."""
+        """Replace the secret values in a step's variables and in its scope's parameters with secret references.
+
+        `parameters` must already have been called for the scope.
+        """
         return self.secrets.hide(step, self._parameters[id(scope.entries)].secret)
 
     def _written(self, scope: Scope, report: DocumentReport, at: SourcePosition) -> tuple[Parameter, ...]:
@@ -425,7 +435,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def _special_text(
         self, node: ScalarNode, template: Template, scope: Scope, report: DocumentReport, may_have: Special
     ) -> ScalarNode | None:
-        """`node` with the text of a template that uses late or secret parameters; None if it uses neither."""
+        """Render a template that uses runtime or secret values, or report that they are not allowed here.
+
+        Return None if the template needs no special handling.
+        """
         names = template.names | template.optional
         problems = list(problems_of_facts(template.segments)) if self.git is not None and GIT in names else []
         problems += problems_of_schedule(template.segments) if SCHEDULE in names and has_time(scope) else ()
@@ -455,7 +468,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def _late_text(
         self, node: ScalarNode, template: Template, late: frozenset[str], scope: Scope, report: DocumentReport
     ) -> ScalarNode:
-        """`node` with a late value as its text; unknown after an error."""
+        """Return `node` with its template turned into a runtime expression, or marked as unknown after an error."""
         unknown = _unknown(node)
         if template.names - late - scope.entries.keys():
             return self._without_parameters(node, unknown, template.names - late, scope, report)
@@ -479,9 +492,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def _secret_text(
         self, node: ScalarNode, template: Template, secret: frozenset[str], scope: Scope, report: DocumentReport
     ) -> str | None:
-        """The text of a template that uses `secret` parameters; None after an error.
+        """Render a template that uses `secret` parameters. Return None after an error.
 
-        It is a SecretText, unless a run was given none of them: then it is made of defaults, which everybody knows.
+        The result is a SecretText, unless the run was given none of those parameters. It then consists of public
+        defaults.
         """
         name = shortened(sorted(secret)[0], 40)
         text = text_with_secrets(template, scope.values, name, self.fuel)
@@ -491,10 +505,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
         return text if text is None or not self.is_strict or any(map(scope.has_secret, secret)) else str(text)
 
     def _unknown_text(self, node: ScalarNode, scope: Scope, report: DocumentReport, error: TemplateError) -> ScalarNode:
-        """Replace a template that cannot be rendered by an unknown text, and report why unless that is expected."""
+        """Mark a template that failed to render as unknown, and report the reason unless the failure is expected."""
         unknown = _unknown(node)
         if scope.is_skipped and node.text in self._templates and error.code != "template-too-large":
-            return unknown  # the template is right, and its values do not matter
+            return unknown  # the template is valid, and its values do not matter
         if error.code != "missing-parameter":
             report.error(node, error.code, error.message, error.hint or "correct the template")
             return unknown
@@ -512,14 +526,14 @@ class Renderer(Mutable, kw_only=False, dict=True):
         *,
         reason: str = "",
     ) -> ScalarNode:
-        """Report those of `names` that have no value, unless that is expected; returns `unknown`."""
+        """Report the `names` that have no value, unless that is expected, and return `unknown`."""
         if scope.is_skipped or any(scope.entries[name].is_unknown for name in names if name in scope.entries):
             return unknown
         missing = sorted(names - scope.entries.keys())
         foreign = hint_for_template(node.text) if missing else None
         if scope.is_root and not self.is_strict and all(map(scope.may_take, missing)):
             self.needed.update(dict.fromkeys(missing))
-            if foreign is not None and "${{" not in node.text:  # `check_texts` has named those
+            if foreign is not None and "${{" not in node.text:  # `check_texts` already reported `${{ … }}`
                 message = f"'{shortened(node.text, 60)}' names what another tool has"
                 report.warn(node, "foreign-name", message, foreign)
             return unknown
@@ -540,7 +554,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
 
 
 def with_each_service(settings: MapNode, change: Callable[[MapNode], MapNode]) -> MapNode:
-    """The settings with each service changed that is a mapping, as all right ones are."""
+    """Apply `change` to each service in the settings. Services that are not mappings are invalid and left unchanged."""
 
     def changed(node: Node) -> Node:
         return change(node) if isinstance(node, MapNode) else node
@@ -556,7 +570,7 @@ def with_each_service(settings: MapNode, change: Callable[[MapNode], MapNode]) -
 
 
 def _unknown(node: ScalarNode) -> ScalarNode:
-    """`node` with its template in place of the text that cannot be made."""
+    """Return `node` marked as unknown, with a placeholder that shows its template."""
     return replace(node, text=f"<{shortened(node.text, 40)}>", is_unknown=True)
 
 
@@ -565,7 +579,7 @@ def _in_braces(condition: str) -> str:
 
 
 def _hint_for_missing(missing: Sequence[str], scope: Scope) -> str:
-    """The hint how to provide missing parameters."""
+    """Return a hint on how to provide the missing parameters."""
     if GIT in missing:
         return "'.git' has the facts of a commit in a file of .pistage/; a parameter of that name needs a value"
     if SCHEDULE in missing:
@@ -573,7 +587,7 @@ def _hint_for_missing(missing: Sequence[str], scope: Scope) -> str:
     strange = [name for name in missing if not scope.may_take(name)]
     if strange:
         return f"declare '{shortened(strange[0], 40)}' in 'inputs', or make it of them in 'with'"
-    name = shortened(missing[0], 40) if missing else ""  # none if only a part of a given value is missing
+    name = shortened(missing[0], 40) if missing else ""  # empty if only a part of a supplied value is missing
     how = "give it to the run" if scope.is_root else "give it in 'with' beside the 'dep'"
     how += f": --with {name}=…" if scope.is_root and name else ""
     if scope.declared is not None:

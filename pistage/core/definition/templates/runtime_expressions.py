@@ -1,6 +1,7 @@
-"""Late values in templates: `.needs.GROUP.outputs.NAME`, the output of another task, known once that has ended.
+"""Runtime expressions ("late values"): templates that read `.matrix` or `.needs.TASK.outputs.NAME`.
 
-Planning checks what such a template names, and keeps it. The leader evaluates it when the task that has it could start.
+Planning validates the names in such a template and stores it unevaluated. The leader evaluates it when its task is
+ready to start.
 """
 
 from __future__ import annotations
@@ -20,13 +21,16 @@ from pistage.value import Frozen, field
 
 NEEDS: Final = "needs"
 MATRIX: Final = "matrix"
-#: Names of templates that have values only while the run goes on, unless a parameter has the same name.
+#: Template names that get their values only during the run, unless a parameter shadows them.
 LATE_NAMES: Final = frozenset({NEEDS, MATRIX})
 WHERE: Final = "they are for 'env', 'when', 'image', 'with', 'agent', 'cache', 'settings' and paths of files"
 
 
 class LateString(str):
-    """The template of a late value, in the place of its text. Only `late` may be made of it, never another text."""
+    """A placeholder string for a runtime expression. Its content is the template, and `late` is the expression.
+
+    Code must use only `late`, and never derive another string from the placeholder.
+    """
 
     late: LateText
 
@@ -37,17 +41,17 @@ class LateString(str):
 
 
 class LateNames(Frozen):
-    """What templates of a group can name: the outputs of each group that it needs, and its own matrix.
+    """The runtime values that a task's templates can read: the outputs of its dependencies, and its own matrix.
 
-    Outside of groups, `needs` is None. Groups in `with_legs` have a matrix themselves.
+    Outside a task, `needs` is None. `with_legs` lists the dependencies that have a matrix themselves.
     """
 
     needs: Mapping[str, frozenset[str]] | None = None
     with_legs: frozenset[str] = frozenset()
-    may_have_legs: frozenset[str] = frozenset()  # they are an action that is not known yet
+    may_have_legs: frozenset[str] = frozenset()  # dependencies that call an action that is not yet known
     matrix: frozenset[str] = frozenset()
-    versions: Mapping[str, str] = field(default_factory=dict)  # by names in `matrix`, a value such as 3.10
-    closed: frozenset[tuple[str, ...]] = frozenset()  # the paths below `.needs` of outputs that are no free text
+    versions: Mapping[str, str] = field(default_factory=dict)  # a value such as 3.10, keyed by matrix name
+    closed: frozenset[tuple[str, ...]] = frozenset()  # paths below `.needs` of outputs that are not free text
 
 
 def names_of_group(
@@ -57,7 +61,7 @@ def names_of_group(
     *,
     may_have_legs: Iterable[str] = (),
 ) -> LateNames:
-    """The names for a group that needs these others, with their outputs, and has this matrix."""
+    """Return the runtime names for a task with the dependencies in `needed`, their outputs, and its `matrix`."""
     outputs = {name: frozenset(one.name for one in outputs) for name, outputs in needed.items()}
     return LateNames(
         needs=outputs, with_legs=frozenset(with_legs), may_have_legs=frozenset(may_have_legs), matrix=matrix
@@ -65,24 +69,24 @@ def names_of_group(
 
 
 def late_string(source: str, late: Mapping[str, LateText], given: Mapping[str, Value]) -> LateString:
-    """The late value of a template. It uses the parameters `given`, and `late` ones."""
+    """Build a runtime expression from a template, the known parameters in `given`, and the runtime ones in `late`."""
     return LateString(LateText(template=source, given=dumps(given), late=late))
 
 
 def late_structure(value: Value) -> LateString | None:
-    """The late value of a list or a mapping; None if nothing in it is late."""
+    """Build a runtime expression for a list or mapping that contains any. Return None if it contains none."""
     late = {place: leaf.late for place, leaf in leaves_of(value) if isinstance(leaf, LateString)}
     return LateString(LateText(template=dumps(value), late=late)) if late else None
 
 
 def problems_of(template: Template, names: LateNames) -> Iterator[tuple[str, str]]:
-    """What is wrong with the late names in a template: a message and a hint for each."""
+    """Yield a message and a hint for each invalid reference to `.needs` or `.matrix` in a template."""
     for path in _paths_in(template.segments):
         yield from _problems_of_need(path, names) if path[0] == NEEDS else _problems_of_matrix(path, names)
 
 
 def how_scripts_read(template: Template) -> str:
-    """How a script gets the late value in a template, which must not become a part of its text."""
+    """Return a hint on how a script can read a template's runtime value, which must not be inserted into its code."""
     path = next(_paths_in(template.segments), ())
     if len(path) > 1 and path[0] == MATRIX:
         return f"a script reads ${matrix_variable_of(path[1])}"
@@ -93,7 +97,7 @@ def how_scripts_read(template: Template) -> str:
 
 
 def paths_read_by(late: LateText) -> Iterator[tuple[str, ...]]:
-    """The late names that the text is made of, each with what it asks of them: ("needs", "build", "outputs", "x")."""
+    """Yield the runtime paths that an expression reads, such as ("needs", "build", "outputs", "x")."""
     yield from () if late.is_structure else _paths_in(parse_template(late.template, Fuel()).segments)
     for inner in late.late.values():
         yield from paths_read_by(inner)
@@ -131,7 +135,7 @@ def _problems_of_need(path: tuple[str, ...], names: LateNames) -> Iterator[tuple
 
 
 def _paths_in(segments: list[Segment]) -> Iterator[tuple[str, ...]]:
-    """The late names in a template, each with what is asked of it: ("needs", "build", "outputs", "version")."""
+    """Yield the runtime paths in a template, such as ("needs", "build", "outputs", "version")."""
     from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain texts do not need
 
     for segment in segments:

@@ -1,6 +1,6 @@
-"""`.schedule` in templates: the logical date of a run.
+"""The logical date of a run in templates (`.schedule`).
 
-Only documents that read one of its names have it, and a parameter called `schedule` hides it.
+It is defined only in files that read one of its fields, and a parameter named `schedule` shadows it.
 """
 
 from __future__ import annotations
@@ -42,29 +42,29 @@ def schedule_parameter(
 
 
 def has_time(scope: Scope) -> bool:
-    """Whether `.schedule` is the logical date, and no parameter."""
+    """Return whether `.schedule` in this scope is the logical date rather than an ordinary parameter."""
     return SCHEDULE in scope.entries and scope.entries[SCHEDULE].origin == _ORIGIN
 
 
 def reads_schedule(node: Node) -> bool:
-    """Whether a text at or below `node` may read the logical date."""
+    """Return whether any string in `node` may read the logical date."""
     return any(isinstance(one, ScalarNode) and _READS.search(one.text) for one in below(node))
 
 
 def name_alone_in(node: Node | None) -> str:
-    """The name in a text that is nothing but `{{ .schedule.NAME }}`, with or without days; "" for any other node."""
+    """Return NAME if `node` is exactly `{{ .schedule.NAME }}`, optionally plus or minus days. Otherwise return ""."""
     found = _ALONE.fullmatch(node.text) if isinstance(node, ScalarNode) else None
     return "" if found is None else found[1]
 
 
 def days_added_in(node: Node | None) -> int:
-    """Return the days that such a text adds: -1 for `{{ .schedule.date - 1 }}`."""
+    """Return the day offset in a lone `.schedule` template: -1 for `{{ .schedule.date - 1 }}`."""
     found = _ALONE.fullmatch(node.text) if isinstance(node, ScalarNode) else None
     return int(found[2] + found[3]) if found and found[2] else 0
 
 
 def problems_of_schedule(segments: Sequence[Segment]) -> Iterator[tuple[str, str]]:
-    """A message and a hint for each name below `.schedule` that does not exist."""
+    """Yield a message and a hint for each field of `.schedule` that a template reads but that does not exist."""
     from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain texts do not need
 
     for path in (path for one in expressions_in(segments) for path in paths_of({SCHEDULE}, one.tree)):

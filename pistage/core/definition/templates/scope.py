@@ -1,8 +1,8 @@
-"""Scopes: the parameters visible at one place of a document, with their origins.
+"""Template scopes: the parameters visible at one point of a pipeline file, with their origins.
 
-Precedence rises from an action's `with` over its step's `with` to the `with` beside the `dep`. At the root it rises
-from the definition's `with` over parameters given to the run to the step's `with`. Rendered values are never rendered
-again.
+In an action, precedence rises from the action's `with`, to its step's `with`, to the `with` on the calling `dep` step.
+In the root file, it rises from the file's `with`, to the run's parameters, to the step's `with`. Rendered values are
+never rendered again.
 """
 
 from __future__ import annotations
@@ -15,63 +15,62 @@ from pistage.core.definition.templates.secret_values import SecretText
 from pistage.core.definition.templates.values import Value
 from pistage.value import Frozen, field, replace
 
-#: The origin of parameters that whoever made the run gave to it.
+#: The origin of parameters that were supplied when the run was created.
 GIVEN_TO_RUN = "given to the run"
 
 
 class Giver(Enum):
-    """Who chose a value, other than the author of the script that prints it."""
+    """The source of a value that was not chosen by the author of the script that prints it."""
 
-    STRANGER = auto()  # a runner or a payload
-    STARTER = auto()  # an editor, for the run
-    CALLER = auto()  # the run's own text, beside a `dep`
+    STRANGER = auto()  # a user with the runner role, or a webhook payload
+    STARTER = auto()  # a user with the editor role, as a run parameter
+    CALLER = auto()  # the run's own file, in the `with` of a `dep` step
 
 
 class ForeignText(Frozen):
-    """The `text` that was given as the parameter `name`, within a value that is made of it; see `foreign_values`.
+    """A tainted string: the `text` supplied as the parameter `name`, tracked within a value derived from it.
 
-    It stands `at` an offset as `printed`, which is None where the place is not known.
+    It appears at the offset `at` in the form `printed`, which is None if the position is unknown. See `taint`.
     """
 
     name: str
     giver: Giver
     text: str
-    has_syntax: bool = False  # a character that a shell knows
+    has_syntax: bool = False  # contains a shell metacharacter
     at: int = 0
     printed: str | None = None
-    is_quoted: bool = False  # by the filter `q`
-    is_restricted: bool = False  # by the pattern or the type of an input
+    is_quoted: bool = False  # quoted by the filter `q`
+    is_restricted: bool = False  # restricted by the pattern or type of an input
 
 
 class ScopedParameter(Frozen, kw_only=False):
-    """A parameter's value and origin. `is_binding`: it stands beside a `dep`, so a step's `with` cannot override it."""
+    """A parameter's value, origin and taint information.
+
+    `is_binding` means that it was set on a `dep` step, so the `with` of a step in the action cannot override it.
+    """
 
     value: Value
     origin: str
     is_binding: bool = False
-    is_unknown: bool = False  # lint: it will have a value, but not yet
-    is_free_text: bool = False  # it is made of a text that the maker of a commit chose; see `git_values`
+    is_unknown: bool = False  # in lint: the value will exist but is not known yet
+    is_free_text: bool = False  # derived from text that the commit's author controls; see `git_values`
     foreign: tuple[ForeignText, ...] = ()
-    input_text: str = ""  # the name of a starter's free text that it is made of; see `input_texts`
+    input_text: str = ""  # name of the free-text input that it is derived from; see `untrusted_inputs`
 
 
 class Scope(Frozen, kw_only=False):
-    """The parameters visible to templates at one place.
+    """The parameters visible to templates at one point of a pipeline file.
 
-    `is_root` is false inside an action, `is_skipped` is true where nothing will run.
-
-    `declared` holds the names of the definition's inputs, the only ones that can be given; None if it declares no
-    inputs.
-
-    `late` are the names that have values only while the run goes on; None where there are none, as in an action.
-
-    `secret` are those of secret inputs. Their values, and texts made of them, are a SecretText.
-
-    `options` are the texts that inputs can be, if they list them.
-
-    `open_names` are for lint: those for which a runner or a payload can give any text.
-
-    `text_inputs` take the free text of whoever starts a commit's file; `has_given_text`: one was given to this run.
+    - `is_root` is false inside an action. `is_skipped` is true where nothing will run.
+    - `declared` holds the names of the file's inputs, the only parameters that can be supplied. It is None if the file
+      declares no inputs.
+    - `late` holds the names that get values only during the run. It is None where there are none, as in an action.
+    - `secret` names the secret inputs. Their values, and strings derived from them, are a SecretText.
+    - `options` holds the allowed strings of inputs that list them.
+    - `open_names` is for lint. It names the parameters for which a user with the runner role or a payload can supply
+      any string.
+    - `text_inputs` accept free text from the user who starts a repository's file. `has_given_text` is true if this run
+      received such text.
     """
 
     entries: Mapping[str, ScopedParameter] = field(default_factory=dict)
@@ -86,7 +85,7 @@ class Scope(Frozen, kw_only=False):
     has_given_text: bool = False
 
     def late_names_in(self, names: Iterable[str]) -> frozenset[str]:
-        """Those of `names` that have no value before the run goes on."""
+        """Return the `names` that get their values only during the run."""
         return frozenset(name for name in names if self._is_late(name))
 
     def _is_late(self, name: str) -> bool:
@@ -94,26 +93,26 @@ class Scope(Frozen, kw_only=False):
         return self.late is not None and name in LATE_NAMES if entry is None else isinstance(entry.value, LateString)
 
     def secret_names_in(self, names: Iterable[str]) -> frozenset[str]:
-        """Those of `names` whose values no plan may have."""
+        """Return the `names` whose values must not appear in a plan."""
         return frozenset(name for name in names if name in self.secret or self.has_secret(name))
 
     def has_secret(self, name: str) -> bool:
-        """Whether the parameter has a value that no plan may have."""
+        """Return whether the parameter `name` has a non-empty secret value."""
         entry = self.entries.get(name)
         return entry is not None and isinstance(entry.value, SecretText) and entry.value != ""
 
     @property
     def values(self) -> Mapping[str, Value]:
-        """The known values, by name."""
+        """Return the known values, keyed by name."""
         return _Values(self.entries)
 
     def with_entries(self, entries: Mapping[str, ScopedParameter]) -> Scope:
-        """The scope with `entries` added. They override its own, except binding ones."""
+        """Return the scope with `entries` added. They override existing entries, except binding ones."""
         kept = {name: entry for name, entry in entries.items() if not self._is_bound(name)}
         return replace(self, entries={**self.entries, **kept}) if kept else self
 
     def may_take(self, name: str) -> bool:
-        """Whether a parameter of that name can be given."""
+        """Return whether a parameter called `name` can be supplied."""
         return self.declared is None or name in self.declared
 
     def _is_bound(self, name: str) -> bool:
@@ -121,7 +120,7 @@ class Scope(Frozen, kw_only=False):
 
 
 class _Values(Mapping[str, Value]):
-    """A view, so that a template costs as much as the names that it uses, not as all there are."""
+    """A lazy view of a scope's known values, so that rendering costs only as much as the names that it uses."""
 
     def __init__(self, entries: Mapping[str, ScopedParameter]) -> None:
         self._entries = entries
@@ -140,6 +139,6 @@ class _Values(Mapping[str, Value]):
 
 
 def secret_texts_in(scope: Scope) -> Mapping[str, SecretText]:
-    """The known values that no plan may have, by name."""
+    """Return the known secret values in a scope, keyed by name."""
     entries = scope.entries.items()
     return {name: one.value for name, one in entries if isinstance(one.value, SecretText) and not one.is_unknown}

@@ -1,4 +1,4 @@
-"""Checks the scripts and images of one plan for foreign values that would be code."""
+"""Script injection checks: finds untrusted values that would become shell code or select an image in a plan."""
 
 from __future__ import annotations
 
@@ -17,17 +17,20 @@ from pistage.value import Mutable, field, replace
 
 
 class ScriptChecks(Mutable, kw_only=False):
-    """`segments_of` parses a template. `injected` collects the values that were allowed to become code."""
+    """Checks the scripts and images of one plan for injected values.
+
+    `segments_of` parses a template. `injected` collects the values that were allowed to become code.
+    """
 
     segments_of: Callable[[str], Sequence[Segment]]
     injected: list[ForeignText] = field(default_factory=list)
     _chosen_images: list[tuple[DocumentReport, Node, str]] = field(default_factory=list)
-    _fuel: Fuel = field(default_factory=Fuel)  # of its own, since it renders templates a second time
+    _fuel: Fuel = field(default_factory=Fuel)  # a separate budget, since templates are rendered a second time
 
     def foreign_in(
         self, node: Node, scope: Scope, report: DocumentReport, *, is_strict: bool
     ) -> tuple[ForeignText, ...]:
-        """The foreign texts in the value of a parameter."""
+        """Return the tainted strings in the value of a parameter."""
         lines = _scalars_in(node)
         if not is_strict:
             return tuple(dict.fromkeys(one for line in lines for one in open_texts_in(self._segments(line), scope)))
@@ -35,16 +38,16 @@ class ScriptChecks(Mutable, kw_only=False):
         return tuple(found if isinstance(node, ScalarNode) else (replace(one, printed=None) for one in found))
 
     def warn(self, node: Node, scope: Scope, report: DocumentReport, words_before: Sequence[str] | None) -> None:
-        """For lint: warn of inputs with free text that the code in `node` prints without `q`."""
+        """Warn, for lint, about free-text inputs that the code in `node` prints without `q`."""
         for line in (line for _, lines in _scripts_in(node, words_before) for line in lines):
             for name in dict.fromkeys(one.name for one in open_texts_in(self._segments(line), scope)):
                 message = f"'.{shortened(name)}' can be any text, and is a part of this script: shell syntax is refused"
                 report.warn(line, "unquoted-input", message, _how_to_read(name))
 
     def check(self, node: Node, scope: Scope, report: DocumentReport, words_before: Sequence[str] | None) -> None:
-        """Refuse values of strangers that would be code in `node`, and note those of editors.
+        """Reject values from runners and payloads that would become code in `node`, and record those from editors.
 
-        `words_before` is None for a script, and for a command has the words of its entrypoint.
+        `words_before` is None for a script. For a command, it holds the words of the entrypoint.
         """
         if not any(one.has_syntax for entry in scope.entries.values() for one in entry.foreign):
             return
@@ -58,7 +61,7 @@ class ScriptChecks(Mutable, kw_only=False):
                     self.injected.append(one)
 
     def check_image(self, node: Node | None, scope: Scope, report: DocumentReport) -> None:
-        """Note the values that choose who publishes an image. `refuse_chosen_images` decides once there is a plan."""
+        """Record the tainted values that select an image's publisher. `refuse_chosen_images` judges them later."""
         if not isinstance(node, ScalarNode) or scope.is_skipped:
             return
         for one in publishers_in(*self._traced([node], scope, report)):
@@ -67,7 +70,7 @@ class ScriptChecks(Mutable, kw_only=False):
                 self._chosen_images.append((report, node, one.name))
 
     def refuse_chosen_images(self, plan: Plan) -> None:
-        """Refuse the images that strangers chose, if the plan would give them access to something that outlasts it."""
+        """Reject images selected by a runner or a payload, if the plan has access to something that outlasts the run."""
         if not self._chosen_images or not (access := _access_of(plan)):
             return
         for report, node, name in self._chosen_images:
@@ -84,7 +87,7 @@ class ScriptChecks(Mutable, kw_only=False):
         for line in lines:
             try:
                 text, texts = traced(self._segments(line), scope, self._fuel)
-            except TemplateError as error:  # rendering reports all others
+            except TemplateError as error:  # normal rendering reports all other errors
                 if error.code == "template-too-large":
                     report.error(line, error.code, error.message, error.hint)
                 continue
@@ -97,13 +100,16 @@ class ScriptChecks(Mutable, kw_only=False):
 
 
 def _scripts_in(node: Node, words_before: Sequence[str] | None) -> Iterator[tuple[str, list[ScalarNode]]]:
-    """The lines of each script, with a text that stands for what reads it. Most words of a command are no script."""
+    """Yield the lines of each script in `node`, with a prefix that models the program that reads it.
+
+    Most words of a command are not scripts.
+    """
     if words_before is None or not isinstance(node, ListNode):
         yield "", _scalars_in(node)
         return
     words = list(words_before)
     for word in _scalars_in(node):
-        is_for_image = not words and " " in word.text.partition("{{")[0]  # whose entrypoint may be a shell
+        is_for_image = not words and " " in word.text.partition("{{")[0]  # the image's entrypoint may be a shell
         if (prefix := "" if is_for_image else script_for(words[-20:])) is not None:
             yield prefix, [word]
         words.append(word.text)
@@ -119,7 +125,10 @@ def _how_to_read(name: str) -> str:
 
 
 def _access_of(plan: Plan) -> str:
-    """All tasks count, since one can pass code to another in its outputs and files."""
+    """Name something sensitive that the plan can access, or return "".
+
+    All tasks count, since one task can pass code to another through outputs and files.
+    """
     for task in plan.tasks:
         if any(task.secret_uses()) or any(one.auth for one in task.containers):
             return "secrets"

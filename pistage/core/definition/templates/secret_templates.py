@@ -1,4 +1,4 @@
-"""Renders templates that use secret parameters, so that nothing made of a secret gets into a plan or a message."""
+"""Rendering of templates that use secret parameters, so that nothing derived from a secret reaches a plan or message."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from pistage.core.values.structures import leaves_of
 
 
 def text_with_secrets(template: Template, values: Mapping[str, Value], secret: str, fuel: Fuel) -> str | None:
-    """The text of a template that uses the parameter `secret`; None if it needs a value that is not known here.
+    """Render a template that uses the parameter `secret`. Return None if it needs a value that is unknown here.
 
-    It is a SecretText, unless the template only names a part of a list or a mapping that is no secret.
+    The result is a SecretText, unless the template only selects a non-secret part of a list or mapping.
     """
     used = {name: unpacked(values[name]) for name in template.names | template.optional if name in values}
     try:
@@ -30,7 +30,7 @@ def text_with_secrets(template: Template, values: Mapping[str, Value], secret: s
 
 
 def _passed_on(template: Template, used: Mapping[str, Value], fuel: Fuel) -> str | None:
-    """The value of a template that passes a parameter or a part of one on unchanged; None for other templates."""
+    """Return the value of a template that forwards a parameter, or a part of one, unchanged. Otherwise return None."""
     if template.expression is None:
         return None
     from pistage.core.definition.templates.expressions import is_path  # noqa: PLC0415 - imports Jinja2, which plain texts do not need

@@ -1,4 +1,4 @@
-"""Values of secret inputs. A plan has the names of secrets in their place, and the masters keep the values."""
+"""Types for the values of secret inputs. A plan holds only secret names, and the masters store the values."""
 
 from __future__ import annotations
 
@@ -15,17 +15,18 @@ from pistage.core.values.json_writer import dumps
 from pistage.core.values.structures import leaves_of, with_leaves
 from pistage.value import Hidden, Mutable, field, replace
 
-#: The key of `{from_secret: NAME}`, a stored secret as the value of a parameter.
+#: The key in `{from_secret: NAME}`, which passes a stored secret as the value of a parameter.
 FROM_SECRET: Final = "from_secret"
-#: What a plan says of a secret parameter.
+#: The placeholder that a plan shows for a secret parameter.
 HIDDEN: Final = "***"
 
 
 class SecretText(str):
-    """A text that no plan may have; an empty one hides nothing.
+    """A secret string that must not appear in a plan. An empty one is not treated as secret.
 
-    `name` is the stored secret that it stands for, whose value is not known here; "" if the text is the value.
-    `is_exposed`: that secret was named by who gave the parameter, and not by the text that uses it.
+    `name` is the stored secret that it represents, whose value is unknown here. It is "" if the string is the value
+    itself. `is_exposed` means that the secret was named by the user who supplied the parameter, not by the file that
+    uses it.
     """
 
     name: str
@@ -38,14 +39,14 @@ class SecretText(str):
 
     @property
     def is_value(self) -> bool:
-        """Whether the text is the secret value itself, and does not only stand for it."""
+        """Return whether the string is the secret value itself rather than a placeholder."""
         return not self.name
 
 
 class SecretStructure(SecretText):
-    """A list or a mapping with secrets in it, which are the SecretText in `value`.
+    """A list or mapping (`value`) that contains SecretText items.
 
-    A plan has `public` for it, its JSON without them. The agent puts each in: see `core.inner_secrets`.
+    The plan holds `public`, its JSON with the secrets masked. The agent inserts the secrets before it runs the step.
     """
 
     value: Value
@@ -64,15 +65,15 @@ class SecretStructure(SecretText):
 
 
 def secrets_inside(value: Value) -> dict[str, SecretText]:
-    """The secrets in a list or a mapping by their places, or the one that the value is."""
+    """Return the secrets in a value, keyed by their positions. The value may itself be a single secret."""
     return {place: leaf for place, leaf in leaves_of(value) if isinstance(leaf, SecretText) and leaf}
 
 
 def packed(structure: list[Value] | dict[str, Value], fuel: Fuel | None = None) -> Value:
-    """A list or a mapping as one secret or late value, if one of its items is such; else as it is.
+    """Wrap a list or mapping as one secret or runtime value if any item is one. Otherwise return it unchanged.
 
-    Its items must be packed already. So whatever asks whether a value is secret or late need not look inside.
-    `fuel` bounds the size of one that templates have filled: TemplateError.
+    The items must already be packed, so that callers never need to search a value for secrets or runtime expressions.
+    `fuel` limits the size of a structure filled by templates; exceeding it raises TemplateError.
     """
     items = structure.values() if isinstance(structure, dict) else structure
     if not any(isinstance(item, SecretText | LateString) for item in items):
@@ -84,12 +85,12 @@ def packed(structure: list[Value] | dict[str, Value], fuel: Fuel | None = None) 
 
 
 def unpacked(value: Value) -> Value:
-    """The list or mapping that a SecretStructure stands for; any other value as it is."""
+    """Return the list or mapping inside a SecretStructure. Any other value is returned unchanged."""
     return value.value if isinstance(value, SecretStructure) else value
 
 
 def with_stored_secrets(value: Value, *, is_exposed: bool = False) -> Value:
-    """The value with a secret for each `{from_secret: NAME}`, at any depth."""
+    """Replace each `{from_secret: NAME}` in a value, at any depth, with a SecretText."""
     if isinstance(value, list):
         return packed([with_stored_secrets(item, is_exposed=is_exposed) for item in value])
     if not isinstance(value, Mapping):
@@ -99,7 +100,7 @@ def with_stored_secrets(value: Value, *, is_exposed: bool = False) -> Value:
 
 
 def stored_secret(value: object, *, is_exposed: bool = False) -> SecretText | None:
-    """The secret that `{from_secret: NAME}` names; None for any other value, and for what cannot be a name."""
+    """Return the secret that `{from_secret: NAME}` refers to, or None for any other value or an invalid name."""
     match value:
         case Mapping() if list(value) == [FROM_SECRET] and re.fullmatch(SECRET_NAME, str(value[FROM_SECRET])):
             return SecretText(HIDDEN, str(value[FROM_SECRET]), is_exposed=is_exposed)
@@ -112,13 +113,16 @@ def _unnamed(_: str) -> str:
 
 
 class SecretNames(Mutable, kw_only=False):
-    """Names the secret values of a plan. `values` has those that were given, which the masters must keep by name."""
+    """Assigns secret names to the secret values of a plan.
+
+    `values` collects the supplied values by name, which the masters must store.
+    """
 
     suffix_of: Callable[[str], str] = _unnamed
     values: Hidden[dict[str, str]] = field(default_factory=dict)
 
     def name_of(self, text: SecretText) -> str:
-        """The name of the secret for the text."""
+        """Return the secret name for `text`, generating and recording one if it is a supplied value."""
         if text.name:
             return text.name
         name = SECRET_GIVEN + self.suffix_of(str(text))
@@ -126,7 +130,7 @@ class SecretNames(Mutable, kw_only=False):
         return name
 
     def hide(self, step: Step, parameters: Mapping[str, SecretText]) -> Step:
-        """The step with secrets in place of the secret texts in its variables, and for secret `parameters`."""
+        """Replace the secret values in a step's variables and in `parameters` with secret references."""
         variables = dict(self._secrets_in(step.env)) | dict(
             self._secrets_in({variable_of(name): value for name, value in parameters.items()})
         )
@@ -144,7 +148,7 @@ class SecretNames(Mutable, kw_only=False):
 
 
 def shown(parameter: Parameter, value: object) -> Parameter:
-    """The parameter as a plan may have it."""
+    """Return the parameter with its value masked if that is secret, so that a plan can include it."""
     return replace(parameter, value=_public(value)) if value and isinstance(value, SecretText) else parameter
 
 

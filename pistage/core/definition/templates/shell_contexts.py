@@ -1,4 +1,7 @@
-"""Which characters a shell reads as code at a place in a script. Where that is not certain, all its syntax counts."""
+"""Analysis of shell quoting, for script injection checks: which characters are code at an offset in a script.
+
+Where the context is uncertain, all shell metacharacters count as code.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from pistage.value import Frozen
 
 _SYNTAX: Final = r"""[;&|<>()$`\\"'\n\r]|(?<!\S)#"""
 SYNTAX: Final = re.compile(_SYNTAX)
-#: In the name of a command, or in an assignment before it, a blank begins the command or its arguments.
+#: In a command name, or in an assignment before it, whitespace also counts: it starts the command or its arguments.
 SYNTAX_IN_FRONT: Final = re.compile(_SYNTAX + r"|[ \t{*?]")
 _IN_QUOTES: Final = {"'": re.compile("'"), '"': re.compile(r'["$`\\]')}
 _BARE: Final = re.compile(
@@ -27,7 +30,7 @@ _LEADING: Final = r"\s*(?:(?:\w+=\S*|\d?[<>]+\s*[^\s<>]+|[!{]|if|then|elif|else|
 _FRONT: Final = re.compile(_LEADING + r"""(?:\w+=\S*|[\w./${}"'-]*)""")
 _SHELLS: Final = r"(?:a|ba|da|k|z)?sh|su"
 _OTHER_LANGUAGES: Final = r"python[\d.]*|node|perl|ruby|php|pwsh|psql|mysql"
-#: The words of a command after which the next one is read as code once more.
+#: Matches the start of a command, such as `eval` or `sh -c`, whose next word is evaluated as code.
 _EVALUATES: Final = re.compile(
     rf"(?:^|[\s/])(?:(?:eval|ssh|trap)\s|(?:{_SHELLS}|{_OTHER_LANGUAGES})\s+(?:\S+\s+){{0,8}}"
     rf"""(?:-[A-Za-z]*[ce]|--eval|--command|-Command)\s+\S*$)|^{_LEADING}(?:(?:\$\w+|"")\s+)?-c\s+\S*$"""
@@ -37,12 +40,16 @@ _PRINTS: Final = re.compile(_LEADING + r"(?:echo|printf)\s")
 _PIPE_INTO_SHELL: Final = re.compile(rf"(?<!\|)\|&?\s*(?:sudo\s+)?(?:[\w.]*/){{0,5}}(?:ssh|{_SHELLS})(?![\w.-])")
 _END_OF_PIPELINE: Final = re.compile(r"(?<![\\|])\n")
 _HAS_PROGRAM: Final = re.compile(r"(?:^|[\s/])(?:awk|sed)\s")
-_UNKNOWN_PLACE: Final = "<<'~'\n"  # a here-document, in which no quotes count
-_COMMAND_CHARS_MAX: Final = 400  # that are looked at, at each end of a command
+_UNKNOWN_PLACE: Final = "<<'~'\n"  # a here-document, in which quotes give no protection
+_COMMAND_CHARS_MAX: Final = 400  # characters examined at each end of a command
 
 
 class ScriptPlace(Frozen, kw_only=False):
-    """What is code at a place, what is if its quotes are ended, and whether the filter `q` prevents that."""
+    """The quoting context at an offset in a shell script.
+
+    `syntax` matches the characters that are code there, and `unquoted` those that are code once the enclosing quotes
+    are closed. `trusts_quoting` is true if the filter `q` makes a value safe there.
+    """
 
     syntax: re.Pattern[str] = SYNTAX
     unquoted: re.Pattern[str] = SYNTAX
@@ -50,7 +57,7 @@ class ScriptPlace(Frozen, kw_only=False):
 
 
 def script_for(words: list[str]) -> str | None:
-    """What to put before the word after these, to read it as a script; None if it is only an argument."""
+    """Return a prefix with which to analyze the word after `words` as a script, or None if it is a plain argument."""
     before = "".join(f"{word} " for word in words)[-_COMMAND_CHARS_MAX:]
     if not _EVALUATES.search(before):
         return None
@@ -58,17 +65,18 @@ def script_for(words: list[str]) -> str | None:
 
 
 class ShellReader:
-    """Reads a script once, from its beginning: ask for places in their order."""
+    """A single-pass scanner that tracks the quoting state of a shell script. Query offsets in ascending order."""
 
     def __init__(self, script: str) -> None:
         self._script, self._at = script, 0
-        self._command = ""  # the present one so far, without what stands in quotes
-        self._open: list[tuple[str, str, int]] = []  # quotes and brackets, each with the command before and its offset
-        self._ends: list[str] = []  # patterns for the ends of the here-documents that begin with the next line
-        self._skips_code = False  # whether a shell runs what was skipped last
+        self._command = ""  # the current command so far, without its quoted parts
+        # Open quotes and brackets, each with the preceding command and its offset.
+        self._open: list[tuple[str, str, int]] = []
+        self._ends: list[str] = []  # end patterns of the here-documents that start on the next line
+        self._skips_code = False  # whether a shell executes the most recently skipped text
 
     def place_at(self, offset: int, length: int) -> ScriptPlace:
-        """The place of a value that begins at this offset."""
+        """Return the quoting context of a value that starts at `offset`."""
         self._read(offset)
         is_skipped, near = self._at > offset, self._open[-3:]
         opener, _, begin = near[-1] if near else ("", "", 0)
@@ -89,14 +97,14 @@ class ShellReader:
         return ScriptPlace(bare, bare, trusts_quoting=True)
 
     def _is_piped_into_shell(self, offset: int) -> bool:
-        """Whether the present command prints its words, and a shell after this offset may read them."""
+        """Return whether the current command prints its arguments and may be piped into a shell after `offset`."""
         if not _PRINTS.match(self._command):
             return False
         end = _END_OF_PIPELINE.search(self._script, offset)
         return _PIPE_INTO_SHELL.search(self._script, offset, end.start() if end else len(self._script)) is not None
 
     def _is_in_arithmetic(self) -> bool:
-        """There, quotes protect nothing, and `<<` is a shift."""
+        """Return whether the scanner is inside `((…))`, where quotes give no protection and `<<` is a shift."""
         return any(opener == "((" for opener, _, _ in self._open[-20:])
 
     def _read(self, offset: int) -> None:
@@ -117,7 +125,7 @@ class ShellReader:
         elif token == _CLOSERS.get(opener):
             before = self._open.pop()[1]
             self._command = "" if opener == "(" and not before.endswith(("<", ">", "=")) else before + '""'
-        elif token in {"$[", "\\'"} or (token == "'" and opener == "${"):  # shells differ on where these end
+        elif token in {"$[", "\\'"} or (token == "'" and opener == "${"):  # shells disagree on where these end
             self._at, self._skips_code = len(self._script) + 1, True
         elif token in _CLOSERS:
             is_arithmetic = token == "(" and self._script.endswith("((", 0, self._at)
@@ -131,7 +139,7 @@ class ShellReader:
         if token == "\\":
             self._command += "" if self._script.startswith("\n", self._at) else "/"
             self._at += 1
-        elif token == "`":  # it ends at the next one, whatever stands between them
+        elif token == "`":  # ends at the next backtick, regardless of any quotes in between
             self._command, self._skips_code = self._command + '""', True
             self._skip_to(r"(?<!\\)(?:\\\\)*`")
         elif token == "#" and is_new_word:

@@ -1,6 +1,7 @@
-"""Follows values that the author of a script did not choose through templates, and finds those that would be code.
+"""Taint tracking: follows values that a script's author did not choose through templates, to detect script injection.
 
-A value from a runner or a payload is then refused. One from an editor runs, but without the secrets of the action.
+A value that would become code is rejected if it comes from a user with the runner role or from a payload. If it comes
+from an editor, it runs, but without the action's secrets.
 """
 
 from __future__ import annotations
@@ -15,11 +16,11 @@ from pistage.core.definition.templates.template import Segment, printed_in, rend
 from pistage.core.definition.templates.values import Expression, Fuel, TemplateError, Value
 from pistage.value import replace
 
-_PLACE_FUEL_BYTES: Final = 256  # for finding the place of a text in its script
+_PLACE_FUEL_BYTES: Final = 256  # cost of locating a string in its script
 
 
 def as_foreign(name: str, entry: ScopedParameter, giver: Giver) -> ScopedParameter:
-    """The parameter, all of whose value `giver` chose."""
+    """Return the parameter with its whole value marked as tainted by `giver`."""
     if not (text := " ".join(texts_in(entry.value))):
         return entry
     own = ForeignText(name=name, giver=giver, text=text, has_syntax=bool(SYNTAX_IN_FRONT.search(text)))
@@ -27,7 +28,7 @@ def as_foreign(name: str, entry: ScopedParameter, giver: Giver) -> ScopedParamet
 
 
 def open_texts_in(segments: Sequence[Segment], scope: Scope) -> Iterator[ForeignText]:
-    """For lint, which knows no values: the inputs with free text that a template may print without the filter `q`."""
+    """Yield the free-text inputs that a template may print without the filter `q`. Lint uses this, as it has no values."""
     for name in (name for one in printed_in(segments) for name in names_printed_by(one, but_quoted=True)):
         if name in scope.open_names:
             yield ForeignText(name=name, giver=Giver.STRANGER, text="")
@@ -36,7 +37,10 @@ def open_texts_in(segments: Sequence[Segment], scope: Scope) -> Iterator[Foreign
 
 
 def traced(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> tuple[str, list[ForeignText]]:
-    """The text of a template, and the foreign texts at their places in it. TemplateError if it is too large."""
+    """Render a template, and return the result with the positions of the tainted strings in it.
+
+    Raise TemplateError if the result is too large.
+    """
     pieces, found, at = [], [], 0
     for expression, piece in _parts_of(segments, scope, fuel):
         bare = names_printed_by(expression, but_quoted=True) if expression else ()
@@ -54,7 +58,7 @@ def traced(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> tuple[str, 
 
 
 def _parts_of(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> Iterator[tuple[Expression | None, str]]:
-    """A letter stands for what has no value yet, such as a value of a matrix."""
+    """Yield the rendered parts of a template, with "x" for values that are still unknown, such as matrix values."""
     for segment in segments:
         try:
             yield from list(rendered_parts([segment], scope.values, fuel))
@@ -65,7 +69,7 @@ def _parts_of(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> Iterator
 
 
 def publishers_in(image: str, texts: Sequence[ForeignText]) -> Iterator[ForeignText]:
-    """Those of the texts in an image that begin its name, or are a part of its registry or namespace."""
+    """Yield the tainted strings that start an image name or are part of its registry or namespace."""
     for one in texts:
         at = one.at + max((one.printed or "").find(one.text), 0)
         if one.text and one.printed and not one.is_restricted and at <= max(image.rfind("/"), 0):
@@ -73,21 +77,22 @@ def publishers_in(image: str, texts: Sequence[ForeignText]) -> Iterator[ForeignT
 
 
 def code_in(script: str, texts: Sequence[ForeignText]) -> Iterator[tuple[ForeignText, str]]:
-    """Those of the texts in a script that a shell would read as code, each with a character that does it."""
+    """Yield each tainted string that a shell would read as code in `script`, with an offending character."""
     reader = ShellReader(script)
     for one in sorted(texts, key=lambda one: one.at):
         printed = one.printed or ""
         place = reader.place_at(one.at, len(printed))
         if (one.is_quoted and place.trusts_quoting) or not place.syntax.search(printed):
             continue
-        # Quotes that a filter or JSON adds may end those of the script, so then any syntax of the value counts.
+        # Quotes added by a filter or by JSON may close the script's quotes, so then any metacharacter in the value
+        # counts.
         syntax = place.syntax if one.text == printed else place.unquoted
         if character := next((char for char in dict.fromkeys(syntax.findall(one.text)) if char in printed), ""):
             yield one, character
 
 
 def texts_in(value: Value) -> Iterator[str]:
-    """The strings in a value, at any depth."""
+    """Yield the strings in a value, at any depth, including mapping keys."""
     if isinstance(value, str):
         yield value
     elif isinstance(value, Mapping | Sequence):

@@ -1,7 +1,8 @@
-"""Parses and renders templates: texts with `{{ … }}` and `{% if … %}`.
+"""Parsing and rendering of templates: strings with `{{ … }}` and `{% if … %}`.
 
-Everything else stays as it is: `${VAR}`, `$(…)`, `${#VAR}`, `{%s}`. A `-` inside the braces removes blanks beside them.
-Numbers render as written, booleans as `true` and `false`, and rendered text is never rendered again.
+Everything else is left unchanged, including `${VAR}`, `$(…)`, `${#VAR}` and `{%s}`. A `-` inside the braces strips the
+adjacent whitespace. Numbers render as written, booleans as `true` and `false`, and rendered text is never rendered
+again.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from pistage.core.definition.templates.values import (
 from pistage.core.values.nodes import Node, ScalarNode, below
 from pistage.value import Frozen, Mutable, field
 
-#: Words that make a tag of `{%`. They are Jinja2's; only `if`, `elif`, `else`, `endif` and `raw` are allowed.
+#: Jinja2's tag names, which make `{%` start a tag. Only `if`, `elif`, `else`, `endif` and `raw` are allowed.
 _TAGS = "if|elif|else|import|from|include|extends|(?:end)?(?:if|raw|for|set|macro|call|filter|block|with|autoescape)"
 _OPEN = re.compile(r"\{\{|\{%(?=[-+]?\s*(?:" + _TAGS + r")\b)")
 _PART = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|[^'"%}]+|[%}]""", re.DOTALL)
@@ -32,7 +33,7 @@ _BRANCHES_MAX = 16
 
 
 class Branching(Frozen, kw_only=False):
-    """An `if` with its branches. The first one whose condition holds is rendered; the condition None is `else`."""
+    """An `if` block of a template. The first branch with a true condition is rendered; a None condition means `else`."""
 
     branches: list[tuple[Expression | None, list[Segment]]]
 
@@ -41,7 +42,7 @@ Segment = str | Expression | Branching
 
 
 class Template(Frozen, kw_only=False):
-    """A parsed text. `names` are parameters that must have a value, `optional` others that it uses."""
+    """A parsed template. `names` are the parameters that it requires, and `optional` the others that it uses."""
 
     segments: list[Segment]
     names: frozenset[str]
@@ -49,23 +50,23 @@ class Template(Frozen, kw_only=False):
 
     @property
     def expression(self) -> Expression | None:
-        """The expression, if the template consists of a single one."""
+        """Return the template's expression if it consists of exactly one, otherwise None."""
         only = self.segments[0] if len(self.segments) == 1 else None
         return only if isinstance(only, Expression) else None
 
 
 def is_template(text: str) -> bool:
-    """Whether `text` has anything to render."""
+    """Return whether `text` contains template syntax."""
     return "{" in text and _OPEN.search(text) is not None
 
 
 def has_template(node: Node) -> bool:
-    """Whether any text in `node` has something to render."""
+    """Return whether any string in `node` contains template syntax."""
     return any(isinstance(one, ScalarNode) and is_template(one.text) for one in below(node))
 
 
 def parse_template(text: str, fuel: Fuel | None = None) -> Template:
-    """Parse a template, which spends fuel. TemplateError says what is wrong with it."""
+    """Parse a template, spending fuel. Raise TemplateError if it is invalid."""
     if len(text) > limits.TEMPLATE_BYTES_MAX:
         raise TemplateError(
             f"a string with templates has {len(text)} characters; at most {limits.TEMPLATE_BYTES_MAX} are read",
@@ -76,7 +77,7 @@ def parse_template(text: str, fuel: Fuel | None = None) -> Template:
 
 
 def render(template: Template, names: Mapping[str, Value], fuel: Fuel) -> str:
-    """Render a template; TemplateError, with the code `missing-parameter` if a name has no value."""
+    """Render a template. Raise TemplateError on failure, with the code `missing-parameter` if a name has no value."""
     pieces = [piece for _, piece in rendered_parts(template.segments, names, fuel)]
     fuel.spend(sum(map(len, pieces)))
     return "".join(pieces)
@@ -85,7 +86,7 @@ def render(template: Template, names: Mapping[str, Value], fuel: Fuel) -> str:
 def rendered_parts(
     segments: Sequence[Segment], names: Mapping[str, Value], fuel: Fuel
 ) -> Iterator[tuple[Expression | None, str]]:
-    """The pieces of a rendered template, each with the expression that printed it."""
+    """Yield each rendered part of a template with the expression that produced it, or None for a literal."""
     for segment in segments:
         match segment:
             case str():
@@ -100,7 +101,7 @@ def rendered_parts(
 
 
 def printed_in(segments: Sequence[Segment]) -> Iterator[Expression]:
-    """The expressions that a template prints, in any of its branches."""
+    """Yield the expressions that a template prints, in all of its branches."""
     for segment in segments:
         if isinstance(segment, Branching):
             for _, body in segment.branches:
@@ -110,7 +111,7 @@ def printed_in(segments: Sequence[Segment]) -> Iterator[Expression]:
 
 
 def value_of_expression(expression: Expression, names: Mapping[str, Value], fuel: Fuel) -> Value:
-    """The value of an expression, with its type; TemplateError if it has none."""
+    """Evaluate an expression, preserving its type. Raise TemplateError if it has no value."""
     value = _evaluated(expression, names, fuel)
     if isinstance(value, MissingParameter):
         raise TemplateError(f"the parameter '{value.name}' has no value", code="missing-parameter")
@@ -156,7 +157,7 @@ class _Parser(Mutable, kw_only=False):
         return self._open[-1].branches[-1][1] if self._open else self.segments
 
     def _braces(self, found: re.Match[str]) -> tuple[int, bool]:
-        """Parse one `{{ … }}` or `{% … %}`; returns where it ends, and whether blanks after it are removed."""
+        """Parse one `{{ … }}` or `{% … %}`. Return its end offset and whether to strip the following whitespace."""
         is_tag = found.group() != "{{"
         end = self._end_of(found.end(), "%}" if is_tag else "}}")
         inner = self.text[found.end() : end]

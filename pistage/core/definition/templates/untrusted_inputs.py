@@ -1,7 +1,7 @@
-"""Free text that whoever starts a commit's file gives as an input. That person may not push, so it never chooses code.
+"""Restrictions on free-text inputs in manual runs of a repository's file.
 
-It is followed through parameters like the free text of `git_values`. Templates may print it only in the places that
-ask for `Special.TEXT`.
+The user who starts such a run may lack push access, so the input must never select code. It is tracked through
+parameters like the free text of `git_values`, and templates may print it only in keys that allow `Special.TEXT`.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from pistage.core.definition.templates.template import Segment
 from pistage.core.plans.env_vars import variable_of
 from pistage.core.values.nodes import shortened
 
-#: The inputs of predefined actions that are only shown to people. Their others are commands, paths and addresses.
+#: The inputs of predefined actions that are only displayed. Their other inputs are commands, paths and addresses.
 MESSAGE_INPUTS: Final = frozenset({"text", "subject"})
-#: Variables that tell shells, loaders, interpreters and package managers what to run, or where to send credentials.
+#: Variables that control what shells, loaders, interpreters and package managers run, or where they send credentials.
 _CHOOSES_CODE: Final = re.compile(
     r"(?:LD|DYLD|BASH|GIT|NODE|NPM|YARN|PNPM|BUN|DENO|PIP|UV|POETRY|CONDA|GEM|BUNDLE|CARGO|RUSTUP|RUSTC|CGO|JAVA|JDK"
     r"|MAVEN|GRADLE|DOTNET|PHP|COMPOSER|LUA|R|CMAKE|DOCKER|HELM|ANSIBLE|SSH|SSL|OPENSSL|SUDO|XDG|PLUGIN|TF_CLI)_.*"
@@ -33,23 +33,23 @@ _CHOOSES_CODE: Final = re.compile(
 
 
 def input_texts_in(segments: Sequence[Segment], scope: Scope) -> Iterator[str]:
-    """The inputs and outputs with such text that a template prints, by their names. What it only compares is none."""
+    """Yield the names of the free-text inputs and outputs that a template prints. Comparisons are ignored."""
     for path in paths_printed_in(segments):
         if (entry := scope.entries.get(path[0])) is not None:
             yield from filter(None, [entry.input_text])
         elif path[0] in scope.text_inputs:
             yield path[0]
         elif path[0] == NEEDS and scope.has_given_text and not (scope.late and path[1:] in scope.late.closed):
-            yield ".".join(path)  # every step has the inputs in its variables, and may copy them into an output
+            yield ".".join(path)  # every step gets the inputs as variables, and may copy them into an output
 
 
 def chooses_code(variable: str) -> bool:
-    """Whether well-known programs take what they run from this environment variable."""
+    """Return whether this environment variable controls which code well-known programs run."""
     return _CHOOSES_CODE.fullmatch(variable) is not None
 
 
 def problem_of_text(name: str, place: str = "here") -> tuple[str, str]:
-    """The message and the hint for a name of `input_texts_in` in a place that is not for text."""
+    """Return the message and hint for a name from `input_texts_in` that is used where free text is not allowed."""
     closed = "give it 'options', or a type such as version, date or integer; a 'pattern' is not enough"
     if name.startswith(f"{NEEDS}."):
         message = f"'.{shortened(name)}' may repeat free text given to this run, and could choose code {place}"

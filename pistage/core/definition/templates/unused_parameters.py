@@ -1,4 +1,4 @@
-"""Finds parameters that are given to a definition, an action or a step although nothing there uses them."""
+"""Detection of unused parameters: those passed to a pipeline, action or step that never reads them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from pistage.errors import closest_match
 from pistage.value import Frozen, replace
 
 _VARIABLE = re.compile(rf"{PARAMETER_PREFIX}[A-Z0-9_]+")
-_COMPARED_MAX: Final = 20  # unknown names: each is compared with up to a thousand known ones
+_COMPARED_MAX: Final = 20  # unknown names that get a suggestion; each is compared with up to 1,000 names
 _WORDS: Final = frozenset(When)
 
 #: `DocumentReport.error`, `slip` or `warn`.
@@ -34,15 +34,15 @@ Note = Callable[[SourcePosition, str, str, str], None]
 
 
 class UsedParameters(Frozen, kw_only=False):
-    """Parameters used by name (`{{ .repo }}`, or declared), and variables read (PISTAGE_PARAM_REPO)."""
+    """The parameters that a file or step uses by name (`{{ .repo }}`, or declared) or by variable (PISTAGE_PARAM_REPO)."""
 
     names: frozenset[str]
     variables: frozenset[str]
 
     def unused(self, given: Collection[str]) -> Iterator[tuple[str, str | None]]:
-        """Each name in `given` that is not used, with the used name that was probably meant, or None.
+        """Yield each unused name in `given`, with the used name that was probably intended, or None.
 
-        A name that is given as well is never suggested.
+        A name that is also in `given` is never suggested.
         """
         strange = [name for name in given if name not in self.names and variable_of(name) not in self.variables]
         known = self.names | {variable.removeprefix(PARAMETER_PREFIX).lower() for variable in self.variables}
@@ -52,7 +52,7 @@ class UsedParameters(Frozen, kw_only=False):
 
 
 def used_in(node: MapNode, renderer: Renderer) -> UsedParameters:
-    """The parameters that texts below `node` use, and those that its `with` declares."""
+    """Return the parameters that the strings in `node` use or that its `with` declares."""
     declared = node.get("with")
     names = set(declared.entries) if isinstance(declared, MapNode) else set()
     variables = set(map(variable_of, names))
@@ -67,9 +67,9 @@ def used_in(node: MapNode, renderer: Renderer) -> UsedParameters:
 
 
 def _texts_below(root: Node) -> Iterator[tuple[str, str, str]]:
-    """Each text with the key of which it is the value, and the key of the mapping or list that has it; "" for none.
+    """Yield (parent key, key, string) for each string below `root`, with "" for a missing key.
 
-    An alias is met wherever it stands, so the path of its node, which is that of the anchor, does not tell.
+    The keys are tracked during the walk because an aliased node has the path of its anchor, not of the alias.
     """
     pending: list[tuple[str, str, Node]] = [("", "", root)]
     while pending:
@@ -84,7 +84,7 @@ def _texts_below(root: Node) -> Iterator[tuple[str, str, str]]:
 
 
 def check_given(node: MapNode, given: Collection[str], renderer: Renderer, refuse: Note, warn: Note) -> None:
-    """Report parameters given to a run of the definition `node` that nothing in it uses."""
+    """Report the run parameters in `given` that the pipeline file `node` does not use."""
     if not given:
         return
     used = used_in(node, renderer)
@@ -96,14 +96,14 @@ def check_given(node: MapNode, given: Collection[str], renderer: Renderer, refus
 
 
 def check_schedules(node: MapNode, renderer: Renderer, refuse: Note, warn: Note) -> None:
-    """Report parameters that schedules of the definition `node` give and nothing in it uses."""
+    """Report the parameters of the file's schedules that the file does not use."""
     for with_ in _parameters_of_schedules(node):
         for name, near in used_in(node, renderer).unused(with_.entries):
             report_unused(with_.keys[name], name, near, refuse if near else warn)
 
 
 def report_unused(at: SourcePosition, name: str, near: str | None, note: Note, whose: str = "") -> None:
-    """Report that nothing uses the parameter `name`; `whose` says where: " in the action 'X'"."""
+    """Report that the parameter `name` is unused. `whose` names the location, such as " in the action 'X'"."""
     hint = f"did you mean '{near}'?" if near else f"steps can read it as {variable_of(name)}"
     note(at, "unused-parameter", f"nothing{whose} uses the parameter '{shortened(name, 40)}'", hint)
 

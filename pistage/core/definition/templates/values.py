@@ -1,4 +1,4 @@
-"""Values of parameters, their form in text, and the fuel that bounds all templates of a plan."""
+"""Template values, their conversion to strings, and the fuel budget that limits all templates of a plan."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ __all__ = [
     "value_of",
 ]
 
-FUEL_BYTES_MAX = 16 * limits.MIB  # text that the templates of one plan may produce, intermediate results included
-NODE_FUEL_BYTES = 32  # the cost of evaluating one part of an expression
+FUEL_BYTES_MAX = 16 * limits.MIB  # total output of one plan's templates, including intermediate results
+NODE_FUEL_BYTES = 32  # cost of evaluating one node of an expression
 RAW_HINT = "to keep braces as they are, write {% raw %}…{% endraw %} around them"
 
 
 class TemplateError(Exception):
-    """A template is wrong or cannot be rendered. `hint` says what to do."""
+    """A template is invalid or cannot be rendered. `hint` explains how to fix it."""
 
     def __init__(self, message: str, hint: str | None = None, code: str = "bad-template") -> None:
         super().__init__(message)
@@ -53,15 +53,15 @@ class TemplateError(Exception):
 
 
 class Expression(Frozen, kw_only=False):
-    """A checked expression, and the names that it uses."""
+    """A parsed and validated template expression, with the names that it uses."""
 
     tree: nodes.Expr
     names: frozenset[str]
-    guarded: frozenset[str]  # names that may have no value: `| default(…)`, `is defined`
+    guarded: frozenset[str]  # names that may lack a value: `| default(…)`, `is defined`
 
 
 class MissingParameter(Frozen, kw_only=False):
-    """A parameter without a value, by its name in the template."""
+    """The result of referring to a parameter that has no value. `name` is its path in the template."""
 
     name: str
 
@@ -72,13 +72,13 @@ Value = (
 
 
 class Fuel:
-    """A budget of bytes that rendering spends: it bounds time and memory without a clock."""
+    """A budget, in bytes, that template rendering spends. It limits time and memory without a clock."""
 
     def __init__(self, bytes_max: int = FUEL_BYTES_MAX) -> None:
         self._left = bytes_max
 
     def spend(self, size: int) -> None:
-        """Spend `size` bytes on one text; TemplateError if it, or all texts together, exceed their limit."""
+        """Spend `size` bytes on one string. Raise TemplateError if the string or the total exceeds its limit."""
         if size > limits.TEMPLATE_OUTPUT_BYTES_MAX:
             raise TemplateError(
                 f"the template makes a string of more than {limits.TEMPLATE_OUTPUT_BYTES_MAX} bytes",
@@ -88,7 +88,7 @@ class Fuel:
         self.burn(size)
 
     def burn(self, size: int) -> None:
-        """Spend `size` bytes on other work than a text; TemplateError if the budget is exceeded."""
+        """Spend `size` bytes on work other than producing a string. Raise TemplateError if the budget is exceeded."""
         self._left -= size
         if self._left < 0:
             raise TemplateError(
@@ -99,7 +99,7 @@ class Fuel:
 
 
 def text_of(value: Value, fuel: Fuel) -> str:
-    """A value as text: numbers as written, booleans as true and false, null as an empty text, the rest as JSON."""
+    """Format a value as a string: numbers as written, booleans as true or false, null as "", and the rest as JSON."""
     match value:
         case MissingParameter():
             raise TemplateError(f"the parameter '{value.name}' has no value", code="missing-parameter")
@@ -122,14 +122,14 @@ def text_of(value: Value, fuel: Fuel) -> str:
 
 
 def setting_of(value: Value, fuel: Fuel) -> str:
-    """A value as plugins read it: a list of single values is joined by commas, all else is as `text_of` has it."""
+    """Format a value for a plugin: a list of scalars is joined with commas, and the rest is as in `text_of`."""
     if isinstance(value, list) and not any(isinstance(one, list | Mapping) for one in value):
         return ",".join(text_of(one, fuel) for one in value)
     return text_of(value, fuel)
 
 
 def json_of(value: Value, fuel: Fuel) -> str:
-    """A value as JSON, numbers as written."""
+    """Format a value as JSON, preserving the spelling of numbers."""
     fuel.spend(NODE_FUEL_BYTES)
     match value:
         case None:
@@ -152,7 +152,10 @@ def json_of(value: Value, fuel: Fuel) -> str:
 
 
 def is_truthy(value: Value) -> bool:
-    """Whether a condition holds: not for false, null, 0, an empty value, and the text `false`, which programs pass."""
+    """Return whether a value counts as true in a condition.
+
+    False, null, 0 and empty values do not. Neither does the string `false`, which is how programs pass a boolean.
+    """
     match value:
         case MissingParameter():
             raise TemplateError(f"the parameter '{value.name}' has no value", code="missing-parameter")
@@ -165,6 +168,6 @@ def is_truthy(value: Value) -> bool:
 
 
 def boolean_in(text: str) -> bool | None:
-    """The boolean that a text spells, also with blanks or a line end around it; None if it spells none."""
+    """Parse a string as a boolean, ignoring surrounding whitespace. Return None if it is not one."""
     word = strip_invisible(text)
     return word.lower() == "true" if kind_of(word) is ScalarKind.BOOLEAN else None

@@ -1,4 +1,4 @@
-"""How an agent is let in by the masters: its token, and TLS that trusts their certificates."""
+"""The agent's authentication to the masters: its bearer token, and the TLS context that verifies their certificates."""
 
 from __future__ import annotations
 
@@ -20,25 +20,25 @@ _NO_PROXY: Final = "list the masters in NO_PROXY to reach them directly"
 
 
 class MasterAccess(Frozen):
-    """Credentials for all connections of an agent. Without `tls` the system says whose certificates are good."""
+    """The credentials for all of an agent's connections. Without `tls`, the system's trust store is used."""
 
     token: Hidden[str | None] = None
     tls: ssl.SSLContext | None = None
 
     @classmethod
     def of(cls, settings: AgentConfig, token: str | None) -> Self:
-        """As the settings say; PistageError `usage` for a `tls_ca` that is no certificate."""
+        """Create the credentials from the settings. Raises PistageError `usage` if `tls_ca` is not a certificate."""
         authorities = read_authority(settings)
         return cls(token=token, tls=trusting(authorities) if authorities else None)
 
     def http(self, **options: Any) -> aiohttp.ClientSession:
-        """A new session for requests with these credentials, which the caller closes."""
+        """Create an HTTP session that uses these credentials. The caller must close it."""
         headers = {"Authorization": f"Bearer {self.token}"} if self.token else {}
         connector = aiohttp.TCPConnector(ssl=self.tls or True)
         return aiohttp.ClientSession(headers=headers, connector=connector, middlewares=[_through_tunnel], **options)
 
     def explain(self, error: Exception) -> str:
-        """Why a master did not take a connection, and what to do if that is known."""
+        """Describe why connecting to a master failed, with a remedy if one is known."""
         match error:
             case aiohttp.WSServerHandshakeError():
                 return self._explain_refusal(error)
@@ -68,10 +68,10 @@ class MasterAccess(Frozen):
 
 
 def url_at(master: URL, path: str) -> URL:
-    """Where a master has `path`. Its URL may have a path of its own, behind a proxy."""
+    """Return the URL of `path` on a master, preserving any path prefix that a reverse proxy requires."""
     return master.join(URL(master.raw_path.rstrip("/") + path))
 
 
 async def _through_tunnel(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
-    """Use a proxy with TLS alone: without it there is no tunnel, and proxies do not pass the session's WebSocket."""
+    """Use a proxy only for TLS connections. Without TLS there is no tunnel, and proxies do not pass WebSockets."""
     return await (through_proxy(request, send) if request.is_ssl() else send(request))

@@ -1,4 +1,4 @@
-"""The agent's clock: follows the masters' time if this machine's clock is off by too much."""
+"""Clock correction: the agent uses the masters' time if this machine's clock is too far off."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ log = logging.getLogger(__name__)
 
 
 class AgentClock:
-    """Estimates the clock offset from each answer of a master that carries the master's time."""
+    """Estimates this machine's clock offset from the timestamps in the masters' responses."""
 
     def __init__(self) -> None:
         self._reading: Reading | None = None
         self._is_warned = False
 
     def observe(self, sent_s: float, received_ms: int | None, answered_ms: int | None) -> None:
-        """Use one round trip: `sent_s` is uptime here, the others are the master's times; None changes nothing.
+        """Update the estimate from one round trip. `sent_s` is local uptime, and the other two are the master's times.
 
-        Masters of earlier versions do not report their times.
+        Older masters do not report their times. The call is then ignored.
         """
         if received_ms is None or answered_ms is None:
             return
@@ -37,10 +37,10 @@ class AgentClock:
         self._is_warned = is_off
 
     def close(self) -> None:
-        """Go by the machine's own clock again."""
+        """Switch back to the machine's own clock."""
         clock.follow(None)
 
     @property
     def offset_ms(self) -> int | None:
-        """How far this machine's clock is ahead of the masters' time; None until a master has reported its time."""
+        """Return how far this machine's clock is ahead of the masters', or None until a master has reported its time."""
         return None if self._reading is None else clock.own_base_ms() - self._reading.base_ms

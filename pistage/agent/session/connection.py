@@ -1,7 +1,7 @@
-"""The session: one WebSocket to the leading master, reconnected for as long as the agent lives.
+"""The agent's session: one WebSocket connection to the leader, reconnected for as long as the agent runs.
 
-This file knows addresses, backoff, heartbeats and timeouts. Its owner says what to send at the start and handles the
-messages.
+This module handles addresses, backoff, heartbeats and timeouts. The `SessionOwner` supplies the hello message and
+handles incoming messages.
 """
 
 from __future__ import annotations
@@ -42,14 +42,14 @@ log = logging.getLogger(__name__)
 _PATH = "/agent/v1/session"
 _BACKOFF_MIN_S = 0.1
 _BACKOFF_MAX_S = 5.0
-_DIAL_TIMEOUT_S = 5.0  # a master answers only after an election
-#: A live machine accepts within moments, one that is off or cut off stays silent. Trying several of those in turn must
-#: not use up the lease. Long enough for a lost packet to be sent again.
+_DIAL_TIMEOUT_S = 5.0  # a master may have to wait for an election before responding
+#: A reachable machine accepts a connection quickly, while one that is down or partitioned never responds. Trying
+#: several of those in turn must not use up the lease, but the timeout allows for retransmitting a lost packet.
 _CONNECT_TIMEOUT_S = 2.0
-_WELCOME_TIMEOUT_S = 10.0  # the master answers once the agent's registration is committed
-_BEATS_MISSED_MAX = 3  # after so many unanswered heartbeats another master may lead
+_WELCOME_TIMEOUT_S = 10.0  # the master responds once the agent's registration is committed
+_BEATS_MISSED_MAX = 3  # after this many missed responses, the leader may have changed
 _DENIED_RETRY_S = 30.0
-_COMPRESSED_BYTES_MIN = 256  # smaller output does not compress
+_COMPRESSED_BYTES_MIN = 256  # smaller frames are not worth compressing
 
 _LINK_ERRORS = (aiohttp.ClientError, OSError, TimeoutError, PistageError)
 
@@ -57,25 +57,25 @@ Send = Callable[[ToMaster], Awaitable[None]]
 
 
 class SessionOwner(Protocol):
-    """The callbacks of a session, implemented by the agent."""
+    """The callbacks of a master session, implemented by the agent."""
 
     def hello(self) -> Hello:
-        """The agent's description and the attempts it holds now."""
+        """Return the hello message, with the agent's description and its current attempts."""
 
     async def welcomed(self, welcome: Welcome, *, sent_s: float) -> None:
-        """A session has begun, by a hello sent at `sent_s`; messages go to this master from now on."""
+        """Handle the start of a session whose hello was sent at `sent_s`. Later messages go to this master."""
 
     def id_taken(self, reason: str) -> None:
-        """Another process uses this agent's id: take a new one, which the next `hello` reports."""
+        """Switch to a new agent id because another process uses the current one. The next `hello` reports it."""
 
     def answered(self, sent_s: float) -> None:
-        """The master has answered a heartbeat sent at `sent_s`, by the clock of leases."""
+        """Handle the response to a heartbeat that was sent at `sent_s`, measured by `boottime_s`."""
 
     def received(self, message: ToAgent) -> None:
-        """Handle a message of the master. Must not wait: the answer to a heartbeat may be next."""
+        """Handle a message from the master. This must not block, since a heartbeat response may be next."""
 
     def pumps(self, send: Send) -> Sequence[Awaitable[None]]:
-        """Tasks that send messages during a session, which ends when the first of them does."""
+        """Return the coroutines that send messages during a session. The session ends when any of them returns."""
 
 
 class _RedirectedError(Exception):
@@ -85,7 +85,7 @@ class _RedirectedError(Exception):
 
 
 class MasterSession:
-    """Keeps a session with the leading master. Output is compressed with `codec` if that master supports it."""
+    """Maintains the agent's session with the leader. Logs are compressed with `codec` if the leader supports it."""
 
     def __init__(
         self,
@@ -100,21 +100,21 @@ class MasterSession:
         self._owner = owner
         self._access = access
         self._codec, self._is_idle = codec, is_idle
-        self.retirement = ""  # why the masters have told the agent to exit
+        self.retirement = ""  # the masters' reason for retiring the agent, if they have
         self._random = random.Random()
         self._clock = AgentClock()
         self.is_connected = False
-        self._leader: URL | None = None  # of the newest session
+        self._leader: URL | None = None  # the master of the most recent session
         self.calls = MasterCalls(self.known_masters, access)
         self._last_warning = ""
 
     def known_masters(self) -> Sequence[URL]:
-        """The masters that the agent knows, the one that it last had a session with first."""
+        """Return the known masters, starting with the one of the most recent session."""
         others = [master for master in self._masters if master != self._leader]
         return others if self._leader is None else [self._leader, *others]
 
     async def run(self) -> None:
-        """Until cancelled, or the agent is retired."""
+        """Connect and reconnect to the leader until cancelled or until the agent is retired."""
         trace = aiohttp.TraceConfig()
         trace.on_request_redirect.append(_raise_redirect)
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=_CONNECT_TIMEOUT_S)
@@ -148,20 +148,20 @@ class MasterSession:
             if was_connected:
                 wait_s = _BACKOFF_MIN_S
             elif hint is not None and not was_named:
-                continue  # try the named leader at once, but not if it names another one in turn
-            # A refused token stays refused until somebody changes something.
+                continue  # follow one redirect immediately, but back off on a chain
+            # A rejected token stays invalid until an administrator intervenes, so retry slowly.
             await asyncio.sleep((_DENIED_RETRY_S if is_denied else wait_s) * self._random.uniform(0.5, 1.0))
-            if turn % len(self._masters) == 0:  # back off only after all were tried: the next one may lead
+            if turn % len(self._masters) == 0:  # back off only after a full round: the next master may be the leader
                 wait_s = min(wait_s * 2, _BACKOFF_MAX_S)
 
     def _warn_once(self, text: str) -> None:
-        """Log a warning unless it repeats the last one: an agent that waits for its master must not fill the disk."""
+        """Log a warning unless it repeats the previous one, so that a disconnected agent does not fill the disk."""
         if text != self._last_warning and not self.retirement:
             log.warning(text)
         self._last_warning = text
 
     async def _connect(self, http: aiohttp.ClientSession, master: URL) -> URL | None:
-        """Run one session from connecting to its end; returns the master to try next, if this one named it."""
+        """Connect to `master` and run one session. Return the master to try next, if this one named any."""
         try:
             async with asyncio.timeout(_DIAL_TIMEOUT_S):
                 socket = await http.ws_connect(url_at(master, _PATH), max_msg_size=limits.SESSION_MESSAGE_BYTES_MAX)
@@ -195,8 +195,8 @@ class MasterSession:
             self._warn_once(f"{master} does not support {self._codec.name.lower()}: logs are sent uncompressed")
 
         async def send(message: ToMaster) -> None:
-            # Compressed here, not in a thread: the largest frame takes zlib 2 ms and zstd half a millisecond, and links
-            # worth compressing for carry few of them.
+            # Compression needs no thread: the largest frame takes 2 ms with zlib and 0.5 ms with zstd, and links that
+            # are slow enough to need compression carry few such frames.
             is_compressed = isinstance(message, OutputFrame) and len(message.data) >= _COMPRESSED_BYTES_MIN
             await socket.send_bytes(pack_message(message, codec if is_compressed else Codec.RAW))
 
@@ -252,7 +252,7 @@ class MasterSession:
 
 
 class _Heartbeats:
-    """Sends heartbeats and remembers when."""
+    """Sends heartbeats and records their send times."""
 
     def __init__(self, interval_s: float, clock: AgentClock) -> None:
         self._interval_s, self._clock = interval_s, clock
@@ -267,7 +267,7 @@ class _Heartbeats:
             await asyncio.sleep(self._interval_s)
 
     def sent_at(self, number: int) -> float | None:
-        """When heartbeat `number` was sent; it and earlier ones are then forgotten."""
+        """Return the send time of heartbeat `number`, and discard the records up to and including it."""
         at = self._sent.get(number)
         self._sent = {later: then for later, then in self._sent.items() if later > number}
         return at
@@ -276,7 +276,8 @@ class _Heartbeats:
 async def _raise_redirect(
     session: aiohttp.ClientSession, context: SimpleNamespace, parameters: aiohttp.TraceRequestRedirectParams
 ) -> None:
-    # Followed by this module: aiohttp would drop the credentials on the way to another master.
+    # This module follows redirects itself, because aiohttp would drop the credentials when redirected to another
+    # master.
     raise _RedirectedError(parameters.response.headers.get("Location", ""))
 
 
@@ -286,7 +287,7 @@ async def _forever(job: Awaitable[None]) -> URL | None:
 
 
 async def _ending(job: Awaitable[URL | None]) -> URL | Exception | None:
-    """Await `job` and return its error as a value: raised, it would be wrapped by the task group."""
+    """Await `job`, and return a connection error instead of raising it, which the task group would wrap."""
     try:
         return await job
     except _LINK_ERRORS as error:

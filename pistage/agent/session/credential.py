@@ -1,4 +1,8 @@
-"""How an agent joins a cluster by an invitation, and what it keeps of that: `credential` in its directory."""
+"""Joining a cluster with a join token ("invitation" in identifiers).
+
+The agent generates its own secret, registers it with the masters, and stores it in the `credential` file of its data
+directory.
+"""
 
 from __future__ import annotations
 
@@ -30,10 +34,11 @@ _ANSWER_S: Final = 20.0
 
 
 async def joined(settings: AgentConfig, token: str | None) -> tuple[AgentConfig, str | None]:
-    """The settings and the token with which this agent connects: those of its invitation, if it has one.
+    """Return the settings and token for connecting to the masters, using the join token if the agent has one.
 
-    At the first start with `join` it accepts that, and waits for a master. Its own secret is on the disk before any
-    master knows it, so a start that was cut off is repeated. PistageError if the masters refuse the invitation.
+    At the first start with `join`, this redeems the join token, waiting for a master if necessary. The agent's secret
+    is written to disk before any master learns about it, so an interrupted join can be repeated. Raises PistageError if
+    the masters reject the join token.
     """
     file = settings.data_dir / _FILE
     known = _read(file)
@@ -70,14 +75,17 @@ async def joined(settings: AgentConfig, token: str | None) -> tuple[AgentConfig,
 
 
 def _former_in(known: dict[str, Any] | None) -> str:
-    """The secret by which masters know this agent so far; "" if it has none."""
+    """Return the secret under which the masters currently know this agent, or "" if there is none."""
     if known is None:
         return ""
     return str(known["secret"] if known["is_admitted"] else known.get("former", ""))
 
 
 async def _accept(invitation: Invitation, agent_id: str, secret: str, former: str, deadline: float) -> None:
-    """Tell the masters the agent's own secret, and prove by the `former` one that the agent has its id."""
+    """Redeem the join token by registering the digest of the agent's `secret`.
+
+    `former` is the agent's previous secret, which proves that it owns `agent_id`.
+    """
     headers = {PROOF: proof_of(digest_of(former), invitation.secret)} if former else {}
     access = MasterAccess(tls=trusting(invitation.authority) if invitation.authority else None)
     body = {"invitation": invitation.secret, "agent_id": agent_id, "digest": digest_of(secret)}

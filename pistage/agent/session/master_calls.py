@@ -1,4 +1,4 @@
-"""Requests to the masters beside the session: to its master first, else to the others in turn."""
+"""HTTP requests from the agent to the masters, outside the session, with failover between masters."""
 
 from __future__ import annotations
 
@@ -18,12 +18,13 @@ from pistage.errors import TRANSIENT_CODES, Code, PistageError
 
 log = logging.getLogger(__name__)
 
-_ANSWER_S: Final = 20.0  # a master answers only after an election
+_ANSWER_S: Final = 20.0  # a master may have to wait for an election before responding
 _CONNECT_S: Final = 2.0
 _PAUSE_MIN_S: Final = 0.1
 _PAUSE_MAX_S: Final = 5.0
 _PART_BYTES: Final = 256 * limits.KIB
-#: What a refusal means that does not say so itself, such as that of a proxy; anything else may pass by itself.
+#: The error code for each HTTP status, for responses without a code of their own, such as a proxy's. Any other status
+#: counts as transient.
 _CODES: Final = {
     400: Code.INVALID,
     401: Code.UNAUTHENTICATED,
@@ -36,7 +37,10 @@ _CODES: Final = {
 
 
 class MasterCalls:
-    """Use it as a context manager. `masters` are those that the agent knows, the best of them first."""
+    """An HTTP client that tries each master in turn until one responds. Use it as an async context manager.
+
+    `masters` returns the known masters in order of preference.
+    """
 
     def __init__(self, masters: Callable[[], Sequence[URL]], access: MasterAccess) -> None:
         self._masters, self._access = masters, access
@@ -59,9 +63,10 @@ class MasterCalls:
         wait_s: float = math.inf,
         answer_s: float = _ANSWER_S,
     ) -> bytes:
-        """The answer, once a master gives one.
+        """Send a request and return the response body, retrying until a master responds.
 
-        PistageError for a refusal, `unavailable` if all masters are away, or cannot answer, for `wait_s`.
+        Raises PistageError if the request is rejected, or with the code `unavailable` if no master can serve it within
+        `wait_s`.
         """
         loop = asyncio.get_running_loop()
         deadline, turn, pause_s = loop.time() + wait_s, 0, _PAUSE_MIN_S
@@ -102,7 +107,7 @@ class MasterCalls:
 
 
 def refusal_in(status: int, raw: bytes) -> PistageError:
-    """The error in an answer. If that does not say of which kind it is, the status does."""
+    """Convert an error response to a PistageError. If the body has no error code, the HTTP status determines it."""
     try:
         problem = PistageError.from_problem(json.loads(raw))
     except (ValueError, AttributeError):
@@ -113,7 +118,7 @@ def refusal_in(status: int, raw: bytes) -> PistageError:
 
 
 async def _parts(data: bytes | bytearray) -> AsyncIterator[bytes]:
-    """A body in pieces, between which other work has its turn."""
+    """Yield a request body in chunks, so that other tasks can run in between."""
     with memoryview(data) as view:
         for at in range(0, len(view), _PART_BYTES):
             yield bytes(view[at : at + _PART_BYTES])

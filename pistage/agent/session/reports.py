@@ -1,4 +1,4 @@
-"""Event reports: events on their way to the master, in order, kept until they are committed."""
+"""Reports attempt events to the master in order, and retains them until they are committed."""
 
 from __future__ import annotations
 
@@ -12,40 +12,43 @@ from pistage.core import limits
 from pistage.core.attempt_events import AttemptEvent, Finished
 from pistage.wire import EventReport
 
-#: Each report costs the masters one commit, so events are batched: while a report is unanswered, new events wait for
-#: its answer, within bounds.
+#: Each report costs the masters one commit, so events are batched. While a report is unacknowledged, new events wait up
+#: to this long for its acknowledgement.
 _GATHER_MAX_S = 0.1
-#: Other events wait so long for the end of an attempt, so that a short one needs a single report.
+#: Other events wait this long for an attempt's final event, so that a short attempt needs only one report.
 _END_WAIT_S = 0.02
 _OUTPUTS_CHARS_MAX = limits.MIB
 
 
 class Reports:
-    """A queue of events; the front part has been sent and not answered. A report has at most `REPORT_BATCH_MAX`."""
+    """The queue of uncommitted attempt events. Those at the front have been sent but not acknowledged.
+
+    A report contains at most `REPORT_BATCH_MAX` events.
+    """
 
     def __init__(self) -> None:
         self._events: deque[AttemptEvent] = deque()
-        self._sent: deque[tuple[int, int]] = deque()  # number of a report, and how many events it holds
-        self._under_way = 0  # sent but not answered
+        self._sent: deque[tuple[int, int]] = deque()  # (report number, event count)
+        self._under_way = 0  # events sent but not acknowledged
         self._number = 0
         self._changed = asyncio.Event()
         self._answered = asyncio.Event()
-        self._has_end = asyncio.Event()  # among the events that are not sent
+        self._has_end = asyncio.Event()  # set while an unsent event is a `Finished`
 
     @property
     def has_any(self) -> bool:
-        """Whether events are waiting to be committed."""
+        """Return whether any events are waiting to be committed."""
         return bool(self._events)
 
     def add(self, event: AttemptEvent) -> None:
-        """Queue an event, which must be in the journal already."""
+        """Queue an event, which must already be in the journal."""
         self._events.append(event)
         if isinstance(event, Finished):
             self._has_end.set()
         self._changed.set()
 
     def begin_session(self, first: Sequence[AttemptEvent] = ()) -> None:
-        """Send all unanswered events again, to the new leader, and these before them."""
+        """Requeue all unacknowledged events for a new session, preceded by the events in `first`."""
         if first:
             self._events = deque([*first, *(event for event in self._events if event not in first)])
         self._sent.clear()
@@ -53,12 +56,15 @@ class Reports:
         self._changed.set()
 
     def forget(self, attempt_id: str) -> None:
-        """Drop the attempt's events. Those already sent stay in the queue until answered, to keep the count right."""
+        """Drop an attempt's unsent events.
+
+        Sent ones remain until they are acknowledged, so that the counts stay correct.
+        """
         kept = [e for i, e in enumerate(self._events) if i < self._under_way or e.attempt_id != attempt_id]
         self._events = deque(kept)
 
     async def pump(self, send: Callable[[EventReport], Awaitable[None]]) -> None:
-        """Send events as they come, for as long as the session lives."""
+        """Send queued events in batches for the duration of the session."""
         while True:
             self._changed.clear()
             if len(self._events) == self._under_way:
@@ -73,7 +79,7 @@ class Reports:
             await send(EventReport(number=self._number, events=batch))
 
     def _next_batch(self) -> tuple[AttemptEvent, ...]:
-        """The next events: at most `REPORT_BATCH_MAX`, and not more outputs than the masters take in one entry."""
+        """Return the next batch: at most `REPORT_BATCH_MAX` events, with no more outputs than one Raft entry allows."""
         batch: list[AttemptEvent] = []
         size = 0
         for event in islice(self._events, self._under_way, self._under_way + limits.REPORT_BATCH_MAX):
@@ -94,7 +100,7 @@ class Reports:
                     await self._answered.wait()
 
     def on_reported(self, number: int) -> list[AttemptEvent]:
-        """The events that report `number`, and any before it, carried: they are committed."""
+        """Mark report `number` and all earlier ones as committed, and return their events."""
         self._answered.set()
         done: list[AttemptEvent] = []
         while self._sent and self._sent[0][0] <= number:

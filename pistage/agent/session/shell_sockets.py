@@ -1,4 +1,4 @@
-"""The agent's socket for a shell: a connection of its own to the leader, so that it holds up nothing of the session."""
+"""The agent's WebSocket for a debug shell. It is a separate connection to the leader, so it never blocks the session."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ _DIAL_S: Final = 15.0
 async def serve_shell(
     access: MasterAccess, leader: URL, asked: OpenShell, serve: Callable[[OpenShell, ShellLine], Awaitable[ShellFrame]]
 ) -> None:
-    """Connect, and let `serve` run the shell. The frame that it returns, or its PistageError, is the last."""
-    if not ids.is_id(asked.shell_id):  # it becomes a part of paths
+    """Connect to the leader and let `serve` run the shell. Its return value or PistageError is the final frame."""
+    if not ids.is_id(asked.shell_id):  # the id is used in paths
         raise PistageError(Code.INVALID, "a shell with a malformed id")
     async with access.http(timeout=aiohttp.ClientTimeout()) as http:
         try:

@@ -1,4 +1,4 @@
-"""Contents of files in directories of this machine: read one after the other, and written as they arrive."""
+"""Streams file contents from and into local directories, as one concatenated byte sequence."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from pistage.wire.bundles import BundleEntry, FileKind
 _FILE: Final = os.O_NOFOLLOW | os.O_CLOEXEC
 _NEW: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | _FILE
 _COPIED_BYTES_MIN: Final = 32 * limits.KIB
-#: Writes so many bytes from an offset of a piece on; returns how many it has written.
+#: Takes an offset and a byte count within a chunk, writes those bytes, and returns the number written.
 _Write = Callable[[int, int], int]
 
 
 class _OpenFile:
-    """One file at a time, below directories that stay open."""
+    """Base class that holds one open file at a time, under directories that stay open."""
 
     def __init__(self, directories: OpenDirectories) -> None:
         self._directories = directories
@@ -36,13 +36,13 @@ class _OpenFile:
             self._opened = -1
 
     def close(self) -> None:
-        """Close what is open."""
+        """Close the current file and the directories."""
         self._close_file()
         self._directories.close()
 
 
 class ContentReader(_OpenFile):
-    """Reads files one after the other."""
+    """Reads the concatenated contents of local files, and detects files that change meanwhile."""
 
     def __init__(self, places: Sequence[Place], files: Sequence[BundleEntry]) -> None:
         super().__init__(OpenDirectories(places))
@@ -51,7 +51,7 @@ class ContentReader(_OpenFile):
         self._left = 0
 
     def next(self, length: int) -> bytearray:
-        """The next bytes."""
+        """Read the next `length` bytes. Raises FileChangedError if a file changed after it was listed."""
         data, at = bytearray(length), 0
         with memoryview(data) as view:
             while at < length:
@@ -94,7 +94,7 @@ class ContentReader(_OpenFile):
 
 
 class ContentWriter(_OpenFile):
-    """Makes entries, as their contents arrive."""
+    """Creates local files, directories and links from a list of entries, as their contents arrive."""
 
     def __init__(self, places: Sequence[Place], entries: Sequence[BundleEntry]) -> None:
         super().__init__(OpenDirectories(places, makes=True))
@@ -104,11 +104,11 @@ class ContentWriter(_OpenFile):
         self._left = 0
 
     def take(self, piece: Piece) -> None:
-        """Write the next bytes of the files."""
+        """Write the next chunk of the concatenated file contents."""
         if isinstance(piece, Path):
             try:
                 source = os.open(piece, os.O_RDONLY | os.O_CLOEXEC)
-            except OSError as error:  # it had to make room meanwhile
+            except OSError as error:  # the cached block was evicted meanwhile
                 raise failure_of(str(piece), "read", error) from None
             try:
                 self._take(os.fstat(source).st_size, lambda at, count: _copied(source, self._opened, at, count))
@@ -134,7 +134,7 @@ class ContentWriter(_OpenFile):
                 self._end_file(self._file)
 
     def finish(self) -> None:
-        """Make what has no contents, and give directories their modes and times."""
+        """Create the remaining entries without content, and set the modes and times of directories."""
         self._open_next()
         assert self._file is None, "a file has no contents"
         for entry in reversed(self._made):
@@ -143,7 +143,7 @@ class ContentWriter(_OpenFile):
                 self._end_file(entry)
 
     def _open_next(self) -> None:
-        """Make entries up to the next file that has contents."""
+        """Create entries up to and including the next non-empty file, which is left open."""
         self._file = None
         for entry in self._entries:
             with self._writing(entry) as (above, name):
@@ -176,7 +176,7 @@ class ContentWriter(_OpenFile):
 
 
 def _has_made(name: str, above: int, *, replaces: bool) -> bool:
-    """Make a directory, unless there is one."""
+    """Create a directory unless one exists, and return whether it was created."""
     try:
         os.mkdir(name, 0o700, dir_fd=above)
     except FileExistsError:
@@ -197,9 +197,9 @@ def _link(target: str, name: str, above: int, *, replaces: bool) -> None:
 
 
 def _made(name: str, above: int, *, replaces: bool) -> int:
-    """A new file, opened; what others have open or linked under its name stays as it is.
+    """Create and open a new file, leaving existing open handles and hard links to that name unaffected.
 
-    Unless it `replaces` one that is there, what is written to it goes nowhere then.
+    If the name exists and `replaces` is False, /dev/null is opened instead, so that the content is discarded.
     """
     try:
         return os.open(name, _NEW, 0o600, dir_fd=above)
@@ -211,16 +211,16 @@ def _made(name: str, above: int, *, replaces: bool) -> int:
 
 
 def _replace(name: str, above: int) -> None:
-    """Make room for a file or a link."""
+    """Unlink `name`, so that a new entry can replace it."""
     with suppress(FileNotFoundError):
         os.unlink(name, dir_fd=above)
 
 
 def _copied(source: int, target: int, at: int, count: int) -> int:
-    """Copy from one file to another: within the kernel, which may share the blocks of the disk, unless it is little."""
+    """Copy bytes between files. Large ranges are copied in the kernel, which may share disk blocks."""
     if count < _COPIED_BYTES_MIN:
         return os.write(target, os.pread(source, count, at))
-    if hasattr(os, "copy_file_range"):  # not in Python as conda-forge builds it
+    if hasattr(os, "copy_file_range"):  # missing in conda-forge's Python
         try:
             return os.copy_file_range(source, target, count, at)
         except OSError as error:

@@ -1,4 +1,4 @@
-"""Files in directories of this machine: the file trees of the runtimes that run sandboxes and plain processes."""
+"""The `FileTree` implementation for local directories, used by the `sandbox` and `host` runtimes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _KINDS: Final = {stat.S_IFREG: FileKind.FILE, stat.S_IFDIR: FileKind.DIRECTORY, 
 
 
 class DirectoryTree:
-    """See `FileTree`. The most particular of the `places` counts."""
+    """A `FileTree` made of local directories. If several `places` contain a path, the most specific one is used."""
 
     def __init__(self, places: Sequence[Place], *, names: Sequence[str], home: str) -> None:
         self._places = sorted(places, key=lambda place: -len(place.path))
@@ -71,7 +71,7 @@ class DirectoryTree:
 
 
 def _found(directories: OpenDirectories, selection: Selection) -> Iterator[BundleEntry | str]:
-    """Yield the selected entries; those that cannot be stored as their paths."""
+    """Yield the selected entries. For a special file that cannot be stored, yield only its path."""
     waiting = []
     for root in selection.roots:
         found = _entry_at(directories, root)
@@ -96,7 +96,7 @@ def _found(directories: OpenDirectories, selection: Selection) -> Iterator[Bundl
 def _entry_at(directories: OpenDirectories, path: str) -> BundleEntry | str | None:
     with suppress(FileNotFoundError, NotADirectoryError), explained(path):
         above, name = directories.above(path)
-        known = os.stat(name, dir_fd=above, follow_symlinks=directories.are_shared)  # a home may be a link
+        known = os.stat(name, dir_fd=above, follow_symlinks=directories.are_shared)  # a home directory may be a link
         return _entry(path, above, name, known)
     return None
 

@@ -1,4 +1,4 @@
-"""Common parts of the sandbox and host runtimes: directories, child processes and scripts."""
+"""Base classes of the `sandbox` and `host` runtimes, which manage directories, child processes and scripts."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ WORKSPACE = "/workspace"
 
 
 class ProcessResources(Frozen):
-    """Shared by all attempts of a runtime: the parent directory, settings, the open executors, and scripts."""
+    """The state that all attempts of a process runtime share: root directory, settings, open executors and scripts."""
 
     root: Path
     ignores_images: bool
@@ -55,7 +55,10 @@ class ProcessResources(Frozen):
 
 
 class ProcessRuntime:
-    """Runs steps as processes. Their output cannot be found again, so they end with the agent."""
+    """Base class of the runtimes that run steps as child processes.
+
+    A restarted agent could not reattach to their output, so the processes stop with the agent.
+    """
 
     is_lasting = False
     trouble = ""
@@ -102,7 +105,10 @@ class ProcessRuntime:
 
 
 class ProcessExecutor(ABC):
-    """Executes an attempt in directories, one for each context. Listed in `executors` until closed."""
+    """Base class for executing an attempt with one local directory per context.
+
+    It is registered in `ProcessResources.executors` until it is closed.
+    """
 
     def __init__(self, resources: ProcessResources, assign: Assign, notebook: Notebook, gpus: GpuPool) -> None:
         self._resources = resources
@@ -117,47 +123,47 @@ class ProcessExecutor(ABC):
 
     @abstractmethod
     async def launch(self, directory: Path, context: Context, command: StepCommand) -> ChildProcess:
-        """Start `command`; `directory` contains a workspace and a tmp directory."""
+        """Start `command`. `directory` is its context's directory, which contains `workspace` and `tmp`."""
 
     @abstractmethod
     async def launch_shell(self, directory: Path, context: Context, command: StepCommand) -> ShellPlace:
-        """Start the supervisor of a shell where `launch` would start `command`."""
+        """Start the supervisor for a debug shell, in the environment where `launch` would start `command`."""
 
     @abstractmethod
     async def start_installer(
         self, words: Sequence[str], directory: Path, volumes: Sequence[tuple[Path, str, bool]]
     ) -> ChildProcess:
-        """Start an installer of requirements: see `StartInstaller`."""
+        """Start a package installer. See `StartInstaller` for the arguments."""
 
     @abstractmethod
     def with_outputs(self, command: StepCommand, directory: Path) -> StepCommand:
-        """The command with PISTAGE_OUTPUTS, which is `directory` on this machine."""
+        """Return `command` with PISTAGE_OUTPUTS referring to the local `directory`."""
 
     @abstractmethod
     def with_variables(self, command: StepCommand, directory: Path) -> StepCommand:
-        """The command with PISTAGE_ENV, which is `directory` on this machine."""
+        """Return `command` with PISTAGE_ENV referring to the local `directory`."""
 
     @abstractmethod
     def places(self, directory: Path, step: Step) -> Sequence[Place]:
-        """What a step sees beside its workspace and may write to; `directory` is that of its context."""
+        """Return the directories other than the workspace that a step can write to. `directory` is its context's."""
 
     @abstractmethod
     def home_of(self, step: Step) -> str:
-        """The home of a step's user, as the step knows it."""
+        """Return the home directory of the step's user, as the step sees it."""
 
     @abstractmethod
     def with_secrets(self, command: StepCommand, directory: Path) -> StepCommand:
-        """The command with the paths of its `secret_files`, which are in `directory` on this machine."""
+        """Return `command` with variables for the paths of its `secret_files`, which are in the local `directory`."""
 
     @abstractmethod
     def refusals(self) -> Iterator[tuple[bool, str]]:
-        """Pairs of whether the task asks for something unsupported, and the sentence that says so."""
+        """Yield a pair for each unsupported feature: whether the task uses it, and the error message."""
 
     async def resolve_tags(self) -> None:  # noqa: B027 - no subclass has images
-        """See `Executor`: there are no images."""
+        """Do nothing, since process runtimes have no images."""
 
     async def wait_for_place(self, tell: TellWaiting) -> bool:
-        """See `Executor`: the masters have reserved it."""
+        """Return False immediately, since the masters have already reserved capacity on this machine."""
         return False
 
     async def prepare(self) -> None:
@@ -189,8 +195,8 @@ class ProcessExecutor(ABC):
             )
         with _room():
             directory, command = await self._furnished(context, command)
-            await self._gpus.of(context)  # may take long; nothing has begun until then
-            self._notebook.write(note, [0, 0])  # so that it never starts twice
+            await self._gpus.of(context)  # may take long, so it precedes recording the start
+            self._notebook.write(note, [0, 0])  # prevents the command from ever starting twice
             command.launch.begin()
             child = await self.launch(directory, context, command)
         self._children.append(child)
@@ -202,7 +208,7 @@ class ProcessExecutor(ABC):
             return await self.launch_shell(directory, context, command)
 
     async def _furnished(self, context: Context, command: StepCommand) -> tuple[Path, StepCommand]:
-        """The directory of the context, and the command with all its files in place."""
+        """Create the context's directory and the command's files. Return the directory and the updated command."""
         assert context.id.isalnum(), "contexts are named by the planner"
         directory = self._root / context.id
         self._make_room(directory)
@@ -242,7 +248,7 @@ class ProcessExecutor(ABC):
         return DirectoryTree([Place(directory=shared)], names=(WORKSPACE, str(shared)), home=WORKSPACE)
 
     async def known_user(self, step: Step) -> str | None:
-        """See `Executor`: all steps have the same."""
+        """Return "", since all steps run as the same user."""
         return ""
 
     async def files_of(self, step: Step) -> FileTree:
@@ -254,7 +260,7 @@ class ProcessExecutor(ABC):
         return DirectoryTree([workspace, *self.places(directory, step)], names=("/",), home=self.home_of(step))
 
     async def outputs(self, context: Context) -> Mapping[str, bytes]:
-        """See `Executor`: the contexts have one directory together."""
+        """Return the task's output files. All contexts share one output directory."""
         return await asyncio.to_thread(output_files.files_in, self._root / "outputs")
 
     async def variables(self, step: Step) -> Mapping[str, bytes]:
@@ -268,15 +274,15 @@ class ProcessExecutor(ABC):
         self._resources.secret_files.remove(self._assign.attempt_id, command.key)
 
     async def complaints(self) -> Sequence[str]:
-        """See `Executor`: there are no services."""
+        """Return no failures, since process runtimes have no services."""
         return ()
 
     def retire(self, context: Context) -> None:
-        """See `Executor`: directories are removed with the attempt."""
+        """Release the context's GPUs. Its directory is removed together with the attempt."""
         self._gpus.release(context)
 
     async def kill(self) -> None:
-        """See `Executor`; the directories stay."""
+        """Kill all child processes of the attempt, leaving its directories in place."""
         for child in self._children:
             await child.kill()
 
@@ -293,7 +299,7 @@ class ProcessExecutor(ABC):
         self._resources.executors.discard(self)
 
     def _is_removed_as_empty(self) -> bool:
-        """Remove directories here if they are empty, which is cheaper than asking a thread; False if they are not."""
+        """Remove the attempt's directories if they are empty, which avoids using a thread. Return whether that worked."""
         contexts = [self._root / context.id for context in self._assign.task.contexts]
         try:
             for directory in contexts:
@@ -310,7 +316,7 @@ class ProcessExecutor(ABC):
 
 @contextmanager
 def _room() -> Iterator[None]:
-    """Raise what keeps a directory from being made as ExecutionError."""
+    """Convert an OSError from creating the workspace into an ExecutionError."""
     try:
         yield
     except OSError as error:

@@ -1,7 +1,7 @@
-"""A child process that ends with the agent, together with all its descendants, thanks to a guard (guard.c).
+"""A child process that a guard (guard.c) kills, with all its descendants, when the agent exits.
 
-The guard is the parent of the command and talks to the agent through a socket. If the agent is killed, the kernel
-closes the agent's end, and the guard kills everything below it.
+The guard is the command's parent process and communicates with the agent over a socket. If the agent is killed, the
+kernel closes the agent's end of the socket, and the guard kills all its descendants.
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ from pistage.core.usage import StepUsage
 
 
 class GuardedProcess:
-    """A guarded process. OSError if the directory does not exist; other failures to start are told by `started`.
+    """A command that runs under a guard process.
 
-    `depth` is the number of processes from the guard down to the command, which is more than 1 for a sandbox.
+    The constructor raises OSError if the directory does not exist. `started` reports other startup failures. `depth` is
+    the number of process levels from the guard to the command, which is more than 1 for a sandbox.
     """
 
     def __init__(
@@ -47,7 +48,7 @@ class GuardedProcess:
         self._socket.setblocking(False)
         self._loop = asyncio.get_running_loop()
         self._heard = b""
-        self.usage: StepUsage | None = None  # of the command, once it has ended
+        self.usage: StepUsage | None = None  # the command's resource usage, set when it exits
         self._started: asyncio.Future[int] = self._loop.create_future()
         self._ended: asyncio.Future[int] = self._loop.create_future()
         self._gone: asyncio.Future[None] = self._loop.create_future()
@@ -55,28 +56,25 @@ class GuardedProcess:
 
     @property
     def returncode(self) -> int | None:
-        """The command's exit code; None while it runs."""
+        """Return the command's exit code, or None while it is running."""
         return self._ended.result() if self._ended.done() else None
 
     async def started(self) -> int:
-        """Wait until the command runs; returns 0, or the errno if it could not start."""
+        """Wait until the command is running. Return 0, or the errno if it could not be started."""
         await asyncio.wait([self._started])
         return self._started.result()
 
     async def wait(self) -> int:
-        """Wait until the command has ended; returns its exit code, or 128 + n for signal n.
-
-        May be called repeatedly.
-        """
+        """Wait until the command exits, and return its exit code, or 128 + n for signal n. Can be called repeatedly."""
         await asyncio.wait([self._ended])
         return self._ended.result()
 
     def stop(self) -> None:
-        """Send a stop signal to all processes of the command."""
+        """Send SIGTERM to all processes of the command."""
         self._order(b"T")
 
     async def kill(self) -> None:
-        """Kill all processes of the command, including those left behind; on return they are gone."""
+        """Kill all processes of the command, including background ones, and wait until they are gone."""
         self._order(b"K")
         await asyncio.wait([self._gone])
 
@@ -100,7 +98,10 @@ class GuardedProcess:
                 self._let_go()
 
     def _let_go(self) -> None:
-        """The guard has ended, and nothing below it is left. If it was killed, the exit code is unknown."""
+        """Clean up after the guard has exited, which means that its descendants are gone too.
+
+        If the guard itself was killed, the command's exit code is unknown and is reported as 137.
+        """
         self._loop.remove_reader(self._socket)
         self._socket.close()
         self._popen.wait()

@@ -1,4 +1,4 @@
-"""The host runtime: steps as plain processes of the agent's user, if the configuration allows it."""
+"""The `host` runtime, which runs steps as plain processes of the agent's user. It requires `allow_host_runtime`."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class HostRuntime(ProcessRuntime):
         )
 
     async def gpus(self) -> Sequence[Gpu]:
-        """See `Runtime`: a process can use other GPUs, but its tools respect the variables."""
+        """Return the machine's GPUs. Isolation is advisory: tools respect the variables, but a process can use any GPU."""
         return await asyncio.to_thread(found_below)
 
     def executor(
@@ -48,11 +48,11 @@ class HostRuntime(ProcessRuntime):
         return HostExecutor(self._resources, assign, notebook, gpus)
 
     async def release(self, run_id: str) -> None:
-        """See `Runtime`: nothing belongs to runs here."""
+        """Do nothing, since this runtime has no per-run resources."""
 
 
 class HostExecutor(ProcessExecutor):
-    """Runs the steps of an attempt in directories of the agent."""
+    """Runs an attempt's steps as plain processes, in directories under the agent's data directory."""
 
     async def start_installer(
         self, words: Sequence[str], directory: Path, volumes: Sequence[tuple[Path, str, bool]]
@@ -61,17 +61,17 @@ class HostExecutor(ProcessExecutor):
         return await ChildProcess.launch(ProcessSpec(argv=words, env=env, directory=directory))
 
     async def prepare(self) -> None:
-        """See `Executor`. First kills processes that a crashed agent of an earlier version left running."""
+        """Kill any processes left by a crashed agent of an older version, then prepare the attempt."""
         self._kill_inherited()
         await super().prepare()
 
     async def kill(self) -> None:
-        """See `Executor`: also works if nothing was prepared because the attempt is to end."""
+        """Kill the attempt's processes, including inherited ones. This works even if `prepare` was never called."""
         self._kill_inherited()
         await super().kill()
 
     def _kill_inherited(self) -> None:
-        """Kill processes without a guard, which earlier versions noted by process id and start time."""
+        """Kill unguarded processes, which older agent versions recorded by pid and start time."""
         if not self._notebook.is_inherited:
             return
         for _, (pid, started) in self._notebook.notes("process:"):
@@ -97,7 +97,7 @@ class HostExecutor(ProcessExecutor):
         inherited = {name: os.environ[name] for name in ("HOME", "LANG", "TZ") if name in os.environ}
         gpus = self._gpus.environment(await self._gpus.of(context))
         env = {"PATH": _path(), "TMPDIR": str(directory / "tmp")} | inherited | dict(command.env)
-        env |= gpus  # last, so that a job cannot choose other GPUs
+        env |= gpus  # applied last, so that a step cannot select other GPUs
         return ProcessSpec(argv=argv_of(command), env=env, directory=where)
 
     def with_outputs(self, command: StepCommand, directory: Path) -> StepCommand:
@@ -107,7 +107,7 @@ class HostExecutor(ProcessExecutor):
         return replace(command, env={**command.env, ENV: str(directory)})
 
     def places(self, directory: Path, step: Step) -> Sequence[Place]:
-        """See `ProcessExecutor`: all of this machine, with the rights that steps have, too."""
+        """Return the machine's entire file system, which steps can access with the same rights as the agent."""
         return (Place(directory=Path("/"), is_shared=True),)
 
     def home_of(self, step: Step) -> str:

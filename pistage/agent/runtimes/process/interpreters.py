@@ -1,4 +1,4 @@
-"""Interpreters: the languages in which an agent can run scripts without an image, and the command for each."""
+"""Finds the interpreters with which an agent can run scripts without an image."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from pistage.core.plans.plan import FailureClass
 
 
 class Interpreters:
-    """The interpreters that the configuration names, and of the default ones those that are installed.
+    """The agent's script interpreters: the configured ones, and the default ones that are installed.
 
-    `path` is the search path for programs; `within` are the directories that a script can see, all if None.
+    `path` is the search path for programs. `within` lists the directories that a script can see, or is None for all.
     """
 
     def __init__(self, settings: AgentConfig, *, path: str, within: Sequence[str] | None = None) -> None:
@@ -26,17 +26,20 @@ class Interpreters:
         self._within = within
 
     def names(self) -> tuple[str, ...]:
-        """The languages whose interpreters are installed now."""
+        """Return the languages whose interpreters are currently installed."""
         return tuple(name for name in sorted(self._commands) if self.file_of(name) is not None)
 
     def command_of(self, language: str) -> tuple[str, ...]:
-        """The command to put before a script's file; ExecutionError `refused` if there is no interpreter."""
+        """Return the interpreter's argv, to which the script file is appended.
+
+        Raises ExecutionError `refused` if missing.
+        """
         if self.file_of(language) is None:
             raise ExecutionError(FailureClass.REFUSED, f"this agent has no interpreter for {language}")
         return self._commands[language]
 
     def file_of(self, language: str) -> str | None:
-        """The file of the interpreter, with links resolved; None if there is none."""
+        """Return the interpreter's real path, or None if it is not installed or not visible to scripts."""
         command = self._commands.get(language)
         found = shutil.which(command[0], path=self._path) if command else None
         if found is None:

@@ -1,4 +1,4 @@
-"""Sandboxes: the commands that start a process in its own namespaces, with bubblewrap or util-linux `unshare`."""
+"""Builds the commands that run a process in its own Linux namespaces, with bubblewrap or util-linux `unshare`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from pathlib import Path
 
 from pistage.value import Frozen
 
-#: Parts of the host that a sandbox sees read-only. Of /etc only what programs need to start and to verify certificates.
+#: The host paths that a sandbox sees read-only. From /etc it gets only what programs need to start and to verify
+#: certificates.
 SYSTEM = ("/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/opt")
 ETC = (
     "alternatives",
@@ -26,17 +27,17 @@ ETC = (
     "mime.types",
 )
 
-#: Some kernel settings check only for user id 0, not for a capability. In a sandbox made by the host's root, that is
-#: the host's root: bubblewrap 0.8 left /proc/sys writable for it.
+#: The /proc entries that are mounted read-only. Some kernel settings check only for user id 0, not for a capability. If
+#: the host's root creates a sandbox, its user 0 is the real root, and bubblewrap 0.8 leaves /proc/sys writable for it.
 KERNEL = ("sys", "sysrq-trigger", "irq", "bus", "fs")
 
 
 class SandboxMounts(Frozen):
-    """What a sandbox can write to: `directory` with its workspace, /tmp and root, and volumes."""
+    """The mounts of a sandbox: `directory`, which contains its workspace, /tmp and root, and additional volumes."""
 
     directory: Path
-    volumes: Sequence[tuple[Path, str, bool]] = ()  # host directory, mount point, whether it is read-only
-    has_terminals: bool = False  # with bubblewrap it always has
+    volumes: Sequence[tuple[Path, str, bool]] = ()  # (host directory, mount point, read-only)
+    has_terminals: bool = False  # bubblewrap always provides terminals
 
 
 #: Wraps a command so that it runs in a sandbox.
@@ -61,12 +62,13 @@ def bubblewrapped(room: SandboxMounts, words: Sequence[str]) -> list[str]:
     argv += ["--bind", str(room.directory / "workspace"), "/workspace"]
     for source, target, is_read_only in room.volumes:
         argv += ["--ro-bind" if is_read_only else "--bind", str(source), target]
-    # Mount points that bubblewrap created must not be writable either.
+    # The mount points that bubblewrap created must not be writable either.
     return [*argv, "--remount-ro", "/", "--chdir", "/workspace", "--", *words]
 
 
-#: The same by hand, run as process 1 of the sandbox. Arguments: the directory, triples of volumes ended by "--", the
-#: command. A mount with flags (nosuid, nodev) can be made read-only only if they are repeated.
+#: The equivalent of the bubblewrap setup as a shell script, which runs as PID 1 of the sandbox. Its arguments are the
+#: directory, the volume triples terminated by "--", and the command. A mount with flags (nosuid, nodev) can be
+#: remounted read-only only if the flags are repeated.
 _SETUP = r"""
 set -e
 room=$1; root=$room/root; shift

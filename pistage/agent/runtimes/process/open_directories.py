@@ -1,7 +1,7 @@
-"""Directories of this machine that steps may change while the agent works in them.
+"""Race-free access to local directories that steps may modify while the agent is using them.
 
-Each is opened by its name in the one above it, and a link is never followed, except where steps have all rights of the
-agent anyway.
+Each directory is opened relative to its parent's file descriptor. Symbolic links are never followed, except where steps
+have all of the agent's rights anyway.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from pistage.agent.runtimes.common.file_trees import shown
 from pistage.core.plans.plan import FailureClass
 from pistage.value import Frozen
 
-DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC  # how one is opened
-_DEPTH_MAX: Final = 500  # each level holds a descriptor
+DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC  # flags for opening a directory
+_DEPTH_MAX: Final = 500  # each level uses a file descriptor
 
 
 class Place(Frozen):
-    """A directory of this machine, and the path in the tree by which a step knows it; "" is the top.
+    """A local directory, and the path at which a step sees it in its file tree ("" for the root).
 
-    What `is_shared` with others on this machine is not changed: only what is missing is written there, and links are
-    followed.
+    If the directory `is_shared` with other users of the machine, existing files are never changed. Only missing ones
+    are written, and symbolic links are followed.
     """
 
     path: str = ""
@@ -33,12 +33,12 @@ class Place(Frozen):
     is_shared: bool = False
 
     def has(self, path: str) -> bool:
-        """Whether a path in the tree is this place, or below it."""
+        """Return whether a path in the tree is this directory or is under it."""
         return not self.path or f"{path}/".startswith(f"{self.path}/")
 
 
 class OpenDirectories:
-    """The directories on the way to the file that was asked for last: most others are near it."""
+    """A cache of open descriptors for the ancestors of the last accessed file, since the next file is usually nearby."""
 
     def __init__(self, places: Sequence[Place], *, makes: bool = False) -> None:
         self._places = places
@@ -54,16 +54,19 @@ class OpenDirectories:
 
     @property
     def are_shared(self) -> bool:
-        """Whether the last one is shared with others on this machine."""
+        """Return whether the last accessed directory is shared with other users of the machine."""
         return self._place is not None and self._place.is_shared
 
     def close(self) -> None:
-        """Close all of them."""
+        """Close all open directories."""
         self._leave(0)
         self._place = None
 
     def above(self, path: str) -> tuple[int, str]:
-        """The directory that a path is in, and its name there. FileNotFoundError if there is none."""
+        """Return the descriptor of the path's parent directory, and the path's last component.
+
+        Raises FileNotFoundError if the parent does not exist.
+        """
         place = next((place for place in self._places if place.has(path)), None)
         if place is None:
             raise FileNotFoundError(f"steps have no /{path} here")
@@ -99,7 +102,7 @@ class OpenDirectories:
 
 @contextmanager
 def explained(path: str) -> Iterator[None]:
-    """Raise what the system says as ExecutionError, but for what is gone."""
+    """Convert OSError to ExecutionError, except for errors that mean the path no longer exists."""
     try:
         yield
     except (FileNotFoundError, NotADirectoryError):

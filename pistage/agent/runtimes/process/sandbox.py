@@ -1,7 +1,7 @@
-"""The sandbox runtime: processes in their own namespaces, which can write only to their workspace.
+"""The `sandbox` runtime, which runs steps in Linux namespaces where they can write only to their workspace.
 
-It has no network, no images and a separate environment, and ends with the agent. It is not a container, and is never
-called one. Uses bubblewrap if that works, else util-linux `unshare`.
+A sandbox has no network, no image and a clean environment, and it stops with the agent. It is not a container, and is
+never described as one. It uses bubblewrap if that works, and util-linux `unshare` otherwise.
 """
 
 from __future__ import annotations
@@ -41,12 +41,12 @@ from pistage.wire import Assign
 _PROBE_TIMEOUT_S = 10.0
 _VOLUMES = "volumes"
 _SECRETS = "/run/pistage"
-_DEPTH = 3  # the process that creates the sandbox, its process 1, and the command
+_DEPTH = 3  # the sandbox launcher, the sandbox's PID 1, and the command
 _ENVIRONMENT = {"PATH": PATH, "HOME": "/workspace", "TMPDIR": "/tmp", "LANG": "C.UTF-8"}
 
 
 class SandboxRuntime(ProcessRuntime):
-    """Runs steps in sandboxes."""
+    """The runtime that runs each command in a new namespace sandbox."""
 
     name = "sandbox"
 
@@ -64,7 +64,7 @@ class SandboxRuntime(ProcessRuntime):
         return ("images are ignored: steps run in a sandbox, with this machine's own programs and no network",)
 
     async def gpus(self) -> Sequence[Gpu]:
-        """See `Runtime`: a sandbox has none of the machine's devices."""
+        """Return no GPUs, since a sandbox has no access to the machine's devices."""
         return ()
 
     def executor(
@@ -103,8 +103,8 @@ class SandboxExecutor(ProcessExecutor):
         )
 
     async def launch(self, directory: Path, context: Context, command: StepCommand) -> ChildProcess:
-        # What makes the sandbox runs outside of it, and must not heed the step's PATH or LD_PRELOAD. So the variables
-        # pass under numbers, and get their names inside.
+        # The sandbox launcher runs outside the sandbox, so it must not be affected by the step's PATH or LD_PRELOAD.
+        # The variables are therefore passed under numbered names, and renamed inside.
         variables = _variables_of(command)
         env = {"PATH": PATH} | {f"V{number}": value for number, value in enumerate(variables.values())}
         words = [supervisor.PATH, "rename", str(len(variables)), *variables, *argv_of(command)]
@@ -112,7 +112,7 @@ class SandboxExecutor(ProcessExecutor):
         return await ChildProcess.launch(ProcessSpec(argv=argv, env=env, directory=directory, depth=_DEPTH))
 
     async def launch_shell(self, directory: Path, context: Context, command: StepCommand) -> ShellPlace:
-        """See `ProcessExecutor`: a sandbox of its own with the step's files, as each command has."""
+        """Start the shell's supervisor in a separate sandbox with the step's files, as for every command."""
         room = replace(self._room(directory, context, command), has_terminals=True)
         argv = self._wrapper(room, _in_directory(command.workdir, [supervisor.PATH, "shell"]))
         pipes = ShellChild(ProcessSpec(argv=argv, env={"PATH": PATH}, directory=directory))
@@ -136,7 +136,7 @@ class SandboxExecutor(ProcessExecutor):
         return replace(command, env=env, variables=directory)
 
     def places(self, directory: Path, step: Step) -> Sequence[Place]:
-        """See `ProcessExecutor`: /tmp, and the volumes."""
+        """Return /tmp and the writable volumes."""
         mounts = self._mounts(self._assign.task.context_of(step))
         volumes = [
             Place(path=target.strip("/"), directory=source) for source, target, is_closed in mounts if not is_closed
@@ -170,7 +170,7 @@ class SandboxExecutor(ProcessExecutor):
         yield has_networks, "networks need containers: a sandbox has none"
         bind_paths = self._resources.bind_paths() if mounts else ()
         for mount in mounts:
-            # Only listed directories themselves: a task could replace one below them.
+            # Allow only the listed directories themselves, because a task could replace a subdirectory with a link.
             is_open = mount.kind == "volume" or mount.source in bind_paths
             remedy = f"list just that directory in bind_paths of the agent ({SETS_BIND_PATHS})"
             yield not is_open, f"{mount.source} is not open to sandboxes: {remedy}"
@@ -184,12 +184,12 @@ def _variables_of(command: StepCommand) -> dict[str, str]:
 
 
 def _in_directory(workdir: str, words: Sequence[str]) -> list[str]:
-    """The directory is created inside the sandbox, where no link leads out of the workspace."""
+    """Wrap a command to create and enter `workdir` inside the sandbox, where no link can escape the workspace."""
     return ["/bin/sh", "-c", 'mkdir -p -- "$1" && cd -- "$1" && shift && exec "$@"', "sh", workdir, *words]
 
 
 async def find_wrapper(root: Path) -> Wrapper:
-    """The first wrapper that works on this machine; PistageError `usage` explains why none does."""
+    """Return the first sandbox wrapper that works on this machine. Raises PistageError `usage` if none does."""
     complaints = []
     for wrapper in (bubblewrapped, unshared):
         complaint = await wrapper_problem(wrapper, root)
@@ -204,7 +204,7 @@ async def find_wrapper(root: Path) -> Wrapper:
 
 
 async def wrapper_problem(wrapper: Wrapper, root: Path) -> str | None:
-    """Why `wrapper` does not work on this machine; None if it does."""
+    """Test `wrapper` on this machine. Return why it does not work, or None if it does."""
     probe = root / "probe"
     await asyncio.to_thread(_make_room, probe)
     closed = " && ".join(f"! test -w {path}" for path in ("/", "/usr", "/proc/sys/kernel/core_pattern"))

@@ -1,4 +1,4 @@
-"""Scripts as child processes: their files in a directory of the attempt, their packages in one of the agent."""
+"""Prepares scripts for the process runtimes: writes their files per attempt, and installs their packages per agent."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from pistage.core.plans.plan import FailureClass, Program
 from pistage.value import replace
 from pistage.wire import new_id
 
-#: Starts an installer: its command, a directory of its own, and volumes as in `SandboxMounts`.
+#: Starts a package installer, given its argv, a private directory, and volumes as in `SandboxMounts`.
 StartInstaller = Callable[[Sequence[str], Path, Sequence[tuple[Path, str, bool]]], Awaitable[ChildProcess]]
 _NO_NETWORK = (
     "its requirements cannot be installed: a sandbox has no network. Name a directory of packages in the agent's "
@@ -29,25 +29,29 @@ _NO_NETWORK = (
 
 
 class ProcessPrograms:
-    """Prepares scripts. If `is_sandboxed`, they see their files below `programs.ROOT` and have no network."""
+    """Prepares scripts to run as child processes.
+
+    If `is_sandboxed`, scripts see their files under `programs.ROOT` and have no network.
+    """
 
     def __init__(self, settings: AgentConfig, interpreters: Interpreters, *, is_sandboxed: bool) -> None:
         self.interpreters = interpreters
         self._settings = settings
         self._is_sandboxed = is_sandboxed
         self._root = settings.data_dir / "packages"
-        self._leftovers = (*self._root.glob("installing-*"), *self._root.glob("removing-*"))  # a sweep may come late
+        # Listed here because `sweep` may run after new installations have started.
+        self._leftovers = (*self._root.glob("installing-*"), *self._root.glob("removing-*"))
         self._packages = Packages(self._root, self._removed)
 
     def can_install(self, language: str) -> bool:
-        """Whether requirements can be installed: a sandbox has no network, so it needs a configured directory."""
+        """Return whether requirements can be installed. A sandbox has no network, so it needs a package directory."""
         source = self._settings.languages.get(language)
         return not self._is_sandboxed or (source is not None and source.packages is not None)
 
     async def prepared(
         self, command: StepCommand, program: Program, directory: Path, *, holder: str, start: StartInstaller
     ) -> StepCommand:
-        """The command as words, with its files written below `directory` and its requirements installed."""
+        """Install the script's requirements, write its files under `directory`, and return the command with an argv."""
         words = self.interpreters.command_of(program.language)
         packages = ""
         binds: list[tuple[Path, str]] = []
@@ -112,14 +116,14 @@ class ProcessPrograms:
             installer = await start(argv, room, volumes)
             try:
                 await programs.install(program, installer.ended)
-            finally:  # also if the caller gives up
+            finally:  # also on cancellation
                 with contextlib.suppress(OSError):
                     await installer.kill()
         finally:
             await asyncio.to_thread(remove_tree, room)
 
     def _room(self, files: Path) -> Path:
-        """Create the directory for the packages and a temporary one for the installer, which is returned."""
+        """Create the package directory `files`, and return a new temporary directory for the installer."""
         files.mkdir(mode=0o700, parents=True)
         room = Path(tempfile.mkdtemp(dir=self._root, prefix="installing-"))
         for name in ("workspace", "tmp"):
@@ -129,12 +133,12 @@ class ProcessPrograms:
     async def _removed(self, key: str) -> bool:
         files = self._root / key
         if files.exists():
-            # Moved aside first: the caller may be cancelled before all is removed, and another may install it again.
+            # Rename first: the caller may be cancelled during the removal, and another caller may reinstall the set.
             aside = files.rename(self._root / f"removing-{new_id()}")
             await asyncio.to_thread(remove_tree, aside)
         return True
 
     async def sweep(self) -> None:
-        """Remove what an earlier agent process was installing or removing."""
+        """Remove the temporary directories of installations and removals that an earlier agent process left."""
         for left in self._leftovers:
             await asyncio.to_thread(remove_tree, left)

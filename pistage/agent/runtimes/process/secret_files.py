@@ -1,4 +1,4 @@
-"""Secrets as files of processes: in a directory in memory, for the agent's user alone."""
+"""Secret files for the process runtimes, stored in a memory-backed directory that only the agent's user can read."""
 
 from __future__ import annotations
 
@@ -16,14 +16,17 @@ _IN_MEMORY: Final = ("/dev/shm", os.environ.get("XDG_RUNTIME_DIR", ""))
 
 
 class SecretFiles:
-    """The files of all attempts of an agent, which is known by its `data_dir`: several may run on a machine."""
+    """Manages the secret files of an agent's attempts. `data_dir` distinguishes agents that share a machine."""
 
     def __init__(self, data_dir: Path) -> None:
         agent = hashlib.sha256(os.fsencode(data_dir.absolute())).hexdigest()[:16]
         self._name = f"pistage-{os.getuid()}-{agent}"
 
     def write(self, attempt_id: str, key: str, files: Mapping[str, str]) -> Path:
-        """Write the files of a command; returns their directory. ExecutionError if there is none in memory."""
+        """Write a command's secret files and return their directory.
+
+        Raises ExecutionError if there is no usable memory-backed directory.
+        """
         for place in _IN_MEMORY:
             if not place or not os.access(place, os.W_OK | os.X_OK):
                 continue
@@ -41,14 +44,14 @@ class SecretFiles:
         raise ExecutionError(FailureClass.REFUSED, reason)
 
     def remove(self, attempt_id: str, key: str = "") -> None:
-        """Remove the files of a command, or of a whole attempt."""
+        """Remove the secret files of the command `key`, or of the whole attempt if `key` is empty."""
         for root in self._roots():
             remove_tree(root / attempt_id / key)
             if not key and not any(root.iterdir()):
                 root.rmdir()
 
     def sweep(self, attempts: Collection[str]) -> None:
-        """Remove the files of all attempts but these."""
+        """Remove the secret files of all attempts except `attempts`."""
         for root in self._roots():
             for directory in list(root.iterdir()):
                 if directory.name not in attempts:

@@ -1,4 +1,4 @@
-"""The supervisor of a shell as a child process. It ends with its input, and so with the agent."""
+"""Runs a debug shell's supervisor as a child process. It exits when its stdin closes, and thus with the agent."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _END_S: Final = 10.0
 
 
 class ShellChild(SocketPipes):
-    """See `ShellPipes`. OSError if it cannot be started."""
+    """`ShellPipes` connected to a supervisor child process. The constructor raises OSError if it cannot be started."""
 
     def __init__(self, spec: ProcessSpec) -> None:
         ours, theirs = socket.socketpair()
@@ -37,13 +37,13 @@ class ShellChild(SocketPipes):
         super().__init__(ours)
 
     async def close(self) -> None:
-        """See `ShellPipes`; on return its processes are gone."""
+        """Close the pipes, and wait until the supervisor and its processes are gone."""
         await super().close()
         await run_in_thread(self._wait)
 
     def _wait(self) -> None:
         try:
             self._process.wait(_END_S)
-        except subprocess.TimeoutExpired:  # a command has stopped it
+        except subprocess.TimeoutExpired:  # a command in the shell has suspended it
             self._process.kill()
             self._process.wait()

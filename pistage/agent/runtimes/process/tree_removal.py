@@ -1,4 +1,4 @@
-"""Removes directory trees that a pipeline could write to, whatever it did to them."""
+"""Safely removes directory trees that a pipeline could write to, whatever their permissions, depth or links."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ _PASSES_S = 60.0
 
 
 def remove_tree(root: Path) -> None:
-    """Remove a directory tree, regardless of modes and depth, and never through a link.
+    """Remove a directory tree regardless of its permissions and depth, without following symbolic links.
 
-    May run several times at once. What cannot be removed stays, as does what others keep creating in it, or more levels
-    than can be removed in a minute.
+    Concurrent calls are safe, and errors are ignored. Entries remain if they cannot be removed, if another process
+    keeps creating them, or if they are nested too deeply to remove within a minute.
     """
     try:
         top = _opened(root)
@@ -34,13 +34,13 @@ def remove_tree(root: Path) -> None:
 
 
 def _has_lifted(top: int) -> bool:
-    """Remove the contents of a directory, but move directories two levels down up into it; whether there were any.
+    """Empty the directory `top`, moving second-level directories up into it. Return whether any were moved.
 
-    So neither the depth of the tree nor the length of its paths matters, and two descriptors suffice.
+    Repeating this flattens the tree, so depth and path length do not matter, and two descriptors are enough.
     """
     count = 0
     for name in os.listdir(top):
-        with contextlib.suppress(OSError):  # it stays, or another call removed it
+        with contextlib.suppress(OSError):  # cannot be removed, or another call removed it
             if not _is_unlinked(name, top):
                 count += _lifted(name, top)
                 os.rmdir(name, dir_fd=top)
@@ -48,7 +48,7 @@ def _has_lifted(top: int) -> bool:
 
 
 def _lifted(name: str, top: int) -> int:
-    """Remove the files of a directory in `top`, and move its directories into `top`; returns how many."""
+    """Remove the files in `top`'s subdirectory `name`, move its directories into `top`, and return their count."""
     directory: int = _opened(name, top)
     count = 0
     try:
@@ -64,7 +64,7 @@ def _lifted(name: str, top: int) -> int:
 
 
 def _is_unlinked(name: str, directory: int) -> bool:
-    """Remove a file; False if it is a directory."""
+    """Remove a file and return True, or return False if it is a directory."""
     try:
         os.unlink(name, dir_fd=directory)
     except IsADirectoryError:
@@ -73,7 +73,7 @@ def _is_unlinked(name: str, directory: int) -> bool:
 
 
 def _opened(path: Path | str, directory: int | None = None) -> int:
-    """Open a directory, never through a link, and make it readable and writable."""
+    """Open a directory without following a link, and make it readable and writable for its owner."""
     here = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
     found = os.open(path, os.O_PATH | here, dir_fd=directory)
     try:

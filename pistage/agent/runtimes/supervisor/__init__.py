@@ -1,7 +1,11 @@
-"""Supervisor: the program that stands beside each step, in its container or on the machine, for each architecture.
+"""The step supervisor: a small static C program that runs alongside each step, and the agent's clients for it.
 
-It is built from supervisor/*.c by scripts/supervisor. Static and small, it needs nothing of an image or of a step's
-environment.
+The package contains one binary per architecture, built from supervisor/*.c by scripts/supervisor. The binary needs
+nothing from an image or from a step's environment. `frames` and `requests` define its protocol, and `trailer` finds a
+command's exit status in its output. `listed_files` and `file_requests` transfer files, `services` and `ports` support
+services, and `shell` and `socket_pipes` provide debug shells.
+
+See docs/internals/decisions/0015-what-stands-beside-a-step.md.
 """
 
 from __future__ import annotations
@@ -17,24 +21,24 @@ from typing import Final
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.core.plans.plan import FailureClass
 
-#: Where it is in a container, beside what the commands there print.
+#: The supervisor's path in a container. The same directory holds the output of the container's commands.
 PATH: Final = "/.pistage/supervisor"
 _HERE = Path(__file__).parent
-#: What the kernel calls an architecture, where engines call it something else.
+#: Maps kernel architecture names to the names that engines use, where they differ.
 _MACHINES = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "armv8l": "arm", "i686": "386", "i386": "386"}
 
 
 @functools.cache
 def of_this_machine() -> Path:
-    """The program that runs here; ExecutionError `refused` where there is none."""
+    """Return the path of the supervisor for this machine. Raises ExecutionError `refused` if there is none."""
     return _found(_MACHINES.get(platform.machine(), platform.machine()))
 
 
 @functools.cache
 def archive(architecture: str, *, is_ready: bool = False) -> bytes:
-    """A tar with the program for the containers of an engine of this architecture, to be unpacked at the root.
+    """Build a tar archive with the supervisor for `architecture`, to be unpacked at a container's root.
 
-    `is_ready` is for a container whose directories something else has made: its commands are to wait for nothing.
+    Set `is_ready` if something else has created the container's directories, so that its commands do not wait for that.
     """
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w") as tar:
@@ -51,12 +55,12 @@ def archive(architecture: str, *, is_ready: bool = False) -> bytes:
 
 @functools.cache
 def programs() -> Mapping[str, bytes]:
-    """The program for each architecture."""
+    """Return the supervisor binaries, keyed by architecture."""
     return {file.name: file.read_bytes() for file in sorted(_HERE.iterdir()) if file.is_file() and not file.suffix}
 
 
 def version() -> str:
-    """The hash of the sources that it was built from."""
+    """Return the hash of the C sources from which the binaries were built."""
     return (_HERE / "sources.sha256").read_text(encoding="ascii").strip()
 
 

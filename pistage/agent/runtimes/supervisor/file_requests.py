@@ -1,4 +1,4 @@
-"""Files in containers where the supervisor takes orders (attend.c): it lists, reads and writes them."""
+"""Lists, reads and writes a container's files through a supervisor that accepts requests (attend.c)."""
 
 from __future__ import annotations
 
@@ -30,22 +30,23 @@ class SupervisorLink(Protocol):
     """A connection to the supervisor in a container."""
 
     async def carry_out(self, *orders: bytes) -> None:
-        """Send orders, and wait until all are carried out. ExecutionError if one fails."""
+        """Send requests and wait until all have been executed. Raises ExecutionError if one fails."""
 
     async def turn_into(self, *words: str, before: bytes = b"") -> None:
-        """From here on the link is the streams of a verb for files."""
+        """Switch the connection to the raw streams of a supervisor file command. `before` is sent first."""
 
     async def read_out(self) -> VerbOutput:
-        """What the verb prints next."""
+        """Return the file command's next output."""
 
     async def write_in(self, data: bytes) -> None:
-        """Write to the verb's input."""
+        """Write to the file command's stdin."""
 
 
 class AttendedTree(ListedTree):
-    """See `FileTree`: what is below `top` in a container. `become` is the order by which files get their user.
+    """A `FileTree` for the directory `top` in a container, accessed through requests to its supervisor.
 
-    `spools` is the supervisor's own directory there.
+    `become` is the request that switches to the user who should own new files. `spools` is the supervisor's own
+    directory in the container.
     """
 
     def __init__(self, top: str, *, spools: str, become: bytes = b"") -> None:
@@ -56,7 +57,7 @@ class AttendedTree(ListedTree):
 
     @abstractmethod
     def linked(self) -> AbstractAsyncContextManager[SupervisorLink]:
-        """A link for a block."""
+        """Return a context manager that provides a connection to the supervisor."""
 
     @asynccontextmanager
     async def listing(self, words: Sequence[str]) -> AsyncIterator[SupervisorLink]:
@@ -84,7 +85,7 @@ class AttendedTree(ListedTree):
     async def write_by(
         self, link: SupervisorLink, entries: Sequence[BundleEntry], contents: AsyncIterator[Piece]
     ) -> None:
-        """`FileTree.write`, by this link."""
+        """Implement `FileTree.write` over the connection `link`."""
         batch, size = [self._become], 0
         async for one in self._orders(entries, _ContentCutter(contents)):
             batch.append(one)
@@ -111,7 +112,7 @@ class AttendedTree(ListedTree):
         await contents.finish()
         for entry in reversed(
             entries
-        ):  # last, and inner ones first: they may be closed, and writing changes their time
+        ):  # directories last, innermost first: they may be read-only, and writes change their mtime
             if entry.kind is FileKind.DIRECTORY:
                 yield self._mode(entry)
 
@@ -120,9 +121,12 @@ class AttendedTree(ListedTree):
         return order(SupervisorOrder.MODE, f"{self._top}/{entry.path}", entry.mode, *time)
 
     async def small_files(self, variable: str) -> dict[str, bytes]:
-        """The plain files at its top, as `output_files` reads those of the directory that steps know as `variable`."""
+        """Read the regular files in the tree's root, with the limits of `output_files`.
+
+        `variable` is the environment variable under which steps know the directory, for use in errors.
+        """
         for _ in range(_READS_AGAIN):
-            with suppress(FileChangedError):  # a step beside it is writing there
+            with suppress(FileChangedError):  # a parallel step is writing there
                 return await self._small_files(variable)
         return await self._small_files(variable)
 
@@ -139,7 +143,7 @@ class AttendedTree(ListedTree):
 
 
 class _ContentCutter:
-    """Cuts the contents of files, which come in any pieces."""
+    """Re-splits a stream of file contents that arrives in chunks of any size."""
 
     def __init__(self, contents: AsyncIterator[Piece]) -> None:
         self._contents = contents
@@ -154,6 +158,6 @@ class _ContentCutter:
         return part
 
     async def finish(self) -> None:
-        """Let the source get to its end, where it may check what it has given."""
+        """Exhaust the source, so that it can verify the data that it provided."""
         async for piece in self._contents:
             assert not piece, "there are more contents than files"

@@ -1,6 +1,7 @@
-"""The frames between the agent and the supervisor in a container (attend.c): a letter, a length, and the rest.
+"""The framing protocol between the agent and the supervisor in a container (attend.c).
 
-Containers outlive the agent that made them, so a letter never changes its meaning.
+A frame consists of a type letter, a length and a payload. Containers outlive the agent that created them, so the
+meaning of a letter must never change.
 """
 
 from __future__ import annotations
@@ -18,51 +19,51 @@ _ANSWER_BYTES_MAX: Final = 65_536
 
 
 class SupervisorOrder(StrEnum):
-    """What the supervisor is told, with the words that follow."""
+    """The type of a request to the supervisor ("order" in identifiers). The comments list each one's arguments."""
 
-    PING = "P"  # answered by CLOCK, once all orders before it are carried out
-    LEASE = "L"  # UNTIL: commands may run until then, by the node's clock
-    KILL = "K"  # end the pod, with all its commands
+    PING = "P"  # responds with CLOCK once all earlier requests have been executed
+    LEASE = "L"  # UNTIL: commands may run until this time on the node's clock
+    KILL = "K"  # terminate the pod and all its commands
     DIRECTORIES = "I"  # OWNER DIRECTORY… -- OWN…, as for `init`
-    USER = "U"  # USER: carry out the following as this user
-    START = "S"  # COUNT VARIABLE… KEY NONCE DIRECTORY INPUT WORD…: start a command, unless that was done
-    RUN = "R"  # under `keep`: as START, and then as WATCH; a byte comes when there is more output
-    WATCH = "Z"  # under `keep`, KEY: answered by BEGUN, and then by single bytes until what runs the command ends
-    FOLLOW = "F"  # KEY OFFSET OFFSET: send what a command prints
+    USER = "U"  # USER: execute the following requests as this user
+    START = "S"  # COUNT VARIABLE… KEY NONCE DIRECTORY INPUT WORD…: start a command at most once
+    RUN = "R"  # under `keep`: START, then WATCH; a byte signals more output
+    WATCH = "Z"  # under `keep`, KEY: responds with BEGUN, then single bytes until the command's runner exits
+    FOLLOW = "F"  # KEY OFFSET OFFSET: stream a command's output
     SIGNAL = "T"  # SIGNAL KEY, as for `tell`
-    VERB = "V"  # VERB WORD…: turn into `list`, `contents` or `who`
+    VERB = "V"  # VERB WORD…: switch to the `list`, `contents` or `who` command
     DIRECTORY = "D"  # PATH
     LINK = "Y"  # PATH TARGET
     FILE = "W"  # PATH
-    APPEND = "A"  # bytes of that file, and no words
+    APPEND = "A"  # raw bytes to append to that file
     MODE = "M"  # PATH MODE SECONDS NANOSECONDS
     REMOVE = "X"  # PATH
     QUIT = "Q"
 
 
 class SupervisorAnswer(StrEnum):
-    """What the supervisor says."""
+    """The type of a response frame from the supervisor."""
 
-    CLOCK = "C"  # tenths of a second since the node's boot
-    BEGUN = "B"  # the command that is to be followed has a spool
-    UNKNOWN = "N"  # it has none; the pod may be over, as for OVER
+    CLOCK = "C"  # tenths of a second since the node booted
+    BEGUN = "B"  # the requested command has a spool file
+    UNKNOWN = "N"  # it has no spool file; the pod may have finished, as for OVER
     STDOUT = "1"
     STDERR = "2"
-    GONE = "G"  # all is sent, and what ran the command has ended
-    OVER = "O"  # all is sent, and no command runs in this container: expired, killed, stopped or restarted
-    VERB = "V"  # what follows is the verb's, without frames
-    ERROR = "E"  # an order has failed, and no more are carried out
+    GONE = "G"  # all output is sent, and the command's runner has exited
+    OVER = "O"  # all output is sent; the container expired, or was killed, stopped or restarted
+    VERB = "V"  # the file command's unframed output follows
+    ERROR = "E"  # a request failed, and no further requests are executed
 
 
 class SupervisorFrame(NamedTuple):
-    """An answer."""
+    """A response frame from the supervisor."""
 
     kind: SupervisorAnswer
     data: bytes
 
 
 def order(kind: SupervisorOrder, *words: object) -> bytes:
-    """An order with words; ExecutionError for one that no process can be given."""
+    """Encode a request with its arguments. Raises ExecutionError if an argument contains a NUL byte."""
     encoded = [str(word).encode("utf-8", "surrogateescape") for word in words]
     if any(b"\0" in word for word in encoded):
         raise ExecutionError(FailureClass.FAILURE, "a variable, a word or a path of it has a zero byte")
@@ -70,23 +71,23 @@ def order(kind: SupervisorOrder, *words: object) -> bytes:
 
 
 def frame(kind: SupervisorOrder | SupervisorAnswer, data: bytes | bytearray | memoryview) -> bytes:
-    """A frame with these bytes."""
+    """Encode a frame with the payload `data`."""
     return _HEAD.pack(kind.encode(), len(data)) + data
 
 
 class FrameReader:
-    """Cuts what the supervisor prints into frames. `broken` makes the error for anything else."""
+    """Splits the supervisor's output into frames. `broken` builds the error for output that is not a valid frame."""
 
     def __init__(self, broken: Callable[[str], Exception]) -> None:
         self._broken = broken
         self._buffer = bytearray()
 
     def feed(self, data: bytes | memoryview) -> None:
-        """Take the next bytes."""
+        """Append received bytes to the buffer."""
         self._buffer += data
 
     def next(self) -> SupervisorFrame | None:
-        """The next frame, if it is whole. Raises for what is none, such as a message of a node."""
+        """Return the next frame, or None if it is incomplete. Raises for invalid data, such as a node's error message."""
         if len(self._buffer) < _HEAD.size:
             return None
         letter, length = _HEAD.unpack_from(self._buffer)
@@ -103,6 +104,6 @@ class FrameReader:
         return SupervisorFrame(kind, data)
 
     def rest(self) -> bytes:
-        """All that was not read as frames."""
+        """Remove and return the buffered bytes that were not consumed as frames."""
         rest, self._buffer = bytes(self._buffer), bytearray()
         return rest

@@ -1,4 +1,4 @@
-"""Files in containers, as the supervisor lists and reads them (files.c): the image needs no shell and no tar."""
+"""Lists and reads a container's files with the supervisor (files.c), so the image needs neither a shell nor tar."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from pistage.core.paths.selection import Selection
 from pistage.wire.bundles import BundleEntry, FileKind, Inode
 
 _KINDS: Final = {0o100000: FileKind.FILE, 0o040000: FileKind.DIRECTORY, 0o120000: FileKind.LINK}
-_WORDS_MAX: Final = 1_000  # paths in one command
+_WORDS_MAX: Final = 1_000  # paths per command
 _ROW_BYTES_MAX: Final = 65_536
 _GROWING: Final = 1_000_000_000  # as in files.c
 
 
 class Printed(Protocol):
-    """Bytes that a verb of the supervisor has printed on one of its streams."""
+    """The protocol for a chunk of a supervisor command's output, with its stream number."""
 
     @property
     def stream(self) -> int: ...
@@ -29,24 +29,24 @@ class Printed(Protocol):
 
 
 class VerbOutput(NamedTuple):
-    """What a verb has printed."""
+    """A chunk of a supervisor command's output, with its stream number."""
 
     stream: int
     data: bytes
 
 
 class VerbStreams(Protocol):
-    """The streams of a verb of the supervisor."""
+    """The stdin and output streams of a running supervisor command."""
 
     async def read_out(self) -> Printed | None:
-        """What it prints next; None at the end."""
+        """Return the command's next output, or None at the end."""
 
     async def write_in(self, data: bytes) -> None:
-        """Write to its input."""
+        """Write to the command's stdin."""
 
 
 class ListedTree(ABC):
-    """The reading half of a `FileTree`: what is below `top`, an absolute path in a container."""
+    """The read-only half of a `FileTree` for the absolute path `top` in a container."""
 
     def __init__(self, top: str) -> None:
         self._top = top.rstrip("/")
@@ -54,15 +54,18 @@ class ListedTree(ABC):
 
     @abstractmethod
     def listing(self, words: Sequence[str]) -> AbstractAsyncContextManager[VerbStreams]:
-        """The verb `list` with these words, which ends with the block at the latest."""
+        """Run the supervisor's `list` command with these arguments. It is stopped when the block exits."""
 
     @abstractmethod
     def reading(self, rows: bytes) -> AbstractAsyncContextManager[VerbStreams]:
-        """The verb `contents` for a file with these rows, which ends with the block at the latest."""
+        """Run the supervisor's `contents` command for the files described by `rows`.
+
+        It is stopped when the block exits.
+        """
 
     @abstractmethod
     def broken(self, what: str) -> Exception:
-        """The error for a verb that did not get to its end."""
+        """Build the error for a supervisor command that did not complete."""
 
     async def find(self, selection: Selection) -> FoundFiles:
         entries: list[BundleEntry] = []
@@ -101,7 +104,10 @@ class ListedTree(ABC):
                 yield found
 
     async def _listed(self, how: str, paths: Iterable[str]) -> AsyncGenerator[tuple[str, BundleEntry | None], None]:
-        """What is there, by its path below the top; None for what cannot be kept."""
+        """Yield (relative path, entry) for each listed file.
+
+        The entry is None for a special file that cannot be stored.
+        """
         words = [f"{self._top}/{path}".rstrip("/") or "/" for path in paths]
         async with self.listing([how, *words]) as stream:
             rest, target_of = b"", None
@@ -143,7 +149,7 @@ class ListedTree(ABC):
 
 
 class _Contents:
-    """Cuts what a stream brings into pieces."""
+    """Reads the output of the `contents` command in chunks of a requested length."""
 
     def __init__(self, stream: VerbStreams, tree: ListedTree) -> None:
         self._tree = tree
@@ -151,7 +157,7 @@ class _Contents:
         self._rest = memoryview(b"")
 
     async def next(self, length: int) -> bytearray:
-        """The next bytes; FileChangedError where there are none."""
+        """Read the next `length` bytes. Raises FileChangedError if the supervisor reports a changed file."""
         data, at = bytearray(length), 0
         while at < length:
             if not self._rest:

@@ -1,4 +1,4 @@
-"""Ports of services on localhost: the supervisor's `forward` (forward.c) relays them inside of a container."""
+"""Makes the ports of services available on localhost in a container, with the supervisor's `forward` (forward.c)."""
 
 from __future__ import annotations
 
@@ -11,13 +11,16 @@ from pistage.core.plans.plan import FailureClass, ServicePort
 
 
 def forward_words(program: str, routes: Iterable[tuple[ServicePort, str]]) -> tuple[str, ...]:
-    """The command that relays each port to an address; empty if there is none. A service that has ended has none."""
+    """Return the argv that forwards each port to its service's address, or () if there is nothing to forward.
+
+    A service that has exited has no address, and is skipped.
+    """
     numbers = [one for port, at in routes if at for one in (port.local, int(IPv4Address(at)), port.target)]
     return (program, "forward", *map(str, numbers)) if numbers else ()
 
 
 async def wait_until_forwarding(command: Running) -> None:
-    """Wait until that command listens; ExecutionError if it cannot."""
+    """Wait until the `forward` command is listening. Raises ExecutionError if it cannot listen."""
     if (await command.ended(said := OutputTail())).code != 0:
         text = said.text.decode(errors="replace").strip()
         raise ExecutionError(FailureClass.FAILURE, f"the 'ports' of services cannot be on localhost: {text}")

@@ -1,4 +1,4 @@
-"""The orders by which a command gets its directories and files, and starts, wherever the supervisor starts it."""
+"""Builds the supervisor requests that create a command's directories and files and start it, in any runtime."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PIECE_BYTES: Final = 256 * limits.KIB
 def start_words(
     words: Sequence[str], env: Mapping[str, str], *, key: str, nonce: str, workdir: str, stdin: str = ""
 ) -> list[object]:
-    """The words of an order that starts a command."""
+    """Return the arguments of a request that starts a command."""
     variables = [f"{name}={value}" for name, value in env.items()]
     return [len(variables), *variables, key, nonce, workdir, stdin or "/dev/null", *words]
 
@@ -26,9 +26,10 @@ def start_words(
 def directory_orders(
     task: Task, context: Context, owner: str, own: Sequence[str], workdirs: Sequence[str] = ()
 ) -> list[bytes]:
-    """The orders that make the directories of a context's steps, and open those and the `own` ones to `owner`.
+    """Return the requests that create the directories for a context's steps.
 
-    `workdirs` stands for those of the steps.
+    `owner` gets access to the working directories and to those in `own`. `workdirs` overrides the steps' working
+    directories.
     """
     workdirs = [*dict.fromkeys(workdirs or (step.workdir for step in task.steps_in(context)))]
     return [
@@ -38,12 +39,12 @@ def directory_orders(
 
 
 def link_orders(service: Service) -> list[bytes]:
-    """The orders that give a service its paths of the workspace."""
+    """Return the requests that create a service's symbolic links into the workspace."""
     return [order(SupervisorOrder.LINK, path, target) for path, target in links_of(service).items()]
 
 
 def file_orders(path: str, content: bytes, mode: int | None = None) -> Iterator[bytes]:
-    """The orders that write a file; without a mode only its owner can read it."""
+    """Yield the requests that write a file. Without a `mode`, only its owner can read it."""
     yield order(SupervisorOrder.FILE, path)
     for at in range(0, len(content), PIECE_BYTES):
         yield frame(SupervisorOrder.APPEND, content[at : at + PIECE_BYTES])
@@ -52,18 +53,18 @@ def file_orders(path: str, content: bytes, mode: int | None = None) -> Iterator[
 
 
 def secret_orders(command: StepCommand) -> Iterator[bytes]:
-    """The orders that write the secrets that a command has as files."""
+    """Yield the requests that write a command's secret files."""
     for name, path in secret_paths(command).items():
         yield from file_orders(path, command.secret_files[name].encode())
 
 
 def secret_removals(command: StepCommand) -> list[bytes]:
-    """The orders that remove them."""
+    """Return the requests that remove a command's secret files."""
     return [order(SupervisorOrder.REMOVE, path) for path in secret_paths(command).values()]
 
 
 def program_orders(program: Program, directory: str, packages: str) -> Iterator[bytes]:
-    """The orders that write the directory of a script."""
+    """Yield the requests that write the files and links in a script's directory."""
     for name, content in programs.files_of(program).items():
         yield from file_orders(f"{directory}/{name}", content, 0o644)
     for name, target in programs.links_of(program, packages).items():

@@ -1,4 +1,4 @@
-"""Services whose commands and health checks the supervisor runs: when they are ready, and how they have ended."""
+"""Starts services under the supervisor, runs their health checks, and reports their failures."""
 
 from __future__ import annotations
 
@@ -25,45 +25,45 @@ from pistage.background import running
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass, HealthCheck, Service
 
-#: Of a service's command.
+#: The command key of a service's main command.
 KEY: Final = "service"
-_READY: Final = "service:"  # note, before the name of a container
-#: After this time the next check begins, as in Docker. The one that hangs may still succeed.
+_READY: Final = "service:"  # journal key prefix, plus the container's name
+#: After this time the next health check starts, as in Docker. The hanging one may still succeed.
 _CHECK_HANGS_S: Final = 30.0
 
 
 class SupervisedService(ABC):
-    """One service, in the container of that name."""
+    """Base class for one service that the supervisor runs in the container named `container`."""
 
     def __init__(self, service: Service, container: str, notebook: Notebook) -> None:
         self._service = service
         self._note = _READY + container
         self._notebook = notebook
-        self._of_check = b""  # what the last one has printed
+        self._of_check = b""  # output of the last health check
         self.command = service_command(service)
 
     @abstractmethod
     async def image(self) -> ImageConfiguration:
-        """How its image wants to be run."""
+        """Return the configuration of the service's image."""
 
     @abstractmethod
     async def launch(self, words: Sequence[str]) -> None:
-        """Start its command under `KEY`, unless that has been done."""
+        """Start the service's command under `KEY`, unless it has already been started."""
 
     async def found(self) -> Running:
-        """Its command, which this agent process or an earlier one has launched."""
+        """Return the service's command, which this or an earlier agent process launched."""
         raise NotImplementedError
 
     @abstractmethod
     async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
-        """Run a command beside it; returns the exit code."""
+        """Run a health check command in the service's container, and return its exit code."""
 
     @abstractmethod
     async def look(self) -> tuple[Exit | None, bytes]:
-        """How it has ended, None while it runs, and the end of its output."""
+        """Return the service's exit status (None while it is running) and the end of its log."""
 
     async def start(self, command: StepCommand | None = None, follow: FollowService | None = None) -> None:
-        """Start it, and wait until it is ready. See `Executor.start_service`."""
+        """Start the service and wait until it is ready. See `Executor.start_service`."""
         self.command, was_ready = command or self.command, self._notebook.read(self._note)
         if not was_ready:
             image = await self.image()
@@ -91,9 +91,13 @@ class SupervisedService(ABC):
             raise await self._failure(f"was not ready within {limits.SERVICE_READY_TIMEOUT_S} s") from None
 
     async def _wait_until_healthy(self, check: HealthCheck, words: list[str], start_period_s: float) -> None:
-        """Only the pipeline's own `retries` count, and as in an engine not in the image's start period."""
+        """Run the health check until it passes. Raises ExecutionError if the service exits or stays unhealthy.
+
+        `retries` limits only a check from the pipeline file. As in Docker, failures during the image's start period do
+        not count.
+        """
         uncounted = int(start_period_s / check.interval_s) if check.interval_s else 0
-        codes: asyncio.Queue[int] = asyncio.Queue(1)  # a second check that ends waits for its turn
+        codes: asyncio.Queue[int] = asyncio.Queue(1)  # results are consumed one at a time
 
         async def ask() -> None:
             code = await self.check(f"check-{os.urandom(6).hex()}", words, said := OutputTail())
@@ -122,7 +126,10 @@ class SupervisedService(ABC):
             raise ExecutionError(FailureClass.FAILURE, complaint)
 
     async def complaint(self, *, is_starting: bool = False) -> str | None:
-        """How it has ended, with its last output; None if it runs, or has ended well after it was ready."""
+        """Return a failure message with the service's exit code and last output.
+
+        Returns None if the service is running, or exited successfully after it became ready.
+        """
         ended, said = await self.look()
         if ended is None or (ended.code == 0 and not is_starting):
             return None

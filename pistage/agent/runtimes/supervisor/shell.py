@@ -1,7 +1,7 @@
-"""The agent's side of the supervisor's verb `shell` (shell.c), in any runtime.
+"""The agent's client for the supervisor's `shell` command (shell.c), which provides debug shells in every runtime.
 
-On its pipes each frame of `wire.shells` has its length after the letter. A step can replace the supervisor, so what
-comes from there is checked like anything else that a step prints.
+On the pipes, each frame of `wire.shells` has its length after the type letter. A step can replace the supervisor, so
+its responses are untrusted and are validated like any other step output.
 """
 
 from __future__ import annotations
@@ -16,26 +16,26 @@ from pistage.wire import ShellTerminal
 from pistage.wire.shells import DATA_BYTES_MAX, ShellAnswer, ShellFrame, unpack_shell_frame
 
 _HEAD: Final = struct.Struct(">cI")
-_START: Final = b"S"  # DIRECTORY TERMINAL ROWS COLUMNS COUNT VARIABLE… WORD…, each with a zero after it
+_START: Final = b"S"  # DIRECTORY TERMINAL ROWS COLUMNS COUNT VARIABLE… WORD…, each NUL-terminated
 _SAID_CHARS: Final = 300
 
 
 class ShellGoneError(PistageError):
-    """The supervisor has ended without a word."""
+    """The shell's supervisor exited without sending a final frame."""
 
     def __init__(self) -> None:
         super().__init__(Code.CONFLICT, "the shell has ended: it was killed, or its container is gone")
 
 
 class SupervisedShell:
-    """Sends orders and reads answers."""
+    """A debug shell in a step's container. It sends request frames to the supervisor and reads its responses."""
 
     def __init__(self, place: ShellPlace) -> None:
         self._place = place
         self._buffer = bytearray()
 
     async def start(self, words: Sequence[str], terminal: ShellTerminal | None) -> None:
-        """Start a command, or without words a shell. PistageError if that fails."""
+        """Start the command `words`, or a shell if that is empty. Raises PistageError on failure."""
         env = dict(self._place.env) | ({} if terminal is None else {"TERM": terminal.name})
         size = ("", "0", "0") if terminal is None else ("terminal", str(terminal.rows), str(terminal.columns))
         texts = [self._place.workdir, *size, str(len(env)), *(f"{name}={value}" for name, value in env.items()), *words]
@@ -47,14 +47,14 @@ class SupervisedShell:
             raise _error_of(first.packed())
 
     async def send(self, order: ShellFrame) -> None:
-        """Pass an order on."""
+        """Forward a request frame to the supervisor."""
         await self._place.pipes.write(_HEAD.pack(order.kind.encode(), len(order.data)) + order.data)
 
     async def receive(self) -> ShellFrame:
-        """The next answer. PistageError for an error, for what is no answer, and at the end of the pipes."""
+        """Return the next response frame. Raises PistageError for an error frame, invalid data or closed pipes."""
         await self._fill(_HEAD.size)
         letter, length = _HEAD.unpack_from(self._buffer)
-        if length > DATA_BYTES_MAX:  # such as a complaint of the engine
+        if length > DATA_BYTES_MAX:  # not a frame: for example, an error message from the engine
             raise _error_of(bytes(self._buffer))
         await self._fill(end := _HEAD.size + length)
         answer = unpack_shell_frame(letter + self._buffer[_HEAD.size : end], ShellAnswer)

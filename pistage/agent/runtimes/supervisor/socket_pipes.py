@@ -1,4 +1,4 @@
-"""The pipes of a shell where its supervisor is at the other end of a socket."""
+"""`ShellPipes` for a supervisor that is connected through a socket."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _READ_BYTES: Final = 131_072
 
 
 class SocketPipes:
-    """See `ShellPipes`. It owns the socket, which does not block."""
+    """`ShellPipes` over a non-blocking socket, which it owns."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection
@@ -21,7 +21,7 @@ class SocketPipes:
             await asyncio.get_running_loop().sock_sendall(self._socket, data)
 
     async def read(self) -> bytes:
-        await asyncio.sleep(0)  # a socket that always has more never lets others run
+        await asyncio.sleep(0)  # a socket that always has data would starve other tasks
         with suppress(OSError):
             return await asyncio.get_running_loop().sock_recv(self._socket, _READ_BYTES)
         return b""

@@ -1,4 +1,4 @@
-"""Trailers: mark the end of a command's output in a shared container, and hold its exit code."""
+"""Trailers: markers that the supervisor appends to a command's output in a shared container, with its exit code."""
 
 from __future__ import annotations
 
@@ -10,13 +10,14 @@ from pistage.agent.runtimes.common.contract import STDERR, STDOUT, Exit, Sink
 from pistage.core.usage import StepUsage
 
 _USAGE: Final = re.compile(rb"([0-9]{1,10}),([0-9]{1,10})")
-#: What follows the mark. A step that has found out the nonce may print anything there, and that is only output.
+#: The trailer's content after the marker. A step that discovers the nonce may print anything there, and whatever does
+#: not match counts as output.
 _TOLD: Final = re.compile(rb"([0-9]{1,3}(?::[0-9a-z:,]{0,60})?)\n")
 _TOLD_BYTES_MAX: Final = 64
 
 
 def exit_in(line: bytes) -> Exit:
-    """How a command ended, as the supervisor says it: `CODE[:oom][:HUNDREDTHS,KIB]`."""
+    """Parse an exit status in the supervisor's format, `CODE[:oom][:HUNDREDTHS,KIB]`."""
     code, *notes = line.split(b":")
     used = _USAGE.fullmatch(notes[-1]) if notes else None
     usage = StepUsage(cpu_ms=10 * int(used[1]), memory_bytes=1024 * int(used[2])) if used else None
@@ -24,15 +25,15 @@ def exit_in(line: bytes) -> Exit:
 
 
 def exit_of(scanners: Mapping[int, TrailerScanner]) -> Exit | None:
-    """How a command ended, once both of its streams have had their trailers."""
+    """Return a command's exit status once both streams have delivered their trailers, otherwise None."""
     return None if scanners[STDERR].exit is None else scanners[STDOUT].exit
 
 
 class TrailerReader:
-    """Passes both streams of a command on to a sink, up to their trailers.
+    """Forwards a command's stdout and stderr to a sink, up to their trailers.
 
-    Feed each stream from its entry in `offsets` on: where the sink stands, or 0 if it `is_from_start`. If the source
-    breaks, take a new reader: it gets again what this one holds back.
+    Feed each stream starting at its entry in `offsets`, which is the sink's current length, or 0 with `is_from_start`.
+    If the connection breaks, create a new reader, which re-reads the bytes that this one withheld.
     """
 
     def __init__(self, nonce: str, sink: Sink, *, is_from_start: bool = False) -> None:
@@ -45,11 +46,11 @@ class TrailerReader:
         return exit_of(self.scanners)
 
     async def feed(self, stream: int, chunk: bytes) -> None:
-        """Take the next bytes of a stream."""
+        """Process the next bytes of a stream."""
         await self._write(stream, self.scanners[stream].feed(chunk))
 
     async def flush(self) -> None:
-        """Pass on what looked like the beginning of a trailer. Call it only when the streams have ended for good."""
+        """Forward the bytes withheld as a possible trailer. Call this only after the streams have ended permanently."""
         for stream, scanner in self.scanners.items():
             await self._write(stream, scanner.rest())
 
@@ -60,9 +61,9 @@ class TrailerReader:
 
 
 class TrailerScanner:
-    """Passes a stream on up to its trailer, `\\x01<nonce>:<code>\\n`; the possible beginning of one is held back.
+    r"""Finds the trailer `\\x01<nonce>:<code>\\n` in one stream, and withholds bytes that may be its start.
 
-    The code may be followed by `:oom`, if the kernel killed a process for memory meanwhile, and by the usage.
+    The code may be followed by `:oom`, if the kernel OOM-killed a process meanwhile, and by the resource usage.
     """
 
     def __init__(self, nonce: str) -> None:
@@ -72,7 +73,7 @@ class TrailerScanner:
 
     @property
     def code(self) -> int | None:
-        """The exit code, once the trailer has arrived."""
+        """Return the exit code, or None until the trailer has arrived."""
         return None if self.exit is None else self.exit.code
 
     @property
@@ -84,7 +85,7 @@ class TrailerScanner:
         return None if self.exit is None else self.exit.usage
 
     def feed(self, chunk: bytes) -> bytes:
-        """The bytes that are certainly output; b"" once the trailer has arrived."""
+        """Process a chunk and return the bytes that are definitely output. After the trailer, always return b""."""
         if self.code is not None:
             return b""
         text = self._held + chunk
@@ -99,12 +100,12 @@ class TrailerScanner:
         return text[:keep]
 
     def rest(self) -> bytes:
-        """What was held back. It is output if the stream has ended without a trailer."""
+        """Remove and return the withheld bytes, which are output if the stream ended without a trailer."""
         held, self._held = self._held, b""
         return held
 
     def _may_begin(self, text: bytes) -> int:
-        """The position where a trailer may begin that extends beyond the end of `text`."""
+        """Return the offset at which an incomplete trailer may start, or the length of `text` if there is none."""
         at = text.find(self._mark[:1], max(0, len(text) - len(self._mark) + 1))
         while at >= 0:
             if self._mark.startswith(text[at:]):

@@ -269,7 +269,7 @@ def _keep_agents_for_starving_tasks(view: View, now: int) -> None:
 
 
 def _keep_quota_for_starving_tasks(view: View, now: int) -> None:
-    """In each project, reserve quota for the next quota-blocked task if it has been passed over for too long."""
+    """Reserve each project's quota for its next quota-blocked task, if that has been passed over for too long."""
     for project, shapes in view.held.contenders().items():
         lines = [
             line

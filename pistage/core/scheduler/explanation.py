@@ -1,4 +1,7 @@
-"""Explains in words why a task waits, in general and for each agent. It names nothing of another project."""
+"""Explains why a task is still queued, overall and for each agent, as shown by `pistage why`.
+
+An explanation never names the runs, users or agents of another project.
+"""
 
 from __future__ import annotations
 
@@ -24,16 +27,16 @@ _OTHER_PROJECTS = "other projects"
 
 
 class Obstacles(Frozen):
-    """The reasons why a task cannot run on one agent now; none if it only waits for its turn."""
+    """The reasons why a task cannot run on one agent right now. `reasons` is empty if it only waits for its turn."""
 
     agent_id: str
     agent: str
     reasons: tuple[str, ...]
-    is_own: bool = False  # it is given to the task's project
+    is_own: bool = False  # the agent is dedicated to the task's project
 
 
 class QueuePosition(Frozen):
-    """The estimated position of a task among all waiting ones, and the owner of most tasks before it."""
+    """A task's estimated position among all queued tasks. `behind` names the user with the most tasks ahead of it."""
 
     place: int
     count: int
@@ -41,9 +44,11 @@ class QueuePosition(Frozen):
 
 
 class Explanation(Frozen):
-    """Why a task waits. `holds` apply to every agent. `is_placeable` is false if no agent could ever run it.
+    """The reasons why a task is still queued.
 
-    `agents` are those that take tasks of its project. `other_agents` says why there are others; "" if there are none.
+    `holds` lists the reasons that apply to every agent, such as limits and quotas. `is_placeable` is false if no agent
+    could ever run the task. `agents` covers the agents that take tasks of its project. `other_agents` explains why
+    further agents do not, and is "" if there are none.
     """
 
     holds: tuple[str, ...]
@@ -54,7 +59,7 @@ class Explanation(Frozen):
 
     @property
     def brief(self) -> str:
-        """The explanation in one line."""
+        """Return the explanation as a single line."""
         if self.holds:
             return "; ".join(self.holds)
         if not self.agents:
@@ -78,7 +83,10 @@ def _position_text(turn: QueuePosition) -> str:
 
 
 class Explainer:
-    """Explains tasks of a view at one time. Reasons that many tasks share are computed once."""
+    """Explains why the tasks in a scheduler view are queued at one point in time.
+
+    Reasons that many tasks share are computed only once.
+    """
 
     def __init__(self, view: View, now: int) -> None:
         self._view = view
@@ -88,7 +96,7 @@ class Explainer:
         self._standings: dict[int, tuple[Band, tuple[int, float, int]]] = {}
 
     def explain(self, task: TaskId) -> Explanation | None:
-        """Why a task waits; None if it does not."""
+        """Return why `task` is still queued, or None if it is not queued."""
         entry = self._view.entry(task)
         if entry is None:
             return None
@@ -187,11 +195,11 @@ class Explainer:
         most = ahead.most_common(1)
         behind = most[0][0] if most and most[0][1] > before else (own.owner if before else None)
         place_now = before + ahead.total() + 1
-        # The task may be newer than the counts.
+        # The task may have been queued after the counts were cached.
         return QueuePosition(place=place_now, count=max(total, place_now), behind=behind)
 
     def _standing_of(self, band: Band) -> tuple[int, float, int]:
-        """The level of a band, the share of its owner, and the number of its waiting tasks."""
+        """Return a band's priority level, its user's share of the cluster, and its number of queued tasks."""
         known = self._standings.get(id(band))
         if known is None:
             share, count = self._view.fleet.share_of(band.owner), sum(map(len, band.all_lines()))
@@ -219,7 +227,7 @@ _RESOURCES: Final = (
 
 
 def lacking_resources(project: ProjectLoad, want: Resources) -> Iterator[str]:
-    """A sentence for each resource of which the quota has too little left."""
+    """Yield a message for each resource of which the project's quota has too little left for `want`."""
     amounts = zip(_RESOURCES, project.quota.resources, project.reserved, amounts_of(want), strict=True)
     for (option, unit, text), most, used, wanted in amounts:
         if most is None or not wanted or used + wanted <= most:
@@ -238,7 +246,7 @@ def kept_quota(project: ProjectLoad) -> str:
 
 
 def too_many_runs(project: ProjectLoad, count: int, named: str) -> str:
-    """`named` are some of the `count` runs that are running."""
+    """Describe a project that has reached its quota of runs. `named` lists some of the `count` active runs."""
     which = f"{named}; " if named else ""
     said = f"project {project.name}: {count} of {project.quota.runs} runs running"
     return f"{said} ({which}{_remedy(project, '--runs N')})"
@@ -254,7 +262,7 @@ def too_much_stored(project: ProjectLoad) -> str:
 
 
 def other_agents(project: ProjectLoad, count: int, *, is_all: bool) -> str:
-    """That `count` agents take no tasks of the project; `is_all` if there are no others."""
+    """Describe why `count` agents take no tasks of the project. `is_all` means that these are all the agents."""
     name = shlex.quote(project.name)
     if is_all:
         remedy = f"a cluster administrator can assign one: `pistage agent assign AGENT {name}`"

@@ -1,4 +1,4 @@
-"""The fleet: all agents with their reservations, the shares of owners, and the agents that recently got more room."""
+"""The scheduler's agent pool: all agents, their reservations, users' fair shares, and recent gains in capacity."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ _MOVES_KEPT = 4_096
 
 
 class Fleet:
-    """All agents by id. Reservations count for their agent, their owner and their project."""
+    """All agents that the scheduler knows, by ID. Each reservation is charged to its agent, user and project."""
 
     def __init__(self) -> None:
         self.agents: dict[str, AgentLoad] = {}
         self.projects: dict[str, ProjectLoad] = {}
-        self.ranked = 0  # how often all agents were ranked for a shape
+        self.ranked = 0  # number of times that all agents were ranked for a shape
         self._kinds: WeakValueDictionary[Demand, AgentKind] = WeakValueDictionary()
         self._growths = Moves()
         self._moves = Moves()
-        self.kept: dict[TaskId, str] = {}  # starving task -> the agent that is kept free for it
+        self.kept: dict[TaskId, str] = {}  # starving task -> the agent that is reserved for it
         self._owners: dict[str, Amounts] = {}
         self._whole = Amounts()
         self._grown: dict[str, None] = {}
 
     def kind_of(self, demand: Demand) -> AgentKind:
-        """The agents that meet a demand, apart from their size."""
+        """Return the group of agents that satisfy `demand`, ignoring their capacity."""
         key = replace(demand, resources=Resources(), whole=Resources())
         kind = self._kinds.get(key)
         if kind is None:
@@ -40,30 +40,30 @@ class Fleet:
         return kind
 
     def project_of(self, name: str) -> ProjectLoad:
-        """A project; one about which nothing is known has the defaults."""
+        """Return the scheduler's record of a project, creating one with default settings if necessary."""
         project = self.projects.get(name)
         if project is None:
             project = self.projects[name] = ProjectLoad(name)
         return project
 
     def share_agents(self, project: ProjectLoad, *, is_shared: bool) -> None:
-        """Let a project use the agents that are given to no project, or keep it off them."""
+        """Set whether a project may use shared agents, which are those that are not dedicated to any project."""
         if is_shared and not project.uses_shared_agents:
             for agent_id in self.agents:
                 self._note_growth(agent_id)
         project.uses_shared_agents = is_shared
 
     def moves_for(self, placing: Placing) -> Moves:
-        """The changes that may improve an agent's rank: more room, and for `pack` also less."""
+        """Return the log of agent changes that may improve a rank: freed capacity, and for `pack` also reservations."""
         return self._growths if placing == "spread" else self._moves
 
     def share_of(self, owner: str) -> float:
-        """The share of the cluster that an owner's tasks have reserved, from 0 to 1."""
+        """Return the fraction of the cluster, from 0 to 1, that the tasks of the user `owner` have reserved."""
         used = self._owners.get(owner)
         return 0.0 if used is None else used.share_of(self._whole)
 
     def change(self, change: AgentChanged) -> None:
-        """Update an agent."""
+        """Add or update an agent from a scheduler event."""
         agent = self.agents.get(change.info.id)
         is_other = agent is None or agent.info != change.info
         if agent is None:
@@ -78,7 +78,7 @@ class Fleet:
         self._note_growth(change.info.id)
 
     def count_again(self, agent_id: str, held: Iterable[Reservation]) -> None:
-        """Count the reservations of an agent that is new here; `held` has those of all agents."""
+        """Recompute the used resources of a newly added agent. `held` holds the reservations on all agents."""
         agent = self.agents[agent_id]
         agent.used = Amounts()
         for one in held:
@@ -86,7 +86,7 @@ class Fleet:
                 agent.used.add(one)
 
     def remove(self, agent_id: str) -> None:
-        """Remove an agent; does nothing if it is unknown."""
+        """Remove an agent. Do nothing if it is unknown."""
         agent = self.agents.pop(agent_id, None)
         if agent is not None:
             self._count(agent, -1)
@@ -96,7 +96,7 @@ class Fleet:
                 self.unkeep(agent.kept_for)
 
     def set_present(self, agent_id: str, *, is_present: bool, refusal: str = "") -> None:
-        """Note whether an agent has a session with this leader and accepts work; does nothing if it is unknown."""
+        """Record whether an agent is connected to this leader and accepts tasks. Do nothing if it is unknown."""
         agent = self.agents.get(agent_id)
         if agent is None:
             return
@@ -105,7 +105,7 @@ class Fleet:
             self._note_growth(agent_id)
 
     def reserve(self, held: Reservation) -> None:
-        """Reserve resources. The agent may have been removed."""
+        """Add a reservation. Its agent may already have been removed."""
         if (agent := self.agents.get(held.agent_id)) is not None:
             agent.used.add(held)
             self._moves.add(held.agent_id)
@@ -113,7 +113,7 @@ class Fleet:
         self.project_of(held.project).used.add(held)
 
     def free(self, held: Reservation) -> None:
-        """Free the resources of a reservation."""
+        """Release the resources of a reservation."""
         if (agent := self.agents.get(held.agent_id)) is not None:
             agent.used.subtract(held)
             self._note_growth(held.agent_id)
@@ -124,12 +124,12 @@ class Fleet:
             del self._owners[held.owner]
 
     def keep(self, task: TaskId, agent: AgentLoad) -> None:
-        """Keep an agent free for a starving task: nothing else is placed on it until then."""
+        """Reserve a whole agent for a starving task. Nothing else is placed on the agent until that task is."""
         self.kept[task] = agent.info.id
         agent.kept_for = task
 
     def unkeep(self, task: TaskId) -> None:
-        """Stop keeping an agent free for the task, if there is one."""
+        """Release the agent that is reserved for `task`, if there is one."""
         agent_id = self.kept.pop(task, None)
         if agent_id is not None and (agent := self.agents.get(agent_id)) is not None and agent.kept_for == task:
             agent.kept_for = None
@@ -137,11 +137,11 @@ class Fleet:
 
     @property
     def has_grown(self) -> bool:
-        """Whether `grown` would return any agents."""
+        """Return whether any agent may have gained free capacity since the last call of `grown`."""
         return bool(self._grown)
 
     def grown(self) -> list[AgentLoad]:
-        """The agents that may have more room than at the last call."""
+        """Return the agents that may have gained free capacity since the last call."""
         found = [agent for agent_id in self._grown if (agent := self.agents.get(agent_id)) is not None]
         self._grown.clear()
         return found
@@ -161,15 +161,15 @@ class Fleet:
 
 
 class Moves:
-    """A bounded log of agents whose rank may have improved. Readers that fall behind must rank all agents again."""
+    """A bounded log of the agents whose rank may have improved. A reader that falls behind must rank all agents again."""
 
     def __init__(self) -> None:
         self._agents: list[str] = []
-        self._begin = 0  # how many were dropped before those
+        self._begin = 0  # number of older entries that were dropped
 
     @property
     def end(self) -> int:
-        """The number of entries so far, including dropped ones."""
+        """Return the total number of entries so far, including dropped ones."""
         return self._begin + len(self._agents)
 
     def add(self, agent_id: str) -> None:
@@ -179,12 +179,12 @@ class Moves:
             self._begin += _MOVES_KEPT
 
     def since(self, end: int) -> list[str] | None:
-        """The agents after the first `end` entries, without duplicates; None if some were dropped."""
+        """Return the distinct agents that were logged after position `end`, or None if some of them were dropped."""
         return None if end < self._begin else list(dict.fromkeys(self._agents[end - self._begin :]))
 
 
 class AgentKind:
-    """Requirements for an agent apart from its size, with the agents that meet them; shared by several shapes."""
+    """The set of agents that satisfy a demand if capacity is ignored. Shapes that differ only in size share one."""
 
     __slots__ = ("__weakref__", "_demand", "agents")
 
@@ -195,7 +195,7 @@ class AgentKind:
             self.consider(agent)
 
     def consider(self, agent: AgentLoad) -> None:
-        """Check an agent that is new or has changed."""
+        """Add or remove a new or changed agent, depending on whether it satisfies the demand."""
         if next(demands.mismatches_except_size(self._demand, agent.info), None) is None:
             self.agents.add(agent.info.id)
         else:

@@ -1,4 +1,4 @@
-"""Projects as the scheduler sees them: their quota, what they use of it, and the agents that take their tasks."""
+"""The scheduler's view of projects: their quotas, their current usage, and the agents that they may use."""
 
 from __future__ import annotations
 
@@ -10,28 +10,28 @@ from pistage.value import Mutable, field
 
 
 class ProjectLoad(Mutable, kw_only=False, eq=False):
-    """A project with its settings, the reservations of its tasks, and the bytes that it stores."""
+    """The scheduler's record of a project: its settings, its reserved resources and its storage use."""
 
     name: str = DEFAULT_PROJECT
     quota: Quota = field(default_factory=Quota)
     uses_shared_agents: bool = True
     used: Amounts = field(default_factory=Amounts)
     stored_bytes: int = 0
-    untrusted_bytes: int = 0  # of those
+    untrusted_bytes: int = 0  # the part of `stored_bytes` that belongs to untrusted runs
 
     @property
     def is_full(self) -> bool:
-        """Whether it stores as much as it may."""
+        """Return whether the project has reached its storage quota."""
         return self.is_full_for(is_untrusted=True)
 
     def is_full_for(self, *, is_untrusted: bool) -> bool:
-        """Whether such a run must wait for room. What untrusted runs left holds up only their like."""
+        """Return whether the storage quota blocks a new run. Data of untrusted runs only blocks other untrusted runs."""
         counted = self.stored_bytes - (0 if is_untrusted else self.untrusted_bytes)
         return self.quota.stored_bytes is not None and counted >= self.quota.stored_bytes
 
     @property
     def reserved(self) -> tuple[int, int, int]:
-        """What its tasks reserve, as `Quota.resources`."""
+        """Return the resources that the project's tasks reserve, in the order of `Quota.resources`."""
         return self.used.cpus_milli, self.used.memory_bytes, self.used.gpus
 
     def may_use(self, agent: AgentLoad) -> bool:
@@ -39,5 +39,5 @@ class ProjectLoad(Mutable, kw_only=False, eq=False):
 
 
 def amounts_of(want: Resources) -> tuple[int, int, int]:
-    """What a task reserves, as `Quota.resources`."""
+    """Return a task's requested resources in the order of `Quota.resources`."""
     return want.cpus_milli or 0, want.memory_bytes or 0, want.gpus

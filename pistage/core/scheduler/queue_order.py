@@ -1,4 +1,4 @@
-"""The order in which tasks wait."""
+"""A sorted queue that holds waiting tasks in first-in, first-out order."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from collections.abc import Iterator
 
 from pistage.core.changes import WaitingTask
 
-#: The position of a task in its line: by the age of its run, then by its position in the run.
+#: The sort key of a queued task: its run's creation time, the run ID, and its position in the run.
 Place = tuple[int, str, int]
 _GAP_MAX = 512
 
 
 class OrderedPlaces:
-    """Tasks in order of age. Removing the first one and appending a new one take constant time."""
+    """A queue of task sort keys, oldest first. Removing the oldest and appending the newest take constant time."""
 
     __slots__ = ("_gap", "_places")
 
     def __init__(self) -> None:
         self._places: list[Place] = []
-        self._gap = 0  # removed places at the front of the list
+        self._gap = 0  # number of removed entries at the front of the list
 
     def __len__(self) -> int:
         return len(self._places) - self._gap
@@ -29,7 +29,7 @@ class OrderedPlaces:
 
     @property
     def first(self) -> Place:
-        """The place of the oldest task; the line must not be empty."""
+        """Return the sort key of the oldest task. The queue must not be empty."""
         return self._places[self._gap]
 
     def add(self, place: Place) -> None:
@@ -49,10 +49,10 @@ class OrderedPlaces:
             del self._places[at]
 
     def count_before(self, place: Place) -> int:
-        """The number of older tasks."""
+        """Return the number of queued tasks that sort before `place`."""
         return bisect_left(self._places, place, lo=self._gap) - self._gap
 
 
 def place_of(task: WaitingTask) -> Place:
-    """The position of a task in its line."""
+    """Return the sort key that orders a task in its waiting line."""
     return task.created_at, task.run_id, task.position

@@ -1,4 +1,4 @@
-"""Shapes that wait for their project's quota of cores, memory or GPUs, and the quota that is kept for starving ones."""
+"""Tracks the tasks that a project's CPU, memory or GPU quota blocks, and reserves quota for starving tasks."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from pistage.core.scheduler.shapes import Shape
 
 
 class HeldShapes:
-    """Remembers each shape that a quota has held, so that only those are tried again when a project has more room."""
+    """The task shapes that are blocked by a resource quota. Only these are retried when their project frees quota."""
 
     def __init__(self) -> None:
         self._held: dict[ProjectLoad, dict[Shape, None]] = {}
         self._grown: dict[ProjectLoad, None] = {}
-        self._kept: dict[ProjectLoad, Shape] = {}  # room for one task of this shape is given to no other shape
+        self._kept: dict[ProjectLoad, Shape] = {}  # quota for one task of this shape is withheld from all other shapes
 
     def fits(self, shape: Shape) -> bool:
-        """Whether the quota has room for a task of this shape now."""
+        """Return whether the project's quota currently allows a task of this shape."""
         project = shape.project
         if not project.quota.limits_resources:
             return True
@@ -28,19 +28,19 @@ class HeldShapes:
         return project.quota.has_room(taken, amounts_of(shape.demand.resources))
 
     def admits(self, shape: Shape) -> bool:
-        """Like `fits`; a shape that does not fit is held until `released` yields it."""
+        """Return whether the quota allows a task of this shape. If not, track the shape until `released` yields it."""
         if self.fits(shape):
             return True
         self._held.setdefault(shape.project, {})[shape] = None
         return False
 
     def note_growth(self, project: ProjectLoad) -> None:
-        """The project may have more room."""
+        """Record that `project` may have more free quota than before."""
         if project in self._held:
             self._grown[project] = None
 
     def released(self) -> Iterator[Shape]:
-        """The held shapes that fit again."""
+        """Yield the blocked shapes that their quota allows again."""
         grown, self._grown = self._grown, {}
         for project in grown:
             for shape in self._held.pop(project, {}):
@@ -48,14 +48,14 @@ class HeldShapes:
                     yield shape
 
     def contenders(self) -> dict[ProjectLoad, list[Shape]]:
-        """By project, the shapes for which quota may have to be kept."""
+        """Return, by project, the shapes for which quota may have to be reserved."""
         found = {project: list(shapes) for project, shapes in self._held.items()}
         for project, shape in self._kept.items():
             found.setdefault(project, []).append(shape)
         return found
 
     def keep(self, project: ProjectLoad, shape: Shape | None) -> None:
-        """Keep room in the quota for one task of this shape; with None for no task."""
+        """Reserve quota in `project` for one task of `shape`, or clear the reservation if `shape` is None."""
         if self._kept.get(project) is shape:
             return
         if shape is None:
@@ -65,6 +65,6 @@ class HeldShapes:
         self.note_growth(project)
 
     def note_placed(self, shape: Shape) -> None:
-        """A task of this shape was placed: it has the room that was kept for it."""
+        """Record that a task of this shape was placed, which uses up any quota that was reserved for it."""
         if self._kept.get(shape.project) is shape:
             self.keep(shape.project, None)

@@ -1,4 +1,4 @@
-"""Decides which attempts are recalled from agents that have no place for them, because another agent has."""
+"""Decides which attempts to recall from an agent whose runtime has no capacity, because another agent has some."""
 
 from __future__ import annotations
 
@@ -10,14 +10,18 @@ from pistage.core.scheduler.agents import AgentLoad, Reservation, reservation_fo
 from pistage.core.scheduler.view import View
 from pistage.value import Frozen, replace
 
-#: How long a first attempt waits where it is. Each further one waits twice as long, so that no task moves for ever.
+#: How long a first attempt waits before it can be recalled. The wait doubles with each attempt, so that no task keeps
+#: moving forever.
 RECALL_AFTER_MS: Final = 10_000
-#: It waits this many times as long for an agent that has had it before: new nodes take minutes to start.
+#: Multiplies the wait before a task moves back to an agent that it has tried, since new nodes take minutes to start.
 _TRIED_FACTOR: Final = 30
 
 
 class UnplacedAttempt(Frozen):
-    """The attempt `number` of a task, for which its agent has had no place `since` a time."""
+    """An assigned attempt that has been waiting for capacity in its agent's runtime since the time `since`.
+
+    `number` counts the attempts of the task, from 1.
+    """
 
     attempt_id: str
     agent_id: str
@@ -27,7 +31,10 @@ class UnplacedAttempt(Frozen):
 
 
 def to_recall(view: View, unplaced: Sequence[UnplacedAttempt], now: int) -> list[UnplacedAttempt]:
-    """The first attempts for which other agents have room together, with the rest of their gangs."""
+    """Return the attempts in `unplaced` to recall, taken in order for as long as other agents have capacity.
+
+    The attempts of their co-located tasks are included.
+    """
     held: list[Reservation] = []
     gangs = set()
     for one in unplaced:

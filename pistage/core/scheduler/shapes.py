@@ -1,4 +1,4 @@
-"""Shapes: groups of tasks with the same project and demand, each with a ranking of the agents that could run them."""
+"""Shapes: groups of queued tasks with the same project and demand, each with a ranking of suitable agents."""
 
 from __future__ import annotations
 
@@ -16,40 +16,43 @@ from pistage.core.scheduler.projects import ProjectLoad
 from pistage.core.scheduler.queue_order import OrderedPlaces
 from pistage.value import Mutable, field, replace
 
-#: Queue, priority, owner, whether untrusted, whether of a backfill, and project.
+#: Identifies a band: queue, priority, user, whether untrusted, whether a backfill, and project.
 BandKey = tuple[str, int, str, bool, bool, str]
 _IDLE_MAX = 1_000
-_CHECKS_AT_ONCE = 20_000  # checks whether an agent has room for a shape; about ten milliseconds
+_CHECKS_AT_ONCE = 20_000  # capacity checks of an agent against a shape per pass; about 10 ms
 _CHECKS_IN_A_ROW = 32
 
 
 class _Ranking(Mutable, kw_only=False):
-    """The agents that have room for a shape, the best first.
+    """A heap of the agents that have capacity for a shape, best first.
 
-    An entry may be better than the current score of its agent, which is checked when it comes to the front, but never
-    worse.
+    An entry's score may be better than the agent's current score, but never worse. It is rechecked when it reaches the
+    top.
     """
 
     heap: list[tuple[Score, int, str]] = field(default_factory=list)
-    latest: dict[str, int] = field(default_factory=dict)  # agent -> the number of its valid entry
-    read: int = -1  # how many moves are included
+    latest: dict[str, int] = field(default_factory=dict)  # agent ID -> the sequence number of its valid heap entry
+    read: int = -1  # position in the `Moves` log up to which changes are included
 
 
 class Shape(Mutable, kw_only=False, eq=False):
-    """A demand of a project, and, for tasks of a gang that is bound to an agent, that agent (`pin`)."""
+    """A class of queued tasks that need the same from an agent: they have the same project and demand.
+
+    For co-located tasks that are already bound to an agent, `pin` is that agent.
+    """
 
     demand: Demand
     kind: AgentKind
     pin: str | None
     lines: dict[OrderedPlaces, None] = field(default_factory=dict)
-    is_blocked: bool = False  # no agent has room for its tasks, and none has got more room since
+    is_blocked: bool = False  # no agent had capacity for these tasks, and none has gained any since
     _rankings: dict[Placing, _Ranking] = field(default_factory=dict)
     project: ProjectLoad = field(default_factory=ProjectLoad)
     refused_by: frozenset[str] = frozenset()
-    bands: dict[BandKey, None] = field(default_factory=dict)  # those of its lines
+    bands: dict[BandKey, None] = field(default_factory=dict)  # the bands of its waiting lines
 
     def suits(self, agent: AgentLoad) -> bool:
-        """Whether its tasks could run on the agent if it were idle."""
+        """Return whether tasks of this shape could run on `agent` if it were idle."""
         return (
             (self.pin == agent.info.id if self.pin else not agent.is_spent and agent.info.id not in self.refused_by)
             and agent.info.id in self.kind.agents
@@ -58,7 +61,7 @@ class Shape(Mutable, kw_only=False, eq=False):
         )
 
     def fits(self, agent: AgentLoad) -> bool:
-        """Whether a task of this shape could be placed on the agent now."""
+        """Return whether a task of this shape could be placed on `agent` right now."""
         return (
             (agent.finishes_gangs if self.pin else agent.takes_work)
             and agent.kept_for is None
@@ -67,14 +70,14 @@ class Shape(Mutable, kw_only=False, eq=False):
         )
 
     def block(self) -> None:
-        """Mark the shape as blocked: no agent has room. An agent that gets room is ranked again."""
+        """Mark the shape as blocked because no agent has capacity. Agents are ranked again when they gain some."""
         self.is_blocked = True
         for ranking in self._rankings.values():
             ranking.heap.clear()
             ranking.latest.clear()
 
     def best(self, fleet: Fleet, placing: Placing, avoided: Collection[str]) -> AgentLoad | None:
-        """The best agent with room; one of `avoided` only if there is no other."""
+        """Return the best agent that has capacity, or None. Agents in `avoided` are used only as a last resort."""
         ranking = self._ranking(fleet, placing)
         heap, want = ranking.heap, self.demand.resources
         passed: list[tuple[Score, int, str]] = []
@@ -117,7 +120,7 @@ class Shape(Mutable, kw_only=False, eq=False):
 
 
 class Shapes:
-    """All shapes, also those without waiting tasks, since new tasks often resemble earlier ones."""
+    """A cache of all shapes. Shapes without queued tasks are retained, since new tasks often resemble earlier ones."""
 
     def __init__(self) -> None:
         self._shapes: dict[tuple[str, str | None, bool, str, frozenset[str]], Shape] = {}
@@ -138,7 +141,7 @@ class Shapes:
         project: str = DEFAULT_PROJECT,
         refused_by: frozenset[str] = frozenset(),
     ) -> Shape:
-        """The shape for a demand, which is JSON."""
+        """Return the shape for a JSON-encoded demand and the other given properties, creating it if necessary."""
         shape = self._shapes.get((demand, pin, is_untrusted, project, refused_by))
         if shape is None:
             if len(self._shapes) >= self._most:
@@ -150,7 +153,10 @@ class Shapes:
         return shape
 
     def which_may_fit(self, fleet: Fleet) -> Iterator[Shape]:
-        """Blocked shapes for which an agent may have room again. Each call checks only some; see `is_swept`."""
+        """Yield the blocked shapes for which an agent may have capacity again.
+
+        Each call does a limited amount of work; `is_swept` reports whether any remains.
+        """
         if self._is_swept and fleet.has_grown:
             self._sweep, self._is_swept = self._sweeping(fleet.grown()), False
         for shape in islice(self._sweep, _CHECKS_AT_ONCE // _CHECKS_IN_A_ROW):
@@ -158,14 +164,17 @@ class Shapes:
                 yield shape
 
     def is_swept(self, fleet: Fleet) -> bool:
-        """Whether all agents with more room have been checked."""
+        """Return whether all agents that gained capacity have been checked against the blocked shapes."""
         return self._is_swept and not fleet.has_grown
 
     def _sweeping(self, grown: Sequence[AgentLoad]) -> Iterator[Shape | None]:
-        """Yields, for each blocked shape and a few agents, the shape if one has room, else None."""
+        """Check each blocked shape against each batch of agents.
+
+        Yield the shape if one has capacity, and otherwise None.
+        """
         for begin in range(0, len(grown), _CHECKS_IN_A_ROW):
             some = grown[begin : begin + _CHECKS_IN_A_ROW]
             for shape in list(self._shapes.values()):
-                if shape.is_blocked:  # without waiting tasks it is always unblocked: it is not checked again later
+                if shape.is_blocked:  # always unblock a shape without tasks, because it is not checked again later
                     yield shape if not shape.lines or any(shape.fits(agent) for agent in some) else None
         self._is_swept = True

@@ -1,7 +1,8 @@
-"""Waiting lines: queued tasks, sorted so that the next one to place is found without looking at the others.
+"""The scheduler's task queues, organized so that the next task to place is found without scanning the others.
 
-A band has the tasks of one project, owner, queue and priority. Bands take turns, and within a band the oldest task is
-next. A line has those of a band that the scheduler treats alike: with the same concurrency group and demand.
+A band holds the tasks of one project, user, queue and priority. Bands take turns, and within a band the oldest task
+goes first. A waiting line holds the tasks of a band that the scheduler treats alike, because they have the same
+concurrency group and demand.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from pistage.core.scheduler.queue_order import OrderedPlaces
 from pistage.core.scheduler.shapes import Shape
 from pistage.value import Frozen, Mutable, field
 
-AGEING_MS: Final = 60_000  # waiting this long adds one point of priority
+AGEING_MS: Final = 60_000  # each wait of this length adds one point of priority
 
 
 class WaitingLine(OrderedPlaces):
-    """The tasks of one band, shape and gate."""
+    """A queue of tasks that the scheduler treats alike, because they have the same band, shape and concurrency gate."""
 
     __slots__ = ("band", "gate", "shape")
 
@@ -30,50 +31,58 @@ class WaitingLine(OrderedPlaces):
 
 
 class Gate(Frozen, kw_only=False):
-    """What can block a whole line: the limit of its concurrency group. `group` is None if it has none."""
+    """The concurrency group and limit that can block a whole waiting line. `group` is None if there is no group."""
 
     group: str | None = None
     limit: int = 0
-    is_begun: bool = False  # its runs have started, so no limit applies to them any more
+    is_begun: bool = False  # the line's runs have already started, so no limit applies to them
 
 
 class Band(Mutable, kw_only=False):
-    """The lines of one project, owner, queue and priority. Untrusted runs have their own, without the queue's."""
+    """The queued tasks of one project, user, queue and priority. Bands are the unit of fair scheduling.
+
+    Untrusted runs have separate bands, which do not get the queue's priority.
+    """
 
     queue: QueueSettings
     owner: str
     priority: int
     lines: dict[Shape, dict[Gate, WaitingLine]] = field(default_factory=dict)
-    served_at: int = 0  # when a task of the band was last placed, or the first one arrived
+    served_at: int = 0  # when a task of the band was last placed, or when its first task arrived
     is_untrusted: bool = False
     is_backfill: bool = False
     project: ProjectLoad = field(default_factory=ProjectLoad)
 
     def level(self, now: int) -> int:
-        """The urgency: its priority, plus a point for each `AGEING_MS` in which none of its tasks was placed."""
+        """Return the band's effective priority: its base priority plus one point per `AGEING_MS` without a placement."""
         of_queue = 0 if self.is_untrusted else self.queue.priority
         return of_queue + self.priority + max(0, now - self.served_at) // AGEING_MS
 
     def level_among_projects(self, now: int) -> int:
-        """The urgency against other projects. Editors choose the priority of runs, so that counts only in their own."""
+        """Return the band's effective priority when it competes with other projects.
+
+        Editors choose the priority of runs, so that part counts only within their own project.
+        """
         return self.level(now) - self.priority
 
     def all_lines(self) -> Iterator[WaitingLine]:
-        """All lines, in no particular order."""
+        """Yield all waiting lines of the band, in no particular order."""
         for of_shape in self.lines.values():
             yield from of_shape.values()
 
 
 class Gates(Mutable, kw_only=False):
-    """Counts running runs by concurrency group, queue and project, to enforce their limits."""
+    """Tracks the active runs per concurrency group, queue and project, to enforce their limits."""
 
     groups: dict[str, set[str]] = field(default_factory=dict)
     queues: dict[str, dict[str, set[str]]] = field(default_factory=dict)  # by queue, then by project
     begun: dict[str, tuple[str, str | None, str]] = field(default_factory=dict)  # run -> its queue, group and project
     projects: dict[str, set[str]] = field(default_factory=dict)
     are_queues_by_project: bool = True
-    apart: set[str] = field(default_factory=set)  # untrusted runs and backfills count only against their like
-    awaited: dict[str, set[WaitingLine]] = field(default_factory=dict)  # by group: lines that go before backfills
+    # Untrusted and backfill runs, which only count against other such runs.
+    apart: set[str] = field(default_factory=set)
+    # Per concurrency group, the waiting lines that go before backfills.
+    awaited: dict[str, set[WaitingLine]] = field(default_factory=dict)
 
     def hold(self, run_id: str, queue: str, group: str | None, project: str = DEFAULT_PROJECT) -> None:
         self.begun[run_id] = (queue, group, project)
@@ -83,7 +92,7 @@ class Gates(Mutable, kw_only=False):
             self.groups.setdefault(group, set()).add(run_id)
 
     def release(self, run_id: str) -> tuple[str, str | None, str] | None:
-        """Stop counting a run. Returns its queue, group and project; None if it was not counted."""
+        """Stop counting a run. Return its queue, concurrency group and project, or None if it was not counted."""
         held = self.begun.pop(run_id, None)
         self.apart.discard(run_id)
         if held is not None:
@@ -98,18 +107,18 @@ class Gates(Mutable, kw_only=False):
         return held
 
     def count_in_queue(self, band: Band) -> int:
-        """How many runs count towards the limit of the band's queue."""
+        """Return the number of active runs that count towards the limit of the band's queue."""
         by_project = self.queues.get(band.queue.name, {})
         if self.are_queues_by_project:
             return self._count(by_project.get(band.project.name, set()), band)
         return sum(self._count(runs, band) for runs in by_project.values())
 
     def count_in_project(self, band: Band) -> int:
-        """How many runs count towards the quota of the band's project."""
+        """Return the number of active runs that count towards the run quota of the band's project."""
         return self._count(self.projects.get(band.project.name, set()), band)
 
     def is_open(self, band: Band, gate: Gate) -> bool:
-        """Whether limits allow another run of this line to start."""
+        """Return whether all limits allow another run of this band and concurrency gate to start."""
         if gate.is_begun:
             return True
         if gate.group is not None and len(self.groups.get(gate.group, ())) >= gate.limit:

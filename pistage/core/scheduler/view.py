@@ -1,7 +1,7 @@
-"""The scheduler's view of the cluster: waiting tasks and agents, updated with each change of the state.
+"""The scheduler's in-memory view of the cluster: queued tasks and agents, updated with each state change.
 
-It follows the state through `take`. In addition it knows which agents are connected, and which placements are decided
-but not committed yet.
+It follows the replicated state through `take`. It also tracks which agents are connected, and which placements are
+decided but not yet committed.
 """
 
 from __future__ import annotations
@@ -28,14 +28,17 @@ _BEGUN = Gate(is_begun=True)
 
 
 class QueuedTask(Mutable, kw_only=False, eq=False):
-    """A queued task and its line, which is None until the task's `ready_at`."""
+    """A queued task and its waiting line. `line` is None until the task's `ready_at`."""
 
     task: WaitingTask
     line: WaitingLine | None = None
 
 
 class Tentative(Mutable, kw_only=False):
-    """A placement that is decided but not committed. `task` is None if the task was cancelled meanwhile."""
+    """A placement that the scheduler has decided but Raft has not committed yet.
+
+    `task` is None if the task was cancelled in the meantime.
+    """
 
     task: WaitingTask | None
     held: Reservation
@@ -43,7 +46,7 @@ class Tentative(Mutable, kw_only=False):
 
 
 class View:
-    """The input of `decide`. Not thread-safe."""
+    """The scheduler's in-memory model of queued tasks, agents and limits, on which `decide` works. Not thread-safe."""
 
     def __init__(self) -> None:
         self.fleet = Fleet()
@@ -52,14 +55,15 @@ class View:
         self.bands: dict[BandKey, Band] = {}
         self.gates = Gates()
         self.held = HeldShapes()
-        self.due: dict[Shape, None] = {}  # shapes of which a task may be placeable
-        self.joined: list[WaitingLine] = []  # lines with new tasks since the last decision
-        self.keeping_due = 0  # when to look again for starving tasks
+        self.due: dict[Shape, None] = {}  # shapes that may have a placeable task
+        self.joined: list[WaitingLine] = []  # waiting lines that gained tasks since the last pass
+        self.keeping_due = 0  # when to check for starving tasks again
         self._waiting: dict[str, dict[int, QueuedTask]] = {}
         self._count = 0
         self._lines_of_group: dict[str, dict[WaitingLine, None]] = {}
-        self._gangs: dict[str, dict[str, str]] = {}  # run -> gang -> the agent with its networks and volumes
-        self._gangs_to_be: dict[tuple[str, str], str] = {}  # the same for placements that are not committed
+        # Run -> co-location group -> the agent with its networks and volumes.
+        self._gangs: dict[str, dict[str, str]] = {}
+        self._gangs_to_be: dict[tuple[str, str], str] = {}  # like `_gangs`, for placements that are not committed yet
         self._volumes: dict[str, dict[str, str]] = {}  # run -> attempt with volumes -> its agent
         self._attempts: dict[str, Reservation] = {}
         self._tentative: dict[TaskId, Tentative] = {}
@@ -70,20 +74,20 @@ class View:
         self._now = 0
 
     def __len__(self) -> int:
-        """The number of waiting tasks."""
+        """Return the number of queued tasks."""
         return self._count
 
     @property
     def in_flight(self) -> int:
-        """The number of placements that are decided but not committed."""
+        """Return the number of placements that are decided but not yet committed."""
         return len(self._tentative)
 
     def entry(self, task: TaskId) -> QueuedTask | None:
-        """A waiting task; None if it does not wait."""
+        """Return the queue entry of `task`, or None if it is not queued."""
         return self._waiting.get(task[0], {}).get(task[1])
 
     def gang_agent(self, task: WaitingTask) -> str | None:
-        """The agent to which the task's gang is bound, as long as that agent is up."""
+        """Return the agent that the task's co-location group is bound to, or None if there is none or it is down."""
         if task.gang is None:
             return None
         agent = self.fleet.agents.get(self._gangs.get(task.run_id, {}).get(task.gang, ""))
@@ -92,7 +96,7 @@ class View:
         return self._gangs_to_be.get((task.run_id, task.gang))
 
     def waiting_beside_volumes(self, agent_ids: set[str]) -> list[tuple[QueuedTask, str]]:
-        """The waiting tasks of runs that have volumes on one of these agents, each with that agent."""
+        """Return the queued tasks of the runs that have volumes on one of `agent_ids`, each paired with that agent."""
         return [
             (entry, agent_id)
             for run_id in sorted(self._volumes.keys() & self._waiting.keys())
@@ -101,7 +105,7 @@ class View:
         ]
 
     def shape_of(self, task: WaitingTask) -> Shape:
-        """The shape of a task, which knows the agents that could run it."""
+        """Return the task's `Shape`, which ranks the agents that could run it."""
         pin = self.gang_agent(task)
         return self.shapes.of(
             task.demand,
@@ -112,10 +116,10 @@ class View:
             refused_by=task.refused_by,
         )
 
-    # --- what happens ---------------------------------------------------------------------------------------------
+    # --- state changes and placements ---
 
     def take(self, change: ch.Change, now: int) -> None:  # noqa: PLR0912 - one arm a change
-        """Apply a change of the state. Changes must come in the order of the log, each once."""
+        """Apply a state change. Changes must arrive in the order of the Raft log, exactly once each."""
         self._now = max(self._now, now)
         match change:
             case ch.TaskQueued(task=task):
@@ -159,7 +163,7 @@ class View:
                 assert_never(change)
 
     def advance(self, now: int) -> list[TaskId]:
-        """Advance the time: tasks join their lines at `ready_at`. Returns the tasks that have waited too long."""
+        """Advance the clock, enqueue the tasks whose `ready_at` has come, and return those that timed out."""
         self._now = max(self._now, now)
         while self._later and self._later[0][0] <= now:
             _, run_id, position = heappop(self._later)
@@ -177,17 +181,17 @@ class View:
         return expired
 
     def begin_ageing(self, now: int) -> None:
-        """Start ageing at `now`, since a new leader does not know when each band was last served."""
+        """Start priority aging at `now`, since a new leader does not know when each band was last served."""
         for band in self.bands.values():
             band.served_at = max(band.served_at, now)
 
     @property
     def next_at(self) -> int | None:
-        """When the next task becomes ready or expires; None if there is none."""
+        """Return the time at which the next task becomes ready or times out, or None."""
         return min((heap[0][0] for heap in (self._later, self._expiring) if heap), default=None)
 
     def place(self, entry: QueuedTask, agent: AgentLoad, now: int) -> None:
-        """Place a task on an agent, and reserve its resources there."""
+        """Tentatively place a task on an agent, and reserve its resources there."""
         task = entry.task
         shape = self.shape_of(task)
         held = reservation_for(shape.demand, agent.info.id, task.owner, task.id, task.project)
@@ -203,13 +207,13 @@ class View:
             self._move_gang(gang)
 
     def give_back(self, task: TaskId) -> None:
-        """Undo a placement that was refused: the task waits again."""
+        """Undo a tentative placement that was rejected, and queue the task again."""
         tentative = self._tentative.pop(task, None)
         if tentative is None:
             return
         self._free(tentative.held)
         if task[0] not in self._begun:
-            # Even if other placements of the run are not committed yet: they are likely to be refused, too.
+            # Release the run's slot even if it has other uncommitted placements: those are likely to be rejected too.
             self._release_place(task[0])
         gang = tentative.gang
         if gang in self._gangs_to_be and not any(other.gang == gang for other in self._tentative.values()):
@@ -219,13 +223,13 @@ class View:
             self._queue(tentative.task)
 
     def expire_again(self, task: TaskId) -> None:
-        """Report a task as expired again a second later, since that could not be committed."""
+        """Report a task as timed out again in one second, because its expiry could not be committed."""
         entry = self.entry(task)
         if entry is not None and entry.task.expires_at is not None:
             self._queue(replace(entry.task, expires_at=self._now + 1000))
 
     def unblock(self, shape: Shape) -> None:
-        """Let the next decision try tasks of this shape."""
+        """Make the next scheduling pass try the tasks of this shape."""
         shape.is_blocked = False
         self.due[shape] = None
 
@@ -248,7 +252,7 @@ class View:
             self._enqueue(entry)
 
     def _compact_expirations(self) -> None:
-        """Remove entries of tasks that no longer wait, which most do long before they would expire."""
+        """Remove the expiry entries of tasks that have left the queue, as most do long before they would time out."""
         if len(self._expiring) > 2 * self._count + _STALE_MAX:
             waiting = ((task, entry) for of_run in self._waiting.values() for task, entry in of_run.items())
             self._expiring = [
@@ -297,7 +301,7 @@ class View:
         self._note_due_if_open((line,))
 
     def _note_due_if_open(self, lines: Iterable[WaitingLine]) -> None:
-        """Let the next decision try these lines, except those that are blocked."""
+        """Make the next scheduling pass try these waiting lines, unless they are blocked."""
         for line in lines:
             if not line.shape.is_blocked and self.gates.is_open(line.band, line.gate):
                 self.due[line.shape] = None
@@ -317,7 +321,10 @@ class View:
                 self._leave_group(line, line.gate.group)
 
     def _leave_group(self, line: WaitingLine, group: str) -> None:
-        """Forget an empty line. The backfills of its group may begin once no other line waits."""
+        """Remove an empty waiting line from its concurrency group.
+
+        The group's backfills may start once no other line waits.
+        """
         del self._lines_of_group[group][line]
         if not line.band.is_backfill:
             self.gates.awaited[group].remove(line)
@@ -328,7 +335,7 @@ class View:
             del self._lines_of_group[group]
 
     def _requeue(self, entries: Iterable[QueuedTask]) -> None:
-        """Move tasks to the lines where they belong after a change."""
+        """Move tasks to the correct waiting lines after their shape or concurrency gate has changed."""
         for entry in [entry for entry in entries if entry.line is not None]:
             self._dequeue(entry)
             self._enqueue(entry)
@@ -400,7 +407,8 @@ class View:
             project=change.project,
         )
         tentative = self._tentative.pop(task, None)
-        if tentative is None or tentative.held != held:  # else it was decided here, and is reserved already
+        # Otherwise this view decided the placement and has already reserved it.
+        if tentative is None or tentative.held != held:
             if tentative is not None:
                 self._free(tentative.held)
             self.fleet.reserve(held)
@@ -420,7 +428,7 @@ class View:
         self.held.note_growth(self.fleet.project_of(held.project))
 
     def _move_gang(self, gang: tuple[str, str]) -> None:
-        """Move the gang's waiting tasks to other lines if its agent has changed."""
+        """Move the queued tasks of a co-location group to other waiting lines if the group's agent has changed."""
         members = (entry for entry in self._waiting.get(gang[0], {}).values() if entry.task.gang == gang[1])
         self._requeue(
             one for one in members if one.line is not None and one.line.shape.pin != self.gang_agent(one.task)
@@ -467,7 +475,7 @@ class View:
         before = self.fleet.agents.get(change.info.id)
         was_up = before is not None and before.is_up
         self.fleet.change(change)
-        if before is None:  # it may have been removed, and come back while it still had reservations
+        if before is None:  # the agent may have been removed and come back while it still had reservations
             tentative = (one.held for one in self._tentative.values())
             self.fleet.count_again(change.info.id, (*self._attempts.values(), *tentative))
         if change.is_up != was_up:

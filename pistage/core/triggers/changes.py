@@ -1,4 +1,4 @@
-"""Tells whether a push changes files that a webhook asks for."""
+"""The `changes` filter of webhooks: checks whether a push payload changes any file that matches it."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from pistage.core import limits
 from pistage.core.paths.selection import Selection
 from pistage.core.triggers.pruning import prune
 
-#: What services call the files of a commit, each a list of paths.
+#: The keys under which Git providers list a commit's changed paths.
 _FILES: Final = ("added", "modified", "removed")
-#: What GitLab and Gitea call the number of commits in a push, of which they list only some.
+#: The keys under which GitLab and Gitea give the total number of commits in a push, since they list only some.
 _COUNTS: Final = ("total_commits_count", "total_commits")
 
 
 def changes_none_of(patterns: Sequence[str], payload: bytes) -> bool:
-    """Whether a push says which files it changes, and none of them fits a pattern.
+    """Return whether a push payload lists all its changed files, and none of them matches `patterns`.
 
-    A payload without commits, such as that of a new tag, says nothing, and neither does one with more commits than it
-    lists, or than are looked at.
+    Return False if the list may be incomplete: the payload has no commits (as for a new tag), lists only some of them,
+    or is too large to examine.
     """
     try:
         pruned = prune(payload, [("commits",), *((count,) for count in _COUNTS)])

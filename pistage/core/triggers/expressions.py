@@ -1,9 +1,9 @@
-"""Expressions that pick a value from a payload: a path and a default, without any computation.
+"""Path expressions that select a value from a webhook payload, with an optional default and no computation.
 
     path [?? literal]        head_commit.id     commits[0].author.name     release.tag_name ?? "none"
 
-A path consists of names separated by dots, each of which may be followed by indexes in brackets, from 0. A literal is a
-JSON text, number, boolean or null. A null in the payload counts as absent, as everywhere.
+A path consists of names separated by dots, each optionally followed by zero-based indexes in brackets. A literal is a
+JSON string, number, boolean or null. A null in the payload counts as absent, as it does everywhere in Pistage.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Path = tuple[str | int, ...]
 
 
 class ExpressionError(Exception):
-    """The expression is invalid. `message` completes a sentence that begins with it; `hint` says what to write."""
+    """An invalid payload expression. `message` is a predicate that follows the expression, and `hint` suggests a fix."""
 
     def __init__(self, message: str, hint: str = _SAMPLE) -> None:
         super().__init__(message)
@@ -34,7 +34,7 @@ class ExpressionError(Exception):
 
 
 class PathExpression(Frozen, kw_only=False):
-    """A path, and a default for absent values."""
+    """A parsed payload expression: a path, and an optional default for absent values."""
 
     path: tuple[str | int, ...]
     has_default: bool = False
@@ -42,14 +42,14 @@ class PathExpression(Frozen, kw_only=False):
 
 
 class Found(Frozen, kw_only=False):
-    """The result of an expression. `is_absent`: the payload has no such value, and there is no default."""
+    """The result of evaluating a payload expression. `is_absent` means that there is no value and no default."""
 
     value: object = None
     is_absent: bool = False
 
 
 def parse_expression(text: str) -> PathExpression:
-    """Parse an expression; ExpressionError if it is invalid."""
+    """Parse a payload expression. Raise `ExpressionError` if it is invalid."""
     if len(text) > limits.EXPRESSION_CHARS_MAX:
         raise ExpressionError(f"has {len(text)} characters; at most {limits.EXPRESSION_CHARS_MAX} are taken")
     path, mark, literal = text.partition("??")
@@ -58,7 +58,7 @@ def parse_expression(text: str) -> PathExpression:
 
 
 def find(expression: PathExpression, payload: object) -> Found:
-    """Evaluate an expression on `payload`, which is decoded JSON. Never raises."""
+    """Evaluate an expression on the decoded JSON `payload`. This never raises an exception."""
     value: object = payload
     for part in expression.path:
         match value:

@@ -1,4 +1,4 @@
-"""Finds filters of a webhook that no delivery would match, or that trust strangers."""
+"""Lint checks for webhook filters that can never match, or that would trust external contributors."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ _ONE_BY_ONE: Final = "give each value by itself"
 
 
 def odd_filters(webhook: Webhook) -> Iterator[Finding]:
-    """Errors where strangers would be trusted, else warnings."""
+    """Yield diagnostics for suspicious webhook filters.
+
+    A broken fork condition is an error, because forks would be trusted. All others are warnings.
+    """
     if not isinstance(webhook.untrusted, bool):
         yield from _of_forks(webhook.untrusted)
         yield from _of_values("untrusted", webhook.untrusted)

@@ -1,6 +1,6 @@
-"""Reduces a large payload to the parts that expressions use, without decoding the rest.
+"""Reduces a large JSON webhook payload to the parts that expressions use, without decoding the rest.
 
-Decoded by Python, a payload of 25 MB would take ten times as much memory, and block the event loop for a second.
+Decoding a 25 MB payload in Python would take ten times that much memory, and block the event loop for a second.
 """
 
 from __future__ import annotations
@@ -18,23 +18,22 @@ _STRING: Final = re.compile(_TEXT, re.DOTALL)
 _KEY: Final = re.compile(rb"(%b)[ \t\n\r]*+:[ \t\n\r]*+" % _TEXT, re.DOTALL)
 _WORD: Final = re.compile(rb"[-+.0-9A-Za-z]++")
 _PLAIN: Final = rb'[^"\[\]{}]++|' + _TEXT
-#: Everything up to the next bracket, not counting brackets in texts and those of mappings and lists without nested
-#: ones.
+#: Matches everything up to the next bracket, skipping strings and any objects or arrays that contain no nested ones.
 _BETWEEN: Final = re.compile(rb"(?>(?:%b|[\[{](?>(?:%b)*)[\]}])*)" % (_PLAIN, _PLAIN), re.DOTALL)
-_DEPTH_MAX: Final = 1_000  # Python's own reader takes no more
+_DEPTH_MAX: Final = 1_000  # the limit of Python's own JSON parser
 _ALL: Final = -1  # marks the end of a path: the whole value is needed
 
 Tree = dict[str | int, "Tree"]
 
 
 class RepeatedKeyError(ValueError):
-    """A mapping has a key twice that lies on one of the paths; the argument is the key."""
+    """A JSON object repeats a key that is on one of the requested paths. The exception's argument is the key."""
 
 
 def prune(payload: bytes, paths: Iterable[Path]) -> bytes:
-    """The payload with only those members of mappings and lists that lie on one of `paths`.
+    """Return the JSON payload with only the object members and array items that are on one of `paths`.
 
-    ValueError for invalid JSON, as far as it is noticed.
+    Raise `ValueError` for invalid JSON, although the skipped parts are not fully validated.
     """
     tree: Tree = {}
     for path in paths:
@@ -55,7 +54,7 @@ class _Pruner:
         self._at = 0
 
     def value(self, tree: Tree) -> bytes:
-        """The next value, pruned."""
+        """Consume the next JSON value and return the parts of it that `tree` selects."""
         start = self.next()
         if start == b"{" and _ALL not in tree:
             return self._mapping(tree)
@@ -66,7 +65,7 @@ class _Pruner:
         return self._text[begun : self._at]
 
     def next(self) -> bytes:
-        """Skip blanks. Returns the next character, b"" at the end."""
+        """Skip whitespace and return the next character without consuming it, or b"" at the end."""
         self._take(_GAP)
         return self._text[self._at : self._at + 1]
 
@@ -105,7 +104,7 @@ class _Pruner:
         return b"[" + b",".join(kept) + b"]"
 
     def _skip_value(self) -> None:
-        """Skip the value that begins here."""
+        """Skip the value at the current position."""
         start = self._text[self._at : self._at + 1]
         if start in (b"{", b"["):
             self._at += 1
@@ -114,7 +113,7 @@ class _Pruner:
             self._take(_STRING if start == b'"' else _WORD)
 
     def _skip_to_end(self) -> None:
-        """Skip the rest of the current mapping or list."""
+        """Skip the rest of the current object or array."""
         depth = 1
         while depth:
             self._take(_BETWEEN)

@@ -1,6 +1,7 @@
-"""Decides which deliveries of a webhook make a run, and takes the run's inputs from the payload.
+"""Webhook triggers: decides which deliveries start a run, and extracts the run's inputs from the payload.
 
-A value of the payload can only become the value of an input: it is never rendered as a template, nor used as a name.
+To prevent injection, a payload value can only become the value of an input. It is never rendered as a template or used
+as a name.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ from pistage.core.values.nodes import Path, SourcePosition, shortened
 from pistage.core.values.parameters import from_stored
 from pistage.errors import Code, PistageError
 
-#: The event with which a sender only tests the connection.
+#: The event that a sender uses only to test the connection.
 PING: Final = "ping"
 _PUSHES: Final = frozenset({"push", "tag_push"})
-#: Where a payload describes its pull request, by event: of GitHub and Gitea, and of GitLab.
+#: The payload key that describes the pull request, by event: for GitHub and Gitea, and for GitLab.
 _REQUESTS: Final = {"pull_request": "pull_request", "merge_request": "object_attributes"}
 _FORK: Final = ("pull_request", "head", "repo", "fork")
-#: The repository that a pull request comes from, the one that it goes to, and the name of its branch.
+#: Payload paths of a pull request's source repository, target repository and branch label.
 _ORIGIN: Final = (
     ("pull_request", "head", "repo", "id"),
     ("pull_request", "base", "repo", "id"),
@@ -49,7 +50,7 @@ def parse_webhook(
     untrusted: bool | Mapping[str, Any] = False,
     changes: Sequence[str] = (),
 ) -> Webhook:
-    """Parse the settings of a webhook; PistageError `invalid` has every finding."""
+    """Validate the settings of a webhook. Raise an `invalid` error that includes all diagnostics."""
     lint_report = LintReport()
     report = lint_report.for_document()
     try:
@@ -85,7 +86,7 @@ def parse_webhook(
 
 
 def reason_to_skip(webhook: Webhook, payload: Mapping[str, Any], event: str | None) -> str | None:
-    """Why a delivery makes no run; None if it makes one."""
+    """Return the reason why a delivery starts no run, or None if it starts one."""
     if webhook.events and event not in webhook.events:
         came = "no event" if event is None else f"the event {shortened(event, 40)!r}"
         return f"{came} is none of {', '.join(webhook.events)}"
@@ -97,10 +98,10 @@ def reason_to_skip(webhook: Webhook, payload: Mapping[str, Any], event: str | No
 
 
 def is_untrusted(webhook: Webhook, payload: Mapping[str, Any], event: str | None = None) -> bool:
-    """Whether the run of a delivery is untrusted: it is, unless the payload rules out every condition of the webhook.
+    """Return whether a delivery's run is untrusted. It is, unless the payload rules out every `untrusted` condition.
 
-    Only members can push, so conditions on pull requests are ruled out for a push. The condition on forks stands for
-    every pull request that is not from a branch of the repository itself.
+    Only members can push, so a push rules out conditions about pull requests. The fork condition covers every pull
+    request that does not come from a branch of the repository itself.
     """
     if isinstance(webhook.untrusted, bool):
         return webhook.untrusted
@@ -117,13 +118,13 @@ def is_untrusted(webhook: Webhook, payload: Mapping[str, Any], event: str | None
 
 
 def pull_request_in(payload: Mapping[str, Any], event: str | None) -> int | None:
-    """The id of the pull request that a delivery is about, if it is about one."""
+    """Return the ID of the pull request that a delivery is about, or None."""
     found = find(PathExpression((_REQUESTS.get(event or "", "pull_request"), "id")), payload).value
     return int(found) if isinstance(found, int) and 0 < found < 2**63 else None
 
 
 def skips_as_deletion(webhook: Webhook, payload: bytes) -> bool:
-    """Whether this is the push that deletes a branch or a tag, and the webhook does not ask about that."""
+    """Return whether to skip a push because it deletes a branch or tag, and the webhook does not handle deletions."""
     asked = [*webhook.when, *(text for text in webhook.inputs.values() if "deleted" in text)]
     if _NO_COMMIT not in payload or any(parse_expression(text).path in {("deleted",), ("after",)} for text in asked):
         return False
@@ -134,9 +135,9 @@ def skips_as_deletion(webhook: Webhook, payload: bytes) -> bool:
 
 
 def relevant_payload(webhook: Webhook, payload: bytes) -> str:
-    """The part of a JSON payload that the webhook's inputs and conditions use.
+    """Return the part of a JSON payload that the webhook's inputs and conditions use.
 
-    PistageError `invalid` if it is not a JSON object, or repeats a key that is used.
+    Raise an `invalid` error if the payload is not a JSON object, or repeats a key that is used.
     """
     of_strangers = () if isinstance(webhook.untrusted, bool) else webhook.untrusted
     texts = (*webhook.inputs.values(), *webhook.when, *of_strangers)
@@ -153,13 +154,16 @@ def relevant_payload(webhook: Webhook, payload: bytes) -> str:
 
 
 def not_an_object(cause: str = "") -> PistageError:
-    """The error for a body that is not a JSON object."""
+    """Build the error for a request body that is not a JSON object."""
     hint = "send {…} as application/json, or as `payload` of a form, as GitHub does"
     return PistageError(Code.INVALID, "the body is not a JSON object", hint=f"{cause}; {hint}" if cause else hint)
 
 
 def inputs_from(webhook: Webhook, payload: Mapping[str, Any]) -> dict[str, Any]:
-    """The parameters for the run of a delivery; PistageError `invalid` names every value that the payload lacks."""
+    """Return the run parameters for a delivery.
+
+    Raise an `invalid` error that lists every value missing from the payload.
+    """
     lint_report = LintReport()
     report = lint_report.for_document()
     values = from_stored(webhook.parameters, webhook.written)
@@ -211,7 +215,7 @@ def _check_expression(report: DocumentReport, at: tuple[str, ...], text: str) ->
 
 
 def _pattern(report: DocumentReport, text: str) -> str:
-    if text.startswith("!"):  # an exception elsewhere; here it would be a name that no push changes
+    if text.startswith("!"):  # elsewhere this excludes files; here it would be a literal name that never matches
         message = f"the pattern '{shortened(text)}' excludes files"
         report.error(_at("changes"), "bad-pattern", message, "name only files that are, for example web/**")
         return ""
@@ -238,7 +242,7 @@ def _is_scalar(value: object) -> bool:
 
 
 def _is_plain(value: object) -> bool:
-    """Whether an input can take the value: a scalar, or a list of scalars."""
+    """Return whether `value` is valid for an input: a scalar, or a list of scalars."""
     return _is_scalar(value) or (isinstance(value, list) and all(_is_scalar(one) for one in value))
 
 
@@ -248,7 +252,7 @@ def _has_one_of(payload: Mapping[str, Any], path: str, wanted: Sequence[Any]) ->
 
 
 def _is_other_than(value: object, wanted: Sequence[Any]) -> bool:
-    """Whether a value is none of those wanted, and could have been one: it is there, and of the same kind."""
+    """Return whether `value` definitely differs from all `wanted` values: it is present, of their type, and unequal."""
     if value is None or not _is_scalar(value) or any(_is_same(value, one) for one in wanted):
         return False
     kinds = {_kind_of(one) for one in wanted if one is not None}
@@ -256,9 +260,10 @@ def _is_other_than(value: object, wanted: Sequence[Any]) -> bool:
 
 
 def _is_from_elsewhere(payload: Mapping[str, Any]) -> bool:
-    """Whether a pull request is from another repository, such as the parent of a fork, or from no branch at all.
+    """Return whether a pull request comes from another repository, such as a fork's parent, or from no branch at all.
 
-    At Gitea whoever may read a repository can open one by a push to refs/for/BRANCH ("AGit"); its label is empty.
+    In Gitea, anyone with read access can open a pull request by pushing to refs/for/BRANCH ("AGit"). Its label is then
+    empty.
     """
     head, base, label = (find(PathExpression(path), payload).value for path in _ORIGIN)
     return head != base or label == ""
@@ -269,7 +274,7 @@ def _kind_of(value: object) -> type:
 
 
 def _is_same(value: object, wanted: object) -> bool:
-    """Compare as in JSON, where true is not 1."""
+    """Compare two values with JSON semantics, in which true does not equal 1."""
     return isinstance(value, bool) is isinstance(wanted, bool) and value == wanted
 
 

@@ -1,4 +1,4 @@
-"""Reads the text of a file or a request, YAML or JSON, into a tree of nodes."""
+"""Parses YAML or JSON from a file or request into a tree of nodes, detecting the format automatically."""
 
 from __future__ import annotations
 
@@ -16,9 +16,13 @@ _FENCE: Final = re.compile(r"\s*```[\w-]*[ \t]*\n((?:.*\n)?)```\s*", re.DOTALL)
 
 
 def read_tree(text: str) -> YamlText:
-    """Read a document, as JSON if it begins like that; UnreadableError says what is wrong, and where."""
+    """Parse `text` as JSON if it starts like a JSON object, and otherwise as YAML.
+
+    Raise `UnreadableError` with the position of the problem if it is invalid.
+    """
     text = text.removeprefix("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
-    if (fenced := _FENCE.fullmatch(text)) is not None:  # copied from a page or a chat; line numbers stay right
+    # Strip a Markdown code fence from pasted text, preserving line numbers.
+    if (fenced := _FENCE.fullmatch(text)) is not None:
         text = "\n" * text.count("\n", 0, fenced.start(1)) + fenced[1]
     if (found := _CONTROL.search(text)) is not None:
         line, column = position_after(text[: found.start()])

@@ -1,6 +1,6 @@
-"""Reads JSON into a tree of nodes with their positions.
+"""A lenient JSON parser that builds a tree of nodes with their source positions.
 
-It also accepts what cannot be misunderstood: comments, a `,` before a closing bracket, and blanks unknown to JSON.
+It also accepts unambiguous extensions: comments, trailing commas, and whitespace characters that JSON does not allow.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ _HINT: Final = "texts and keys stand in double quotes, and a ',' between two val
 
 
 def looks_like_json(text: str) -> bool:
-    """Whether a text begins like a JSON object."""
+    """Return whether `text` starts like a JSON object."""
     return _START.match(text) is not None
 
 
 def read_json(text: str) -> Node:
-    """Read a JSON document; UnreadableError says what was expected where."""
+    """Parse a JSON document. Raise `UnreadableError` with the position and the expected token if it is invalid."""
     return _Reader(text).read()
 
 
@@ -70,7 +70,8 @@ class _Reader:
         kind = _WORDS.get(word) or (kind_of(word) if _NUMBER.fullmatch(word) else None)
         if kind is None:
             fault = self._wrong("a value", path)
-            fault.code = "no-value" if char in (",", "}", "]") else fault.code  # which YAML would take for a null
+            # Do not fall back to YAML, which would read a null.
+            fault.code = "no-value" if char in (",", "}", "]") else fault.code
             raise fault
         self._at += len(word)
         return ScalarNode(text=word, kind=kind, line=place.line, column=place.column, path=path)
@@ -125,13 +126,13 @@ class _Reader:
         return str(text)
 
     def _next(self) -> str:
-        """Skip blanks and comments. Returns the next character, "" at the end."""
+        """Skip whitespace and comments. Return the next character without consuming it, or "" at the end."""
         found = _GAP.match(self._text, self._at)
         self._at = self._at if found is None else found.end()
         return self._text[self._at : self._at + 1]
 
     def _place(self, path: Path, at: int | None = None) -> SourcePosition:
-        """Line and column, from 1. They are counted on from the last call, so that reading stays linear."""
+        """Return the 1-based line and column of an offset. Counting resumes from the last call, to keep parsing linear."""
         at = self._at if at is None else at
         if at < self._seen:
             self._seen, self._line, self._line_start = 0, 1, 0
@@ -143,10 +144,10 @@ class _Reader:
 
     def _wrong(self, expected: str, path: Path) -> UnreadableError:
         self._at = min(self._at, len(self._text))
-        char = self._text[self._at : self._at + 1]  # no more than one: the text that follows may be a password
+        char = self._text[self._at : self._at + 1]  # quote only one character, since a password may follow
         code, hint = "bad-json", _HINT
         if char in OFFICE_QUOTES:
-            code = "office-quotes"  # not "bad-json": YAML reads them as text
+            code = "office-quotes"  # not "bad-json", because the YAML fallback would accept these quotes as text
             came, hint = f"{char} (U+{ord(char):04X}), a quote of an office program", 'write " in its place'
         elif char == "\\":
             came, hint = "a '\\' that begins no escape", "write '\\\\' for each '\\', as in a path of Windows"

@@ -1,7 +1,7 @@
-"""Writes values as JSON, with numbers as written.
+"""A JSON encoder that preserves the original spelling of numbers, such as 3.10.
 
-Values that remember their spelling (see `scalars`) are recognised by their attribute `text`, so that a client without
-such values need not import that module.
+Values that carry their spelling (see `scalars`) are recognized by their attribute `text`, so that a client without such
+values need not import that module.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ _NUMBER: Final = r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?"
 
 
 def dumps(value: Any) -> str:
-    """A value as JSON, with numbers as written.
+    """Encode `value` as JSON, with numbers in their original spelling.
 
-    Spellings that are invalid in JSON (`True`, `0x1F`) are kept as in YAML. Check `has_exact_json` first if that
+    Spellings that are invalid in JSON (`True`, `0x1F`) are written as in YAML. Check `has_exact_json` first if that
     matters.
     """
     match value:
@@ -32,7 +32,7 @@ def dumps(value: Any) -> str:
 
 
 def has_exact_json(value: Any) -> bool:
-    """Whether JSON can spell every number and boolean in `value` as it was written."""
+    """Return whether the original spelling of every number and boolean in `value` is valid JSON."""
     match value:
         case str():
             return True
@@ -46,10 +46,10 @@ def has_exact_json(value: Any) -> bool:
 
 
 def to_request(parameters: Mapping[str, Any]) -> Mapping[str, Any] | str:
-    """Parameters for a request: an object if JSON can spell them all as written, else a text."""
+    """Prepare parameters for an API request: as an object if JSON preserves their spelling, and otherwise as a string."""
     return parameters if has_exact_json(parameters) else dumps(parameters)
 
 
 def _written(value: object) -> str | None:
-    """The spelling of a number or a boolean, None if it has no other than Python's."""
+    """Return the original spelling of a number or boolean, or None if it is a plain Python value."""
     return getattr(value, "text", None)

@@ -1,4 +1,4 @@
-"""Cuts a user's text to one printable line, for lists and messages."""
+"""Truncates user-supplied text to one printable line, for lists and messages."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ _JOINERS: Final = "\u200c\u200d"  # not printable, but Persian words and emoji n
 
 
 def short_line(text: str, chars_max: int) -> str:
-    """The text on one line, with a space for control characters. If it is cut, it ends with an ellipsis."""
+    """Return `text` as one line of at most `chars_max` characters, ending with an ellipsis if it was truncated.
+
+    Control characters become spaces.
+    """
     start = text.lstrip()[: 4 * chars_max]
     line = " ".join("".join(char if char.isprintable() or char in _JOINERS else " " for char in start).split())
     is_whole = len(line) <= chars_max and len(start) >= len(text.strip())

@@ -1,4 +1,12 @@
-"""The client for Pistage masters: finds one that answers, follows the leader, retries, and resumes streams."""
+"""The Python client for the Pistage HTTP API. It fails over between masters, retries, and resumes streams.
+
+`client.Client` has one method per endpoint, partly inherited from `subjects`, and builds on `calls`. `transport`
+implements retries and failover on top of the `network` interface, which has an asyncio implementation (`aio`) and a
+blocking one (`sockets`, used with `blocking` and `workers`). `streams`, `logs` and `positions` resume event and log
+streams. `artifacts` and `backup` download files, and `shells` connects to debug shells.
+
+See docs/reference/api.md and docs/internals/decisions/0016-verbs.md.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +71,7 @@ _MODULES = {
 
 
 def __getattr__(name: str) -> object:
-    """Import exported names when first used: a command needs few of them."""
+    """Import an exported name on first use, because a CLI command needs only a few of them."""
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     found = getattr(import_module(_MODULES[name]), name)

@@ -1,6 +1,7 @@
-"""Writes downloaded files below one directory, and nowhere else, whatever their paths and links say.
+"""Extracts a downloaded artifact into a directory, with protection against path traversal and symlink attacks.
 
-Every path is opened one directory at a time and through no link. So what stands there already leads nothing astray.
+Every path is opened one component at a time, without following symbolic links. So neither the artifact's paths and
+links nor existing files can redirect a write outside the directory.
 """
 
 from __future__ import annotations
@@ -16,16 +17,19 @@ from pistage.errors import Code, PistageError
 
 _DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 _NEW_FILE: Final = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
-_PERMISSIONS: Final = 0o777  # no set-user-id from others
+_PERMISSIONS: Final = 0o777  # never apply setuid, setgid or sticky bits from an artifact
 
 Entry = Mapping[str, Any]
 
 
 class PlacedFiles:
-    """Takes the entries of an artifact, in the order of the list, then the content of its files. Call `close` at last.
+    """Writes the files of an artifact under the directory `root`.
 
-    A file has its name once it is complete. PistageError `storage` if something cannot be written, `invalid` for a path
-    that leads out of the directory. Links that lead out of it are not made; `left_out` has them.
+    Call `expect` with each page of entries, in order, and `take` with their content. Then call `finish`, and always
+    `close`. A file gets its final name only once it is complete.
+
+    Raises PistageError `storage` if a write fails, and `invalid` for a path outside the directory. Symbolic links that
+    point outside are not created, and are listed in `left_out`.
     """
 
     def __init__(self, root: Path) -> None:
@@ -40,16 +44,17 @@ class PlacedFiles:
         self._current: Entry = {}
         self._left = 0
         self._links: list[tuple[str, str]] = []
-        self._modes: list[tuple[str, int]] = []  # of directories, which must be writable until the end
+        # Directory modes are applied last, because the directories must stay writable until then.
+        self._modes: list[tuple[str, int]] = []
         self.left_out: list[str] = []
 
     def expect(self, entries: Sequence[Entry]) -> None:
-        """The next entries. Their content follows."""
+        """Start on the next page of entries. Pass their content to `take` afterwards."""
         self._entries = iter(entries)
         self._begin_next()
 
     def take(self, piece: bytes) -> None:
-        """The next bytes of the content of all files."""
+        """Write the next bytes of the entries' concatenated content."""
         rest = memoryview(piece)
         while rest:
             assert self._file is not None, "there is more content than the files have"
@@ -62,7 +67,7 @@ class PlacedFiles:
                 self._begin_next()
 
     def finish(self) -> None:
-        """Make the links and set the modes of directories, once all files are there."""
+        """Create the symbolic links and apply the directory modes. Call this after all files are written."""
         for path, target in self._links:
             with _explained(self._root / path):
                 name = self._enter(path)
@@ -76,7 +81,7 @@ class PlacedFiles:
                 os.fchmod(self._parent_fd, mode & _PERMISSIONS)
 
     def close(self) -> None:
-        """Close the directory. A file that is not complete is removed."""
+        """Close all descriptors, and delete a partly written file."""
         if self._file is not None:
             os.close(self._file)
             self._file = None
@@ -86,7 +91,7 @@ class PlacedFiles:
         os.close(self._root_fd)
 
     def _begin_next(self) -> None:
-        """Make what has no content, up to the next file that has some."""
+        """Process entries up to and including the next nonempty file, which is left open for its content."""
         for entry in self._entries:
             path, kind = entry["path"], entry["kind"]
             if not is_clean(path):
@@ -123,7 +128,7 @@ class PlacedFiles:
         os.replace(self._unfinished, name, src_dir_fd=self._parent_fd, dst_dir_fd=self._parent_fd)
 
     def _enter(self, path: str) -> str:
-        """Open the directory of a path, making what is missing; returns the name of the path there."""
+        """Open the parent directory of `path`, creating missing directories. Return the path's last component."""
         parent, _, name = path.rpartition("/")
         if parent != self._parent:
             fd = os.dup(self._root_fd)

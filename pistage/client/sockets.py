@@ -1,6 +1,6 @@
-"""The network for commands: blocking sockets, on which `http.client` reads the responses.
+"""The blocking implementation of the client's HTTP layer, used by the CLI: plain sockets and `http.client`.
 
-Every await has completed when it returns, so no event loop is needed: see `blocking`.
+Its coroutines never suspend, so no event loop is needed. See `blocking`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from pistage.client.responses import read_body, read_head
 from pistage.client.tls import trusting
 
 T = TypeVar("T")
-#: Time given to one address of a host before the next is tried as well (RFC 8305).
+#: Delay before also trying a host's next address (Happy Eyeballs, RFC 8305).
 _NEXT_ADDRESS_S: Final = 0.25
 _PORTS: Final = {"http": 80, "https": 443}
 _BUFFER_BYTES: Final = 64 * 1024
@@ -32,11 +32,11 @@ _SENT_AT_ONCE: Final = 256 * 1024
 
 
 class SocketNetwork:
-    """Sends requests over blocking sockets, reusing connections; see `HttpNetwork`.
+    """An `HttpNetwork` that sends requests over blocking sockets and reuses connections.
 
-    Belongs to one thread, but any thread may `cut` it. `meanwhile` is called once, after the next request was sent:
-    what is to be done anyway costs no time while a master works. `authorities` are those of `trust.trusting`; without
-    any, the system says whose certificates are good.
+    It belongs to one thread, but any thread may call `cut`. If `meanwhile` is set, it is called once after the next
+    request has been sent, so that its work overlaps with the wait for the master. `authorities` has the CA certificates
+    for `tls.trusting`. If it is empty, the system's CAs are trusted.
     """
 
     def __init__(self, authorities: str = "") -> None:
@@ -52,7 +52,7 @@ class SocketNetwork:
     async def send(
         self, method: str, url: str, headers: Mapping[str, str], body: bytes | None, *, silence_s: float
     ) -> SocketAnswer:
-        """See `HttpNetwork`."""
+        """Send a request, and return the response once its headers have arrived. See `HttpNetwork.send`."""
         parts = urlsplit(url)
         origin = f"{parts.scheme}://{parts.netloc}"
         proxy = proxy_for(url)
@@ -65,33 +65,33 @@ class SocketNetwork:
                 try:
                     return self._ask(connection, request, silence_s)
                 except ConnectionError:
-                    pass  # closed since its last use, which is normal
+                    pass  # the server closed the idle connection, which is normal
             return self._ask(self._connect(origin, proxy), request, silence_s)
 
     async def sleep(self, seconds: float) -> None:
-        """See `HttpNetwork`."""
+        """Block for `seconds`, or until `cut` is called."""
         with self.explained():
             self._woken.wait(seconds)
 
     async def aside(self, work: Callable[..., T], *arguments: Any) -> T:
-        """See `HttpNetwork`."""
+        """Call `work` directly, since there is no event loop to block."""
         return work(*arguments)
 
     def another(self) -> SocketNetwork:
-        """See `HttpNetwork`. Cutting this network also cuts the new one."""
+        """Return a new network with the same CA certificates. Calling `cut` on this network also cuts the new one."""
         other = SocketNetwork(self._authorities)
         self._others.append(other)
         return other
 
     async def close(self) -> None:
-        """See `HttpNetwork`."""
+        """Close all connections."""
         for connection in [*self._idle.values(), *self._used]:
             connection.close()
         self._idle.clear()
         self._used.clear()
 
     def cut(self, error: BaseException) -> None:
-        """Raise `error` in the thread that waits here, now or at its next call."""
+        """Interrupt the thread that uses this network: raise `error` in its current wait, or at its next call."""
         self._cut = error
         self._woken.set()
         for connection in list(self._used):
@@ -100,7 +100,7 @@ class SocketNetwork:
             other.cut(error)
 
     def release(self, connection: _Connection, *, is_reusable: bool) -> None:
-        """Return a connection after its response was read or abandoned."""
+        """Take back a connection after its response was read or abandoned, and either pool it or close it."""
         self._used.discard(connection)
         if is_reusable and connection.origin not in self._idle:
             self._idle[connection.origin] = connection
@@ -109,7 +109,7 @@ class SocketNetwork:
 
     @contextmanager
     def explained(self) -> Iterator[None]:
-        """Turn errors of the block into one of `network.BROKEN`, or into the error of `cut`."""
+        """Convert socket errors in the block to one of `network.BROKEN`. After `cut`, raise that error instead."""
         try:
             yield
         except (BrokenError, TimeoutError) as error:
@@ -122,7 +122,7 @@ class SocketNetwork:
     def _ask(self, connection: _Connection, request: bytes, silence_s: float) -> SocketAnswer:
         self._used.add(connection)
         try:
-            if self._cut is not None:  # checked after registering, so that `cut` cannot be missed
+            if self._cut is not None:  # checked after registering the connection, so that no `cut` is missed
                 raise self._cut
             connection.send(request, silence_s)
             meanwhile, self.meanwhile = self.meanwhile, None
@@ -153,11 +153,11 @@ class SocketNetwork:
                 raise untrusted(host, error.verify_message) from None
             raise BrokenError(f"no secure connection to {host}: {error.reason or error}") from None
         finally:
-            bare.close()  # the wrapped socket has taken it over
+            bare.close()  # the TLS socket has taken over the descriptor
 
 
 class SocketAnswer:
-    """See `Response`."""
+    """A `Response` that is read from a blocking socket."""
 
     def __init__(self, network: SocketNetwork, connection: _Connection, response: HTTPResponse) -> None:
         self._network, self._connection, self._response = network, connection, response
@@ -165,15 +165,15 @@ class SocketAnswer:
         self.status, self.reason = response.status, response.reason
 
     def header(self, name: str, default: str = "") -> str:
-        """See `Response`."""
+        """Return the value of a response header, or `default`."""
         return self._response.getheader(name, default).strip()
 
     async def read(self) -> bytes:
-        """See `Response`."""
+        """Read the whole body."""
         return b"".join([piece async for piece in self.pieces()])
 
     async def pieces(self) -> AsyncIterator[bytes]:
-        """See `Response`."""
+        """Yield the body in chunks as they arrive."""
         body = read_body(self._response)
         while True:
             with self._network.explained():
@@ -184,7 +184,7 @@ class SocketAnswer:
         self._is_read = True
 
     def close(self) -> None:
-        """See `Response`."""
+        """Release the connection, for reuse if the body was read completely."""
         self._network.release(self._connection, is_reusable=self._is_read and not self._response.will_close)
 
 
@@ -195,13 +195,13 @@ class _Connection:
         self.origin = origin
         self._socket = made
         self._stream = cast(BinaryIO, made.makefile("rb", _BUFFER_BYTES))
-        self._refusal: OSError | None = None  # of the last request
+        self._refusal: OSError | None = None  # the error from sending the last request, if any
 
     def send(self, request: bytes, silence_s: float) -> None:
         self._socket.settimeout(silence_s)
         self._refusal = None
         try:
-            # Each part has a timeout of its own: the link may be slow.
+            # Send in parts so that each part gets its own timeout, because the link may be slow.
             for start in range(0, len(request), _SENT_AT_ONCE):
                 self._socket.sendall(request[start : start + _SENT_AT_ONCE])
         except ConnectionError as error:  # a server that rejects a body need not read it, and may have responded
@@ -214,7 +214,7 @@ class _Connection:
             raise self._refusal or error from None
 
     def wake(self) -> None:
-        """Wake a thread that waits for this connection."""
+        """Wake a thread that is blocked on this connection, by shutting down the socket."""
         with suppress(OSError):
             socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
 
@@ -224,11 +224,11 @@ class _Connection:
 
 
 def _dial(host: str, port: int, is_cut: Callable[[], bool]) -> socket.socket:
-    """Connect to the first address of the host that accepts; each gets a moment before the next is tried.
+    """Connect to the first of the host's addresses that accepts, starting the attempts a moment apart.
 
     Gives up soon after `is_cut` returns True.
     """
-    # As bytes, the name needs no IDNA codec, whose import takes long.
+    # Passing the name as bytes avoids the IDNA codec, which is slow to import.
     name = host.encode("ascii") if host.isascii() else host
     try:
         addresses = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)
@@ -257,7 +257,7 @@ def _dial(host: str, port: int, is_cut: Callable[[], bool]) -> socket.socket:
                 poll.unregister(fd)
                 connected = tried.pop(fd)
                 if not (code := connected.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)):
-                    connected.settimeout(CONNECT_S)  # for a TLS handshake
+                    connected.settimeout(CONNECT_S)  # for the TLS handshake
                     return connected
                 failure = OSError(code, os.strerror(code))
                 connected.close()
@@ -268,10 +268,10 @@ def _dial(host: str, port: int, is_cut: Callable[[], bool]) -> socket.socket:
 
 
 def _tunnel(bare: socket.socket, host: str, port: int, proxy: Proxy) -> None:
-    """Have a proxy pass the connection on (RFC 9110, section 9.3.6)."""
+    """Open a tunnel through an HTTP proxy with CONNECT (RFC 9110, section 9.3.6)."""
     target = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     bare.sendall(_request("CONNECT", target, target, proxy.headers, None))
-    with bare.makefile("rb") as stream:  # it cannot read too far: in TLS the client speaks first
+    with bare.makefile("rb") as stream:  # buffering cannot read too far: in TLS the client sends first
         head = read_head(cast(BinaryIO, stream))
     if head.status >= 300:
         raise BrokenError(f"the proxy answered {head.status} {head.reason}")

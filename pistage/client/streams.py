@@ -1,4 +1,4 @@
-"""Streams that survive broken connections, and the stream of a run's events."""
+"""Reconnection for streaming responses, and the stream of a run's events (server-sent events)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _LINE_BYTES_MAX: Final = 16 * 1024 * 1024
 
 
 async def follow_events(transport: Transport, path: str, after: str = "") -> AsyncGenerator[Event, None]:
-    """Follow the events of the run at `path` after the one with id `after`, until the run is over."""
+    """Yield the events of the run at `path` that follow the event id `after`, until the run finishes."""
     resumption = Resumption(transport)
     is_finished = False
     while True:
@@ -42,13 +42,13 @@ async def follow_events(transport: Transport, path: str, after: str = "") -> Asy
 
 
 async def is_over(transport: Transport, path: str) -> bool:
-    """Whether the run at `path` has ended."""
+    """Return whether the run at the API path `path` has finished."""
     run = await transport.fetch_json(Request(method="GET", path=path))
     return bool(run.get("finished_at"))
 
 
 class Resumption:
-    """Reopens a stream after each break. Patience starts anew if the stream had made progress."""
+    """Reopens a stream after each disconnect, with backoff. The retry deadline is reset after any progress."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
@@ -58,21 +58,22 @@ class Resumption:
 
     @asynccontextmanager
     async def open(self, request: Request) -> AsyncIterator[AsyncIterator[bytes]]:
-        if self._is_of_use:  # the last one ended without a break, which is also how a master stops
+        if self._is_of_use:  # The previous stream ended cleanly, which also happens when a master shuts down.
             self._renew()
         async with self._transport.open(request, patience=self._patience) as answer:
             self._opened_at = time.monotonic()
             yield answer.pieces()
 
     def note_progress(self) -> None:
-        """Record that something new arrived."""
+        """Record that new data has arrived."""
         self._is_of_use = True
 
     async def pause(self, error: BaseException | None = None) -> None:
-        """Wait before reopening the stream; PistageError `unavailable` once patience is over."""
+        """Wait before reopening the stream. Raise PistageError `unavailable` once the retry deadline has passed."""
         if self._is_of_use or time.monotonic() - self._opened_at > _OF_USE_S:
             self._renew()
-            if error is not None and not isinstance(error, TimeoutError):  # a silent stream is not worth a message
+            # A timeout on an idle stream is not worth a message.
+            if error is not None and not isinstance(error, TimeoutError):
                 self._transport.tell_of_loss()
         elif self._patience.is_over():
             reason = f": {str(error) or type(error).__name__}" if error else ""
@@ -88,7 +89,7 @@ class Resumption:
 
 
 async def lines(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """Split chunks into lines of up to 16 MiB. An unfinished last line is dropped: the connection broke within it."""
+    """Split chunks into lines of up to 16 MiB. An unterminated last line is dropped, since the stream was cut off."""
     pending: list[bytes] = []
     length = 0
     async for chunk in chunks:

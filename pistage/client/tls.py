@@ -1,7 +1,7 @@
-"""Trust in the masters of one cluster: connections by TLS that accept their certificates, and no others.
+"""TLS for connections to masters: trusts only certificates signed by the cluster's own CA.
 
-The masters sign their certificates themselves, with an authority of their cluster's own. Whoever connects needs its
-certificate, `tls_ca`, and no names: a master may be reached by any name or address.
+The masters issue their own certificates from that CA. A client needs only the CA certificate (`tls_ca`). No host names
+have to be configured, so a master can be reached by any name or address.
 """
 
 from __future__ import annotations
@@ -13,15 +13,17 @@ from typing import Any, Final
 
 from pistage.errors import Code, PistageError
 
-#: The name in the certificate of every master. A server with other certificates, too, chooses by it.
+#: The host name in every master's certificate. A master that also has other certificates uses this name (SNI) to select
+#: the cluster's.
 MASTERS_NAME: Final = "masters.pistage.internal"
 _BEGIN, _END = "-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----"
 
 
 def trusting(authorities: str) -> ssl.SSLContext:
-    """A context for connections to masters whose certificates are signed by one of these authorities.
+    """Return a TLS context that trusts only masters whose certificate is signed by one of the CAs in `authorities`.
 
-    `authorities` are certificates in PEM, or in base64 with blanks between. PistageError `usage` for anything else.
+    `authorities` has certificates in PEM, or in base64 separated by whitespace. Anything else raises PistageError
+    `usage`.
     """
     context = _ToMasters(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -41,7 +43,7 @@ def _certificates(text: str) -> list[bytes]:
 
 
 class _ToMasters(ssl.SSLContext):
-    """Asks for the certificate that masters have for each other, by whatever address they are reached."""
+    """A TLS context that requests and verifies the name `MASTERS_NAME`, whatever address it connects to."""
 
     def wrap_socket(self, sock: socket.socket, *arguments: Any, **more: Any) -> ssl.SSLSocket:
         more["server_hostname"] = MASTERS_NAME

@@ -1,6 +1,6 @@
-"""Sends a request to any master that answers: rotation, redirects, backoff, and errors as PistageError.
+"""Sends API requests to any reachable master, with failover, redirects, retries with backoff, and error mapping.
 
-All policy is here, for every kind of client; an `HttpNetwork` only opens the connections.
+All retry policy is here, for both blocking and asyncio clients. An `HttpNetwork` only handles the connections.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from pistage.client.proxies import proxy_for
 from pistage.client.value_base import ClientValue
 from pistage.errors import Code, PistageError
 
-#: How long to wait for the very first answer: a wrong address should be noticed soon.
+#: How long to retry before any master has responded. It is short so that a wrong address is noticed quickly.
 FIRST_PATIENCE_S: Final = 3.0
-#: How long to wait for masters that have answered before (a restart, an election).
+#: How long to retry once a master has responded, which covers a restart or an election.
 PATIENCE_S: Final = 60.0
-#: A stream that is silent this long is requested again from its position: the peer may have vanished.
+#: A stream that is silent for this long is reopened from its position, because the peer may have vanished.
 SILENCE_S: Final = 45.0
 _BACKOFF_FIRST_S, _BACKOFF_MAX_S = 0.05, 2.0
 _ANSWER_S = 30.0
-_OTHERS_AFTER_S = 8.0  # silence after which other masters, if any, are tried: this one may hang
+_OTHERS_AFTER_S = 8.0  # Response timeout if there are other masters to try, because this one may be hanging.
 _TELL_AGAIN_S = 5.0
 _REDIRECTS = frozenset({301, 302, 303, 307, 308})
 _REDIRECTS_MAX = 5
@@ -38,19 +38,20 @@ _CODES = {401: Code.UNAUTHENTICATED, 403: Code.FORBIDDEN, 404: Code.NOT_FOUND, 4
 
 @dataclass(frozen=True)
 class Request(ClientValue):
-    """A request. All of them can be repeated safely: submissions carry an Idempotency-Key."""
+    """An API request. Every request is safe to repeat, because submissions carry an Idempotency-Key."""
 
     method: str
     path: str
     parameters: Mapping[str, str] = field(default_factory=dict)
     headers: Mapping[str, str] = field(default_factory=dict)
     body: bytes | None = None
-    is_for_leader: bool = False  # other masters would proxy the response byte by byte, so ask the leader if it is known
-    is_slow: bool = False  # the master waits for another server, so silence is no reason to ask the next one
+    # Send this to the leader if it is known, because another master would proxy the whole response.
+    is_for_leader: bool = False
+    is_slow: bool = False  # The master waits for another server, so a slow response is no reason to fail over.
 
 
 class Patience:
-    """The time left for a request, with the pauses between attempts."""
+    """The retry deadline of a request, with exponential backoff between its attempts."""
 
     def __init__(self, seconds: float, sleep: Callable[[float], Any]) -> None:
         self._deadline = time.monotonic() + seconds
@@ -61,7 +62,7 @@ class Patience:
         return time.monotonic() >= self._deadline
 
     async def pause(self, asked_s: float = 0.0) -> None:
-        """Wait before the next attempt: longer each time, or as long as the master asked for."""
+        """Sleep before the next attempt: the growing backoff delay, or `asked_s` (Retry-After) if that is longer."""
         import random
 
         left = max(0.0, self._deadline - time.monotonic())
@@ -70,7 +71,7 @@ class Patience:
 
 
 class Transport:
-    """HTTP requests to a group of masters. An async context manager for one event loop or thread."""
+    """Sends HTTP requests to the masters of a cluster. An async context manager for one event loop or thread."""
 
     def __init__(
         self,
@@ -97,21 +98,21 @@ class Transport:
         self._tell = tell or _warn
         self._has_answered = False
         self._told_at: float | None = None
-        self._leader = ""  # as named by the last response
+        self._leader = ""  # the leader's URL, from the latest response
 
     @property
     def server(self) -> str:
-        """The master that is tried first."""
+        """Return the URL of the master that is tried first."""
         return self._servers[0]
 
     @property
     def servers(self) -> Sequence[str]:
-        """All known masters, in the order in which they are tried."""
+        """Return the URLs of all known masters, in the order in which they are tried."""
         return tuple(self._servers)
 
     @property
     def network(self) -> HttpNetwork:
-        """The network; available once the transport is entered."""
+        """Return the HTTP implementation. The default one exists only inside the `async with` block."""
         assert self._network is not None, "the client is used outside its `async with`"
         return self._network
 
@@ -129,12 +130,12 @@ class Transport:
             await self._network.close()
 
     def address_of(self, path: str) -> tuple[str, Mapping[str, str], str]:
-        """URL, headers and `tls_ca` for a connection of another kind, to the master that has answered last."""
+        """Return the URL, headers and `tls_ca` for opening a WebSocket to the master that responded last."""
         query = f"?{urlencode(self._in_project)}" if self._in_project else ""
         return self.server + path + query, self._headers, self._tls_ca
 
     async def fetch_json(self, request: Request) -> Any:
-        """Fetch JSON; None for an empty body."""
+        """Send a request and parse its JSON response. Return None for an empty body."""
         text = await self.fetch_text(request)
         try:
             return json.loads(text) if text else None
@@ -144,7 +145,7 @@ class Transport:
             ) from None
 
     async def fetch_text(self, request: Request) -> str:
-        """Fetch a body as text, retrying while masters are away, until patience is over."""
+        """Send a request and return the response body as a string, retrying until the deadline if masters are down."""
         patience = self.patience()
         while True:
             try:
@@ -152,21 +153,22 @@ class Transport:
                 silence_s = SILENCE_S if request.is_slow else silence_s
                 async with self.open(request, patience=patience, silence_s=silence_s) as answer:
                     return (await answer.read()).decode("utf-8")
-            except BROKEN as error:  # broken between the head and the end of the body
+            except BROKEN as error:  # the connection broke while the body was being read
                 self._rotate()
                 if patience.is_over():
                     raise self._unreachable(error) from None
                 await patience.pause()
 
     def tell_of_loss(self) -> None:
-        """Report a broken stream: only once if several break together."""
+        """Report a broken stream to the user, only once if several streams break at about the same time."""
         now = time.monotonic()
-        told_at, self._told_at = self._told_at, now  # first: other threads may come while this one writes
+        # Update the time first, because other threads may get here while this one prints.
+        told_at, self._told_at = self._told_at, now
         if told_at is None or now - told_at > _TELL_AGAIN_S:
             self._tell("the master went away; waiting for one to go on with")
 
     def patience(self, seconds: float | None = None) -> Patience:
-        """New patience: short until a master has answered for the first time, long afterwards."""
+        """Return a new retry deadline. By default it is short until a master has responded once, and long afterwards."""
         usual_s = self._patience_s if self._has_answered else self._first_patience_s
         return Patience(seconds or usual_s, self.network.sleep)
 
@@ -174,7 +176,7 @@ class Transport:
     async def open(
         self, request: Request, *, patience: Patience | None = None, silence_s: float = SILENCE_S
     ) -> AsyncIterator[Response]:
-        """Open a successful response whose body is still unread; reading may raise one of BROKEN."""
+        """Send a request with retries, and yield the successful response unread. Reading may raise one of `BROKEN`."""
         answer = await self._answered(request, patience or self.patience(), silence_s)
         try:
             yield answer
@@ -182,7 +184,8 @@ class Transport:
             answer.close()
 
     async def _answered(self, request: Request, patience: Patience, silence_s: float) -> Response:
-        # Only known addresses are certain to be reachable from here. Only the first try: the leader may be gone.
+        # Prefer the leader only if its URL is a known one, since others may be unreachable from here. Do so only for
+        # the first try, since the leader may be down.
         if request.is_for_leader and self._leader in self._servers:
             self._prefer(self._leader)
         tries = 0
@@ -203,7 +206,7 @@ class Transport:
                 raise failure
             if not self._prefer(failure.details.get("leader")):
                 self._rotate()
-            # A master's request to wait does not apply to the others.
+            # One master's Retry-After does not apply to the others, so honour it only after all have been tried.
             await patience.pause(asked_s if tries % len(self._servers) == 0 else 0.0)
 
     async def _send(self, request: Request, silence_s: float) -> Response:
@@ -223,16 +226,17 @@ class Transport:
         raise PistageError(Code.UNAVAILABLE, "the masters redirect in a circle", hint="try again")
 
     def _moved_to(self, request: Request, answer: Response) -> str:
-        """The server that a redirect names. PistageError `usage` if the request, with its token, must not follow."""
+        """Return the server that a redirect points to. Raise PistageError `usage` if following it would be unsafe."""
         try:
             target = urlsplit(urljoin(self.server + request.path, answer.header("Location")))
         except ValueError:
             target = urlsplit(self.server + request.path)
-        base, api, _ = target.path.partition("/".join(request.path.split("/")[:3]))  # what stands before /api/v1
+        # `base` is the path prefix before /api/v1.
+        base, api, _ = target.path.partition("/".join(request.path.split("/")[:3]))
         server = f"{target.scheme}://{target.netloc}{base}".rstrip("/")
         if target.scheme not in {"http", "https"} or (not api and base.strip("/")):
             hint = "that is no master's API; if a proxy asks for a login there, let it pass /api/ on"
-        elif answer.status not in {307, 308}:  # the others let a client change the method
+        elif answer.status not in {307, 308}:  # other redirects allow a client to change the method
             hint = f"if that is the master, set --server to {server}"
         elif self.server.startswith("https:") and target.scheme == "http":
             hint = "the token would go there without TLS; let the redirect name an https:// URL"
@@ -245,7 +249,7 @@ class Transport:
         self._servers.append(self._servers.pop(0))
 
     def _prefer(self, server: object) -> bool:
-        """Try `server` first from now on; returns False if it is not a URL or is already first."""
+        """Try `server` first from now on. Return False if it is not a URL or is already first."""
         if not isinstance(server, str) or urlsplit(server).scheme not in {"http", "https"}:
             return False
         hinted = server.rstrip("/")
@@ -254,7 +258,7 @@ class Transport:
         return is_news
 
     async def _refusal(self, answer: Response) -> PistageError:
-        """The error in a response; one that is not Pistage's, such as a proxy's, is named by its status."""
+        """Convert an error response to a PistageError. One from another server, such as a proxy, is mapped by status."""
         try:
             text = (await answer.read()).decode("utf-8", "replace")
         except BROKEN:
@@ -289,7 +293,7 @@ class Transport:
 def _checked(server: str) -> str:
     try:
         parts = urlsplit(server)
-    except ValueError:  # such as a bracket that is not closed
+    except ValueError:  # for example an unclosed bracket
         parts = None
     if parts is None or parts.scheme not in {"http", "https"} or not parts.netloc:
         raise PistageError(
@@ -303,7 +307,7 @@ def _retry_after_s(answer: Response) -> float:
     return min(float(value), 30.0) if value.isdigit() else 0.0
 
 
-# `logging` is imported only for failures, because its import takes time.
+# `logging` is slow to import, so it is imported only on failure.
 
 
 def _log_failure(failure: PistageError) -> None:

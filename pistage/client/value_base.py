@@ -1,4 +1,4 @@
-"""The base class of the client's values."""
+"""The base class of the dataclasses that the client returns and accepts."""
 
 import dataclasses
 from typing import Any, Self
@@ -10,10 +10,10 @@ class _FieldNames:
 
 
 class ClientValue:
-    """What the values of the client offer to programs, besides being frozen dataclasses."""
+    """Base class for the client's frozen dataclasses. It adds `but` for copying and `record_fields` for field names."""
 
     record_fields = _FieldNames()
 
     def but(self, **changes: Any) -> Self:
-        """A copy with `changes`."""
+        """Return a copy with the given fields replaced."""
         return dataclasses.replace(self, **changes)  # type: ignore[type-var]  # every subclass is a dataclass

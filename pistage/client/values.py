@@ -1,4 +1,4 @@
-"""Values that the client returns or accepts."""
+"""The dataclasses that the client returns or accepts: events, log chunks and lines, log filters and triggers."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Triggers(ClientValue):
-    """The triggers registered for a definition: its schedules, and the runs it follows, if any.
+    """The triggers registered for a pipeline: its schedules, and its `after` rule if it has one.
 
-    `changes` says how they differ from those that they replaced; None if there were none, or the master does not say.
+    `changes` lists the differences from the triggers that they replaced. It is None if there were no earlier triggers,
+    or if the master does not report changes.
     """
 
     schedules: list[Schedule]
@@ -27,7 +28,7 @@ class Triggers(ClientValue):
 
 @dataclass(frozen=True)
 class Event(ClientValue):
-    """An event of a run. A broken stream resumes after its `id`."""
+    """An event of a run. An interrupted event stream resumes after the last `id` received."""
 
     id: str
     kind: str
@@ -36,7 +37,7 @@ class Event(ClientValue):
 
 @dataclass(frozen=True)
 class Source(ClientValue):
-    """The origin of output: a stream ("stdout", "stderr") of a step, and its time."""
+    """Where and when log output was written: the task, attempt, step, stream ("stdout" or "stderr") and timestamp."""
 
     task: str
     attempt: int
@@ -46,13 +47,13 @@ class Source(ClientValue):
 
     @property
     def origin(self) -> tuple[str, int, str, str]:
-        """Identifies the stream within the run."""
+        """Return a key that identifies the log stream within its run."""
         return self.task, self.attempt, self.step, self.stream
 
 
 @dataclass(frozen=True)
 class Chunk(Source):
-    """Bytes of one stream. `number` orders the chunks of a run; parts of a large chunk share it."""
+    """A chunk of bytes from one log stream. `number` orders a run's chunks, and the parts of a large chunk share it."""
 
     number: int
     data: bytes
@@ -60,7 +61,7 @@ class Chunk(Source):
 
 @dataclass(frozen=True)
 class Gap(Source):
-    """Missing output: how many bytes (None if unknown), and the reason, as a word and as a sentence."""
+    """A gap in a log. `missing` is its size in bytes (None if unknown); `reason` is a code and `text` explains it."""
 
     number: int
     missing: int | None
@@ -70,11 +71,11 @@ class Gap(Source):
 
 @dataclass(frozen=True)
 class Line(Source):
-    """A line of one stream, without its newline.
+    """A line from one log stream, without its newline.
 
-    A long line comes in parts, of which all but the last are `is_cut`. A line without a newline so far `is_open`; more
-    of it may follow, and then only the new part is returned. `run` and `title` (`name#42`) are set in searches of many
-    runs.
+    A long line arrives in parts, and all but the last part have `is_cut`. A line that has no newline yet has `is_open`:
+    more of it may follow, and then only the new part is returned. `run` and `title` (`name#42`) are set only in
+    searches of many runs.
     """
 
     line: int
@@ -87,7 +88,7 @@ class Line(Source):
 
 @dataclass(frozen=True)
 class Unread(ClientValue):
-    """A run (`name#42`) whose output could not be searched, and the reason."""
+    """A run whose logs could not be searched. `title` is its `name#42`, and `text` is the reason."""
 
     title: str
     text: str
@@ -95,7 +96,7 @@ class Unread(ClientValue):
 
 @dataclass(frozen=True)
 class Searched(ClientValue):
-    """The end of a search: how many runs were searched, and the cursor to continue with."""
+    """The final result of a log search: the number of runs searched, and the cursor for further results."""
 
     runs: int
     next: str | None
@@ -103,23 +104,23 @@ class Searched(ClientValue):
 
 @dataclass(frozen=True)
 class Selection(ClientValue):
-    """Selects output of a run: all, or that of a task, step, attempt, stream or time.
+    """A filter for a run's logs, by task, step, attempt, stream and time. By default it selects everything.
 
-    `since` and `until` are RFC 3339: since <= at < until. With `is_by_time` output of several agents is sorted by its
-    times instead of its arrival, which cannot be followed.
+    `since` and `until` are RFC 3339 timestamps, and select since <= at < until. With `is_by_time`, logs from several
+    agents are sorted by timestamp instead of by arrival. Logs in that order cannot be followed.
     """
 
     task: str | None = None
     step: str | None = None
     attempt: str | None = None
     stream: str | None = None
-    has_kept: bool = True  # include output of tasks kept from an earlier run
+    has_kept: bool = True  # include the logs of tasks that a retry carried over from an earlier run
     since: str | None = None
     until: str | None = None
     is_by_time: bool = False
 
     def parameters(self) -> dict[str, str]:
-        """As query parameters."""
+        """Return the filter as query parameters."""
         named = {
             "task": self.task,
             "step": self.step,
@@ -135,13 +136,13 @@ class Selection(ClientValue):
 
 @dataclass(frozen=True)
 class Pattern(ClientValue):
-    """What a line must contain: a text, or with `is_regex` a match of an RE2 expression."""
+    """A search pattern for log lines: a substring, or an RE2 regular expression if `is_regex`."""
 
     text: str
     is_regex: bool = False
     ignores_case: bool = False
 
     def parameters(self) -> dict[str, str]:
-        """As query parameters."""
+        """Return the pattern as query parameters."""
         given = {"grep": self.text} | ({"regex": "1"} if self.is_regex else {})
         return given | ({"ignore_case": "1"} if self.ignores_case else {})

@@ -1,4 +1,7 @@
-"""Concurrent work of a command: each worker is a thread with its own client, and reports to the main thread."""
+"""Concurrency for CLI commands, which have no event loop.
+
+Each worker is a thread with its own client, and sends its results to the main thread through a queue.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +15,11 @@ from pistage.client.blocking import done
 from pistage.client.client import Client
 from pistage.client.sockets import SocketNetwork
 
-#: Reports waiting to be read; a worker that reports more has to wait.
+#: Capacity of the result queue. A worker blocks while the queue is full.
 _TOLD_MAX: Final = 64
 _LEAVING_S: Final = 1.0
-#: A signal that comes just before a wait, or to another thread, does not end the wait: Python heeds it only afterwards.
+#: Longest single wait. A signal that arrives just before a wait, or in another thread, does not interrupt it: Python
+#: runs the handler only afterwards.
 _SIGNAL_S: Final = 0.25
 
 Tell = Callable[[object], None]
@@ -23,11 +27,14 @@ Work = Callable[[Client, Tell], Coroutine[Any, Any, None]]
 
 
 class LeftError(Exception):
-    """Raised in a worker to end it, because its results are not needed any more."""
+    """Raised in a worker thread to stop it, because its results are no longer needed."""
 
 
 class Worker:
-    """A worker thread. `is_over` once it has ended and all its reports were read."""
+    """A thread that runs one coroutine with its own client.
+
+    `is_over` becomes true once the thread has finished and all its results have been read.
+    """
 
     def __init__(self, told: queue.Queue[tuple[Worker, object]], client: Client, work: Work) -> None:
         self.is_over = False
@@ -37,7 +44,7 @@ class Worker:
         self.thread = threading.Thread(target=self._run, daemon=True)
 
     def leave(self) -> None:
-        """End the worker, even if it is waiting."""
+        """Stop the worker, interrupting it if it is blocked on the network or sleeping."""
         self._is_left = True
         network = self._client.network
         assert isinstance(network, SocketNetwork), "threads need a blocking network"
@@ -46,7 +53,7 @@ class Worker:
     def _run(self) -> None:
         try:
             done(self._at_work())
-        except BaseException as error:  # raised by `told_until`
+        except BaseException as error:  # re-raised by `told_until`
             self.error = error
         self._told.put((self, self))
 
@@ -61,7 +68,7 @@ class Worker:
 
 
 class Workers:
-    """Workers that end with this block. `told_until` raises their errors."""
+    """A group of worker threads that are stopped when the `with` block exits. `told_until` raises their errors."""
 
     def __init__(self, client: Client) -> None:
         self.client = client
@@ -76,17 +83,17 @@ class Workers:
         for worker in self._workers:
             worker.leave()
         while not all(worker.is_over for worker in self._workers) and (left_s := deadline - time.monotonic()) > 0:
-            self._next(left_s)  # so that none waits to report
+            self._next(left_s)  # drain the queue so that no worker stays blocked on it
 
     def start(self, work: Work) -> Worker:
-        """Start a worker."""
+        """Run `work` in a new thread, passing it a new client and a function for sending results."""
         worker = Worker(self._told, self.client.another(), work)
         self._workers.append(worker)
         worker.thread.start()
         return worker
 
     def told_until(self, last: Worker, *, timeout_s: float | None = None) -> Iterator[object]:
-        """Yield the reports of all workers until `last` has ended, or until the timeout."""
+        """Yield the results of all workers until the worker `last` has finished, or until the timeout."""
         deadline = time.monotonic() + (float("inf") if timeout_s is None else timeout_s)
         while not last.is_over and (left_s := deadline - time.monotonic()) > 0:
             worker, told = self._next(min(left_s, _SIGNAL_S)) or (None, None)
@@ -97,7 +104,7 @@ class Workers:
                 yield told
 
     def _next(self, timeout_s: float) -> tuple[Worker, object] | None:
-        """The next report. The last one of a worker is the worker itself."""
+        """Return the next worker and result, or None on timeout. A worker sends itself as its last result."""
         try:
             worker, told = self._told.get(timeout=timeout_s)
         except queue.Empty:

@@ -1,4 +1,4 @@
-"""The settings of commands: the masters to ask, the token, and the data directory of `pistage dev`."""
+"""The client configuration of CLI commands: the masters' URLs, the token, the project and the local data directory."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from pistage.errors import Code, PistageError
 
 @dataclass(frozen=True)
 class Key:
-    """A key of the configuration; its description appears in the manual."""
+    """The declaration of one client setting: its type, and its description for `--help` and the manual."""
 
     description: str
     annotation: object = str
 
 
 def dev_data_dir(environ: Mapping[str, str]) -> Path:
-    """The default data directory of `pistage dev`: $XDG_DATA_HOME/pistage, or ~/.local/share/pistage."""
+    """Return the default data directory of `pistage dev`: $XDG_DATA_HOME/pistage, or ~/.local/share/pistage."""
     base = environ.get("XDG_DATA_HOME") or str(Path(environ.get("HOME", "~")).expanduser() / ".local" / "share")
     return Path(base) / "pistage"
 
 
 class ClientConfig:
-    """The settings of verbs that ask a master. Values may be texts of flags, variables or files."""
+    """The settings of commands that connect to a master. The constructor accepts raw strings from any source."""
 
     __slots__ = ("data_dir", "project", "server", "tls_ca", "token", "token_file")
     model_fields: ClassVar[Mapping[str, Key]] = {
@@ -57,7 +57,7 @@ class ClientConfig:
         self.server = _texts(server)
         self.token = token
         self.token_file = None if token_file is None else expand_home(Path(token_file))
-        if project == "":  # as from a variable of a script that is not set: it must not mean another project
+        if project == "":  # Probably an unset variable in a script, which must not silently select another project.
             raise ValueError("expected the name of a project")
         self.project = project
         self.tls_ca = tls_ca
@@ -68,7 +68,7 @@ class ClientConfig:
 
     @classmethod
     def resolved(cls, values: Mapping[str, Any], origins: Mapping[str, str]) -> Self:
-        """Make the settings; PistageError `usage` names a wrong key and the origin of its value."""
+        """Build the settings from raw values. Raise PistageError `usage` naming any invalid key and its origin."""
         for key, value in values.items():
             try:
                 cls(**{key: value})

@@ -1,4 +1,4 @@
-"""Converts texts of flags, variables and files; shared by the settings of commands and services."""
+"""Converts the raw strings of flags, environment variables and files into lists, paths and labels for settings."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 
 def as_list(value: object) -> object:
-    """The items of a list in a flag or a variable: "a, b", with or without the brackets of YAML."""
+    """Split a string such as "a, b" or "[a, b]" into a list. Return any other value unchanged."""
     if not isinstance(value, str):
         return value
     text = value.strip()
@@ -16,7 +16,7 @@ def as_list(value: object) -> object:
 
 
 def expand_home(value: Path) -> Path:
-    """Replace `~` by the home directory, as a shell does."""
+    """Expand a leading `~` as a shell does. Raise ValueError if there is no such home directory."""
     try:
         return value.expanduser()
     except RuntimeError:
@@ -24,11 +24,11 @@ def expand_home(value: Path) -> Path:
 
 
 def absolute_path(value: Path) -> Path:
-    """The path from the root, with `~` replaced. Sandboxes and engines start elsewhere, and need it so."""
+    """Return the absolute path, with `~` expanded. Sandboxes and engines have another working directory and need this."""
     return expand_home(value).absolute()
 
 
 def labels_in(items: Iterable[str]) -> dict[str, str]:
-    """Labels that are written as `key=value`. A key alone means `key=true`."""
+    """Parse `key=value` labels into a dict. A key without a value means `key=true`."""
     pairs = (item.partition("=") for item in items)
     return {key.strip(): text.strip() if equals else "true" for key, equals, text in pairs}

@@ -22,11 +22,11 @@ else:
     Section = TypeVar("Section")
 
 
-_PATH_CHARS_MAX: Final = 200  # a certificate is longer
+_PATH_CHARS_MAX: Final = 200  # a longer `tls_ca` value is a certificate, not a path
 
 
 class Config(Generic[Section]):
-    """Settings, and the origin of the value of each key."""
+    """Loaded settings, together with the origin (flag, variable, file or default) of each key's value."""
 
     settings: Section
     origins: Mapping[str, str]
@@ -43,7 +43,10 @@ def load(
     environ: Mapping[str, str] | None = None,
     file: Path | None = None,
 ) -> Config[Section]:
-    """Load the settings of `kind`. Flags that are None count as absent. PistageError `usage` explains a wrong value."""
+    """Load the settings class `kind` from `file`, the environment and `flags`, in increasing order of precedence.
+
+    Flags that are None count as absent. Raises PistageError `usage` for an invalid value.
+    """
     values: dict[str, object] = {}
     origins = dict.fromkeys(kind.model_fields, "default")
     variables = _variables(kind.model_fields, os.environ if environ is None else environ)
@@ -60,38 +63,40 @@ def load(
 
 
 def peek(key: str, *, flags: Mapping[str, object], file: Path | None) -> object:
-    """The unchecked value of one key, even if other keys are wrong; None if it is not set or cannot be read."""
+    """Return one key's value without validation, even if other keys are invalid. Return None if unset or unreadable."""
     from pistage.core.values.nodes import text_values
     from pistage.files import read_mapping
 
     if value := flags.get(key) or _variables({key: None}, os.environ).get(key):
         return value
     try:
-        node = read_mapping(file, what="the configuration") if file and file.is_file() else None  # a pipe is used up
+        # Only a regular file can be read again; a pipe has already been consumed.
+        node = read_mapping(file, what="the configuration") if file and file.is_file() else None
     except (PistageError, OSError):
         return None
     return text_values(node.entries[key]) if node and key in node.entries else None
 
 
 def read_token(settings: MasterConfig | AgentConfig | ClientConfig) -> str | None:
-    """The token from `token` or `token_file`; None if neither is set."""
+    """Return the token from the `token` or `token_file` setting, or None if neither is set."""
     if settings.token is None:
         return None if settings.token_file is None else read_token_file(settings.token_file)
     token = strip_invisible(settings.token)
-    if not token:  # anybody could present an empty token
+    if not token:  # anyone could authenticate with an empty token
         raise PistageError(Code.USAGE, "the token is empty", hint="set token_file, or leave token out")
     return checked_token(token)
 
 
 def read_authority(settings: AgentConfig | ClientConfig) -> str:
-    """The certificates in `tls_ca`, or in the file that it names; "" if it is not set."""
+    """Return the CA certificates in the `tls_ca` setting, or in the file that it names. Return "" if it is unset."""
     told = settings.tls_ca.strip()
     if len(told) >= _PATH_CHARS_MAX or not (told.startswith(("/", "~")) or "." in told or Path(told).is_file()):
         return told
     try:
         file = expand_home(Path(told))
         content = read_bytes(file, what="tls_ca", code=Code.USAGE)
-        return certificates_in(content).strip() or read_secret(file, what="tls_ca")  # or in base64
+        # The file may also contain bare base64 instead of PEM.
+        return certificates_in(content).strip() or read_secret(file, what="tls_ca")
     except ValueError as error:
         raise PistageError(Code.USAGE, f"tls_ca: {error}", hint="write the whole path of the file") from None
 
@@ -101,13 +106,13 @@ def _variable(key: str) -> str:
 
 
 def _variables(known: Mapping[str, Any], environ: Mapping[str, str]) -> dict[str, str]:
-    """The known variables that are set. Carriage returns, as in files written on Windows, are removed."""
+    """Return the PISTAGE_* values for the `known` keys, stripped of whitespace such as Windows carriage returns."""
     seen = {key: strip_invisible(environ.get(_variable(key), "")) for key in known}
     return {key: text for key, text in seen.items() if text}
 
 
 def _read_file(file: Path, known: Mapping[str, Any]) -> dict[str, object]:
-    """The values of a file as texts, like those of flags and variables."""
+    """Read a configuration file, keeping its values as strings, like those of flags and environment variables."""
     from pistage.core.values.nodes import is_null, text_values
     from pistage.files import read_mapping
 
@@ -116,7 +121,7 @@ def _read_file(file: Path, known: Mapping[str, Any]) -> dict[str, object]:
         return {}
     for key in node.keys:
         name, colon, _ = key.partition(":")
-        if colon:  # what follows may be a token
+        if colon:  # do not print the rest of the key, which may be a token
             raise PistageError(Code.USAGE, f"a space is missing after '{name}:' in {file}", hint="write 'name: value'")
         if key not in known:
             near = closest_match(key, known)

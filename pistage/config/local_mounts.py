@@ -1,6 +1,7 @@
-"""What `pistage run` opened to the agent of this machine: directories beside its `bind_paths`, and working trees.
+"""The host directories and working trees that `pistage run` has allowed the local agent to use.
 
-Each kind is a file in the agent's data directory. Only its user can write that, and steps never see it.
+Steps may mount these directories in addition to the agent's `bind_paths`. Each list is a file in the agent's data
+directory, which only the agent's user can write and steps never see.
 """
 
 from __future__ import annotations
@@ -17,34 +18,34 @@ _TREE_NAME_CHARS_MAX = 40
 
 
 def opened_paths(data_dir: Path) -> tuple[str, ...]:
-    """The paths that were opened to the agent with this data directory."""
+    """Return the extra paths that the agent in `data_dir` may mount."""
     return _read(data_dir / _FILE)
 
 
 def open_paths(data_dir: Path, paths: Sequence[str]) -> None:
-    """Open `paths` until `close_paths`."""
+    """Allow the agent in `data_dir` to mount `paths`, until `close_paths` is called."""
     _add(data_dir / _FILE, paths)
 
 
 def close_paths(data_dir: Path) -> None:
-    """Close all of them."""
+    """Revoke all paths that `open_paths` has allowed."""
     (data_dir / _FILE).unlink(missing_ok=True)
 
 
 def opened_trees(data_dir: Path) -> tuple[str, ...]:
-    """The tops of the working trees that were opened to the agent with this data directory."""
+    """Return the roots of the working trees that the agent in `data_dir` may copy."""
     return _read(data_dir / _TREES)
 
 
 def open_tree(data_dir: Path, top: Path) -> None:
-    """Let tasks begin with a copy of a working tree. That lasts, for retries and approvals of later commands."""
+    """Allow tasks to start from a copy of a working tree. This is permanent, so later retries and approvals work."""
     _add(data_dir / _TREES, [str(top)])
 
 
 def tree_name(data_dir: Path, top: Path) -> str:
-    """What a working tree is called: like its directory, with a number if a tree that was opened earlier has that name.
+    """Return a working tree's name: its directory name, plus a number if an earlier tree already has that name.
 
-    The name is the tree's own, and never changes, once the tree is opened.
+    Once `open_tree` has recorded the tree, its name is unique and never changes.
     """
     names: dict[str, str] = {}
     for path in dict.fromkeys((*opened_trees(data_dir), str(top))):
@@ -66,7 +67,7 @@ def _read(file: Path) -> tuple[str, ...]:
 
 def _add(file: Path, paths: Sequence[str]) -> None:
     if new := dict.fromkeys(path for path in paths if path not in _read(file)):
-        file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)  # the agent may be about to make it
+        file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)  # the agent may not have created it yet
         fd = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
-        with os.fdopen(fd, "wb") as stream:  # in one write, for others may do the same
+        with os.fdopen(fd, "wb") as stream:  # a single write, because other processes may append at the same time
             stream.write("".join(f"{json.dumps(path)}\n" for path in new).encode())

@@ -1,4 +1,4 @@
-"""The tokens that `pistage login` keeps, each with the masters that it is for, and when a command uses one."""
+"""Stores the tokens that `pistage login` saves, each with its masters' URLs, and selects the one for a command."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ if TYPE_CHECKING:
 
 
 class KeptLogin(NamedTuple):
-    """A user's token for one cluster."""
+    """A saved login: a user's token for one cluster, with the URLs and CA certificates of its masters."""
 
-    servers: Sequence[str]  # without a slash at their ends
-    tls_ca: str  # the certificates themselves
+    servers: Sequence[str]  # URLs without a trailing slash
+    tls_ca: str  # the certificates themselves, not a path
     user: str
     token_id: str
     token: str
@@ -31,10 +31,11 @@ class KeptLogin(NamedTuple):
 
 
 def with_login(config: Config[ClientConfig], file: Path, *, weaker_origin: str) -> Config[ClientConfig]:
-    """The configuration, with what a login in `file` adds. A token is added only for the masters that gave it.
+    """Return the configuration completed from a saved login in `file`.
 
-    Without a server or a data directory, those of the newest login are used. Its token replaces only one that comes
-    from `weaker_origin`, the user's own file.
+    A saved token is used only for the masters that issued it. If neither a server nor a data directory is configured,
+    the newest login's servers are used. The saved token overrides a configured one only if that comes from
+    `weaker_origin`, the user's own configuration file.
     """
     origins = dict(config.origins)
     if not config.settings.server and {origins["server"], origins["data_dir"]} != {"default"}:
@@ -52,24 +53,24 @@ def with_login(config: Config[ClientConfig], file: Path, *, weaker_origin: str) 
 
 
 def origin_of_login(file: Path) -> str:
-    """What `pistage config` shows for a value that comes from a login."""
+    """Return the origin that `pistage config` shows for a value from a saved login."""
     return f"login {file}"
 
 
 def login_for(servers: Sequence[str], logins: Sequence[KeptLogin]) -> KeptLogin | None:
-    """The newest login that is for all of these servers."""
+    """Return the newest saved login that covers all of `servers`, or None."""
     asked = {server.rstrip("/") for server in servers}
     return next((one for one in logins if asked <= set(one.servers)), None)
 
 
 def read_logins(file: Path) -> list[KeptLogin]:
-    """The logins, newest first. PistageError `usage` if the file is damaged."""
+    """Read the saved logins, newest first. Raise PistageError `usage` if the file is damaged."""
     if not os.access(file, os.F_OK):
         return []
     text = read_text(file, what="the logins", code=Code.USAGE)
     try:
         logins = [KeptLogin(*(one[key] for key in KeptLogin._fields)) for one in json.loads(text)]
-        json.dumps(logins, ensure_ascii=False).encode()  # no request can hold half a surrogate pair
+        json.dumps(logins, ensure_ascii=False).encode()  # reject lone surrogates, which cannot be sent in a request
     except (ValueError, TypeError, KeyError, RecursionError):
         raise _damaged(file) from None
     for servers, *texts in logins:
@@ -79,12 +80,12 @@ def read_logins(file: Path) -> list[KeptLogin]:
 
 
 def write_logins(file: Path, logins: Sequence[KeptLogin]) -> None:
-    """Replace the file at once, by one that only the user can read. PistageError `storage`."""
+    """Atomically replace the logins file, readable only by the user. Raise PistageError `storage` on failure."""
     import tempfile
 
     try:
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        fd, draft = tempfile.mkstemp(dir=file.parent, prefix=f".{file.name}.")  # with mode 0600
+        fd, draft = tempfile.mkstemp(dir=file.parent, prefix=f".{file.name}.")  # created with mode 0600
         try:
             with os.fdopen(fd, "w", encoding="utf-8") as stream:
                 stream.write(json.dumps([one._asdict() for one in logins], indent=2) + "\n")

@@ -1,4 +1,4 @@
-"""The settings of masters and agents."""
+"""The configuration keys of masters and agents, with their types, defaults, validation and descriptions."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from pistage.validation import AfterValidator, BeforeValidator, InvalidValueErro
 from pistage.value import Hidden, field
 
 _SIZE = re.compile(r"(?P<number>\d+(?:\.\d+)?)\s*(?P<unit>[KMGT]?)(?P<binary>i?)B?", re.IGNORECASE)
-#: A URL to which a path can be added: no user, query or fragment, and nothing that would need an escape.
+#: A base URL that a path can be appended to: no user, query or fragment, and no character that needs escaping.
 _BASE_URL = re.compile(r"https?://(?:[\w.-]+|\[[0-9a-fA-F:.]+\])(?::\d{1,5})?(?:/[\w~%-][\w.~%-]*)*/?", re.ASCII)
 _BLANKS_BEFORE_UNIT = re.compile(r"\s+(?=[a-z])")
 
@@ -42,14 +42,14 @@ def _as_mapping(value: object) -> object:
 
 
 def _as_bytes(value: object) -> object:
-    """ "512Mi", "2g", "1.5 GiB" -> bytes. Units are powers of 1024, as everywhere."""
+    """Convert a size such as "512Mi", "2g" or "1.5 GiB" to bytes. All units are powers of 1024."""
     if isinstance(value, str) and (match := _SIZE.fullmatch(value.strip())):
         return int(float(match["number"]) * 1024 ** " KMGT".index(match["unit"].upper() or " "))
     return value
 
 
 def _as_seconds(value: object) -> object:
-    """ "90s", "1h30m", "5 m" -> seconds, read as in definitions; anything else is left as it is."""
+    """Convert a duration such as "90s", "1h30m" or "5 m" to seconds, as in pipeline files. Pass other values through."""
     if not isinstance(value, str):
         return value
     seconds = seconds_of(_BLANKS_BEFORE_UNIT.sub("", value.strip()))
@@ -57,11 +57,11 @@ def _as_seconds(value: object) -> object:
 
 
 def _as_words(value: object) -> object:
-    return shlex.split(value) if isinstance(value, str) else value  # ValueError where quotes do not end
+    return shlex.split(value) if isinstance(value, str) else value  # raises ValueError for an unclosed quote
 
 
 def _as_document(value: object) -> object:
-    """Parse the value of a flag or a variable for a structured key: it is YAML, as in a file."""
+    """Parse a flag or environment variable for a structured key as YAML, as it would be written in a file."""
     if not isinstance(value, str):
         return value
     try:
@@ -72,7 +72,7 @@ def _as_document(value: object) -> object:
 
 
 def _checked_url(value: str) -> str:
-    parts = urlsplit(value)  # ValueError for a host that is none
+    parts = urlsplit(value)  # raises ValueError for a malformed host
     if parts.scheme not in ("http", "https") or not parts.hostname:
         raise ValueError("expected http://HOST/PATH or https://HOST/PATH")
     return value
@@ -83,7 +83,7 @@ def _checked_url_if_set(value: str) -> str:
 
 
 def _checked_base_url(value: str) -> str:
-    if not _BASE_URL.fullmatch(value) or urlsplit(value).port == 0:  # ValueError for a port that is none
+    if not _BASE_URL.fullmatch(value) or urlsplit(value).port == 0:  # `port` raises ValueError if it is malformed
         raise ValueError("expected https://HOST or https://HOST/PATH, without a query")
     return value
 
@@ -114,7 +114,7 @@ def _checked_subnet(value: str) -> str:
 
 
 def _as_scopes(value: object) -> object:
-    """Providers write scopes with blanks between them."""
+    """Split OIDC scopes at commas, and at spaces, which is how identity providers write them."""
     return as_list(",".join(value.split())) if isinstance(value, str) else value
 
 
@@ -130,14 +130,14 @@ Endings = Annotated[tuple[Annotated[str, Meta(pattern=r"^\.?[A-Za-z0-9]{1,10}$")
 Labels = Annotated[dict[str, str], BeforeValidator(_as_mapping)]
 Bytes = Annotated[int, BeforeValidator(_as_bytes), Meta(ge=0)]
 Seconds = Annotated[float, BeforeValidator(_as_seconds), Meta(gt=0)]
-Wait = Annotated[float, BeforeValidator(_as_seconds), Meta(ge=0)]  # 0: not at all
+Wait = Annotated[float, BeforeValidator(_as_seconds), Meta(ge=0)]  # 0 means no wait
 LogFormat = Literal["text", "json"]
 
 
 class _Section(Model, forbid_unknown_fields=True):
     @classmethod
     def resolved(cls, values: Mapping[str, Any], origins: Mapping[str, str]) -> Self:
-        """Make the settings; PistageError `usage` names a wrong key and the origin of its value."""
+        """Build the settings from raw values. Raise PistageError `usage` naming any invalid key and its origin."""
         try:
             return cls.model_validate(values)
         except InvalidValueError as error:
@@ -145,7 +145,7 @@ class _Section(Model, forbid_unknown_fields=True):
 
 
 class Interpretation(_Section):
-    """Settings of masters for a language of scripts. Absent keys keep their defaults."""
+    """A master's settings for one script language, under `languages`. Omitted keys keep their defaults."""
 
     image: Annotated[str, Meta(max_length=500)] | None = None
     command: Words | None = None
@@ -154,7 +154,7 @@ class Interpretation(_Section):
 
 
 class Interpreter(_Section):
-    """Settings of an agent for a language of scripts: its interpreter, and the source of requirements."""
+    """An agent's settings for one script language: its interpreter, and where to get required packages."""
 
     command: Words | None = None
     packages: FilePath | None = None
@@ -162,12 +162,12 @@ class Interpreter(_Section):
 
 
 class SingleSignOn(_Section):
-    """Settings of masters for a provider of OpenID Connect, and the roles that its groups give."""
+    """A master's settings for single sign-on with an OpenID Connect (OIDC) provider, and the roles of its groups."""
 
     issuer: Annotated[str, AfterValidator(_checked_provider_url), Meta(max_length=500)]
     client_id: Annotated[str, Meta(min_length=1, max_length=500)]
     client_secret_file: FilePath
-    groups: dict[str, dict[str, Role]] = field(default_factory=dict)  # by group, by project
+    groups: dict[str, dict[str, Role]] = field(default_factory=dict)  # group -> project -> role
     operators: Strings = ()
     label: Annotated[str, Meta(min_length=1, max_length=50)] = "single sign-on"
     scopes: Annotated[tuple[Annotated[str, Meta(pattern=r"^[!-~]+$")], ...], BeforeValidator(_as_scopes)] = (
@@ -176,7 +176,7 @@ class SingleSignOn(_Section):
     )
     name_claim: Annotated[str, Meta(min_length=1)] = "preferred_username"
     groups_claim: Annotated[str, Meta(min_length=1)] = "groups"
-    userinfo: bool = True  # whether claims that the ID token lacks are asked for there
+    userinfo: bool = True  # request claims that the ID token lacks from the UserInfo endpoint
     ca: FilePath | None = None
 
 
@@ -512,7 +512,7 @@ class AgentConfig(_Section):
 
 
 def as_written(kind: type, key: str, value: object) -> object:
-    """A size or a duration as people write it, such as 256Mi or 90s; other values as they are."""
+    """Format a size or duration setting as users write it, such as 256Mi or 90s. Return other values unchanged."""
     match value, _unit(kind, key):
         case int(), "size":
             units = [unit for power, unit in enumerate(" KMGT") if value and value % 1024**power == 0]

@@ -1,1 +1,5 @@
-"""Shells beside steps: their sockets, and what a program does with one that is open."""
+"""The client side of debug shells (`pistage debug`).
+
+`connection` sends and receives frames on a WebSocket, and masters and agents use it too. `session` builds on it to
+offer a shell's input, output and exit code. See docs/internals/decisions/0029-held-tasks-and-shells.md.
+"""

@@ -1,4 +1,4 @@
-"""One WebSocket of a shell, as clients, masters and agents use it."""
+"""The WebSocket connection of a debug shell, used by clients, masters and agents alike."""
 
 from __future__ import annotations
 
@@ -15,12 +15,16 @@ from pistage.wire.shells import ShellAnswer, ShellFrame, ShellOrder, unpack_shel
 if TYPE_CHECKING:
     from aiohttp import web
 
-#: For the other end to confirm that a socket is closed.
+#: How long to wait for the peer to confirm that the WebSocket is closed.
 CLOSE_S: Final = 1.0
 
 
 class ShellLine:
-    """Receives frames of these `kinds`. Raises `lost` once the socket has ended, or has been silent for too long."""
+    """Sends and receives the frames of a debug shell over one WebSocket.
+
+    `kinds` is the type of frame that the peer may send. `lost` is raised once the socket has closed or has been silent
+    for too long.
+    """
 
     def __init__(
         self,
@@ -31,7 +35,7 @@ class ShellLine:
         self._socket, self._kinds, self._lost = socket, kinds, lost
 
     async def receive(self) -> ShellFrame:
-        """The next frame. PistageError `invalid` for what is none."""
+        """Receive the next frame. Raise PistageError `invalid` if the message is not a valid frame."""
         try:
             async with asyncio.timeout(limits.SHELL_SILENCE_S):
                 message = await self._socket.receive()
@@ -42,15 +46,16 @@ class ShellLine:
         return unpack_shell_frame(message.data, self._kinds)
 
     async def send(self, frame: ShellFrame) -> None:
-        """Send a frame; waits while the other end reads none. That the socket has ended is told by `receive` alone.
+        """Send a frame, waiting while the peer is not reading.
 
-        So the frames that came before its end are still read.
+        Errors are ignored here and reported only by `receive`, so that the frames that arrived before the socket closed
+        are still read.
         """
         with suppress(aiohttp.ClientError, OSError):
             await self._socket.send_bytes(frame.packed())
 
     async def finish(self, last: ShellFrame, wait_s: float) -> None:
-        """Send the last frame, and wait until the other end hangs up: to do that first could discard output."""
+        """Send the last frame and wait for the peer to close, because closing first could discard output."""
         with suppress(PistageError, TimeoutError):
             async with asyncio.timeout(wait_s):
                 await self.send(last)
@@ -58,7 +63,7 @@ class ShellLine:
                     await self.receive()
 
     async def close(self) -> None:
-        """Hang up, whether or not the other end reads."""
+        """Close the WebSocket, without waiting long for a peer that is not reading."""
         with suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_S):
                 await self._socket.close()

@@ -1,4 +1,4 @@
-"""A shell that is open: its input, its output and its end. It needs an event loop."""
+"""The client side of an open debug shell: its input, output and exit code. It needs an event loop."""
 
 from __future__ import annotations
 
@@ -33,17 +33,20 @@ if TYPE_CHECKING:
 
 
 class ShellSession:
-    """A command beside a step; `about` says where. Write and read at the same time, as with pipes."""
+    """A shell or command that runs in a step's environment. `about` identifies the step and the agent.
+
+    Write and read concurrently, as with pipes, to avoid a deadlock.
+    """
 
     def __init__(self, line: ShellLine, about: Shell) -> None:
         self._line = line
         self.about = about
-        self.exit_code: int | None = None  # once `output` has ended; 128 + n after signal n
+        self.exit_code: int | None = None  # set once `output` has ended; 128 + n for signal n
         self._room_bytes = WINDOW_BYTES
         self._has_room = asyncio.Event()
 
     async def write(self, data: bytes) -> None:
-        """Send input; waits while the command takes none."""
+        """Send data to the command's stdin, waiting while the command is not reading it."""
         sent = 0
         while sent < len(data):
             while not self._room_bytes:
@@ -55,15 +58,18 @@ class ShellSession:
             await self._line.send(ShellFrame(ShellOrder.INPUT, piece))
 
     async def end_input(self) -> None:
-        """Close the command's input, unless that is a terminal."""
+        """Close the command's stdin. This has no effect if the command has a terminal."""
         await self._line.send(ShellFrame(ShellOrder.END_OF_INPUT))
 
     async def resize(self, rows: int, columns: int) -> None:
-        """Change the size of its terminal."""
+        """Resize the command's terminal."""
         await self._line.send(ShellFrame(ShellOrder.RESIZE, b"%d %d" % (rows, columns)))
 
     async def output(self) -> AsyncGenerator[tuple[int, bytes], None]:
-        """What it prints, with the stream (1 or 2), until it exits. PistageError if it is ended in another way."""
+        """Yield (stream, data) until the command exits, where stream is 1 for stdout or 2 for stderr.
+
+        Raises PistageError if the session ends in any other way.
+        """
         while self.exit_code is None:
             frame = await self._line.receive()
             match frame.kind:
@@ -78,7 +84,7 @@ class ShellSession:
                     raise error_in(frame)
 
     async def communicate(self, data: bytes = b"") -> tuple[bytes, bytes]:
-        """Send this as all of its input, and return stdout and stderr once it has exited."""
+        """Send `data` as the entire stdin, wait for the command to exit, and return its stdout and stderr."""
 
         async def feed() -> None:
             await self.write(data)
@@ -93,9 +99,10 @@ class ShellSession:
 
 @asynccontextmanager
 async def connected(url: str, headers: Mapping[str, str], tls_ca: str, about: Shell) -> AsyncIterator[ShellSession]:
-    """Connect to a shell that was asked for, which starts it. Its processes end with the block."""
+    """Connect to a previously requested shell, which starts it. Its processes are stopped when the block exits."""
     connector = aiohttp.TCPConnector(ssl=trusting(tls_ca) if tls_ca else True)
-    timeout = aiohttp.ClientTimeout(total=limits.SHELL_SILENCE_S, sock_connect=CONNECT_S)  # of the handshake
+    # Applies only to the handshake.
+    timeout = aiohttp.ClientTimeout(total=limits.SHELL_SILENCE_S, sock_connect=CONNECT_S)
     master = URL(url).origin()
     async with aiohttp.ClientSession(connector=connector, middlewares=[through_proxy], timeout=timeout) as http:
         try:
@@ -110,7 +117,7 @@ async def connected(url: str, headers: Mapping[str, str], tls_ca: str, about: Sh
 
 @asynccontextmanager
 async def begun(line: ShellLine, about: Shell) -> AsyncIterator[ShellSession]:
-    """The shell at the other end of a socket, once it has begun. The socket is closed after the block."""
+    """Wait for the shell on `line` to start, and yield its session. The socket is closed when the block exits."""
     try:
         async with running(_ping(line)):
             if (first := await line.receive()).kind is not ShellAnswer.BEGUN:

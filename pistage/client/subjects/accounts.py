@@ -1,4 +1,4 @@
-"""Requests for users, their tokens, and the members of a project."""
+"""Client methods for users, service accounts, API tokens and project members."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ if TYPE_CHECKING:
 
 
 class AccountCalls(Calls):
-    """One method for each route."""
+    """The `Client` methods for users, API tokens and project members."""
 
     async def fetch_session(self) -> BrowserSession:
-        """Fetch whose the token is, and what it allows. Masters without users name neither projects nor roles."""
+        """Fetch the caller's identity and roles. Masters without user accounts return neither projects nor roles."""
         return cast("BrowserSession", await self._get("/session"))
 
     # --- users ---------------------------------------------------------------------------------------------
 
     async def fetch_users(self, *, limit: int | None = None, cursor: str | None = None) -> Page:
-        """Fetch one page of users, by name."""
+        """Fetch one page of users, ordered by name."""
         return await self._page("/users", {"limit": limit, "cursor": cursor})
 
     async def add_user(
@@ -36,9 +36,9 @@ class AccountCalls(Calls):
         password: str | None = None,
         subject: str | None = None,
     ) -> User:
-        """Add a local user, a service account, or the user whom the provider of single sign-on knows as `subject`.
+        """Add a local user, a service account, or a single sign-on user with the OIDC subject `subject`.
 
-        PistageError `conflict` if the name is taken.
+        Raises PistageError `conflict` if the name is taken.
         """
         body: dict[str, Any] = {"kind": "service" if is_service else "local", "is_operator": is_operator}
         body |= {} if password is None else {"password": password}
@@ -47,45 +47,48 @@ class AccountCalls(Calls):
         return cast("User", await self._send("PUT", f"/users/{quoted(name)}", body, headers=headers))
 
     async def invite_user(self, name: str) -> LoginLink:
-        """Make a link by which a local user logs in once, and sets a password."""
+        """Create a single-use invitation link with which a local user logs in and sets a password."""
         link: LoginLink = await self._post(f"/users/{quoted(name)}/invitation", {})
-        if not link.get("is_public_url"):  # behind a proxy the master may not know how it is reached
+        if not link.get("is_public_url"):  # behind a proxy, the master may not know its external URL
             link["url"] = self.server + "".join(link["url"].partition("/login#")[1:])
         return link
 
     async def set_operator(self, name: str, *, is_operator: bool) -> User:
-        """Make a user an operator, or take that away."""
+        """Grant or revoke a user's cluster administrator rights."""
         request = Request(method="PUT" if is_operator else "DELETE", path=f"{API}/users/{quoted(name)}/operator")
         return cast("User", await self._transport.fetch_json(request))
 
     async def rename_user(self, name: str, new_name: str) -> User:
-        """Give a user another name. PistageError `conflict` if it is taken."""
+        """Rename a user. Raise PistageError `conflict` if the new name is taken."""
         return cast("User", await self._post(f"/users/{quoted(name)}/rename", {"name": new_name}))
 
     async def link_account(
         self, name: str, *, forge: str = "", account_id: str = "", login: str = "", subject: str = ""
     ) -> User:
-        """Link an account of the forge with that URL to a user, or the `subject` of single sign-on."""
+        """Link a user to an account at the Git provider with the URL `forge`, or to the OIDC subject `subject`."""
         body = {"forge": forge, "account_id": account_id, "login": login, "subject": subject}
         return cast("User", await self._post(f"/users/{quoted(name)}/link", body))
 
     async def unlink_account(
         self, name: str, *, forge: str = "", account_id: str = "", login: str = "", subject: str = ""
     ) -> User:
-        """Remove the links of a user that match; with `forge` alone, all at that forge."""
+        """Unlink the matching accounts from a user. With only `forge`, unlink all accounts at that Git provider."""
         body = {"forge": forge, "account_id": account_id, "login": login, "subject": subject}
         return cast("User", await self._post(f"/users/{quoted(name)}/unlink", body))
 
     async def remove_user(self, name: str) -> None:
-        """Remove a user with their roles, tokens and sessions. Their dependents stop."""
+        """Delete a user with their roles, tokens and sessions. Triggers and other objects that depend on them stop."""
         await self._delete(f"/users/{quoted(name)}")
 
     async def fetch_user_dependents(self, name: str) -> list[UserDependent]:
-        """Fetch what stops if a user is removed."""
+        """Fetch the triggers, tokens and other objects that would stop working if the user were deleted."""
         return list((await self._get(f"/users/{quoted(name)}/dependents"))["items"])
 
     async def transfer_user(self, name: str, heir: str) -> list[UserDependent]:
-        """Remove a user, and hand their dependents to `heir`. No other answer has the new secrets."""
+        """Delete a user, and transfer the objects that depend on them to the user `heir`.
+
+        Returns those objects with their new secrets, which cannot be fetched again.
+        """
         return await self._transfer(f"/users/{quoted(name)}", heir)
 
     # --- tokens --------------------------------------------------------------------------------------------
@@ -93,7 +96,7 @@ class AccountCalls(Calls):
     async def fetch_tokens(
         self, *, user: str | None = None, limit: int | None = None, cursor: str | None = None
     ) -> Page:
-        """Fetch one page of the tokens that the caller may revoke, by user."""
+        """Fetch one page of the tokens that the caller may revoke, ordered by user."""
         return await self._page("/tokens", {"user": user, "limit": limit, "cursor": cursor})
 
     async def create_token(
@@ -106,7 +109,7 @@ class AccountCalls(Calls):
         age_s: float | None = None,
         name: str = "",
     ) -> NewToken:
-        """Make a token, by default for the caller and for 90 days. No other answer has its secret, `token`."""
+        """Create an API token, by default for the caller and for 90 days. Its secret, `token`, is returned only here."""
         given = {"user": user, "project": project, "role": role, "age_s": age_s}
         body = {key: value for key, value in given.items() if value is not None}
         body |= {"all_projects": is_for_all_projects, "name": name}
@@ -115,34 +118,39 @@ class AccountCalls(Calls):
         except PistageError as error:
             if error.code is not Code.CONFLICT or "token_id" not in error.details:
                 raise
-            await self.revoke_token(str(error.details["token_id"]))  # the first answer was lost, with the secret
+            # The first response, which had the secret, was lost. Revoke that token and create another.
+            await self.revoke_token(str(error.details["token_id"]))
         return cast("NewToken", await self._post("/tokens", body, headers={"Idempotency-Key": fresh_key()}))
 
     async def revoke_token(self, token_id: str, *, ends_joins: bool = False) -> None:
-        """Revoke a token. The id `cluster` retires the cluster's token for clients; `ends_joins` for new agents."""
+        """Revoke a token.
+
+        The id `cluster` retires the cluster token for clients. With `ends_joins`, new agents cannot join with the
+        cluster token either.
+        """
         await self._delete(f"/tokens/{quoted(token_id)}", {"end_joins": "1"} if ends_joins else None)
 
     # --- members -------------------------------------------------------------------------------------------
 
     async def fetch_members(self, *, limit: int | None = None, cursor: str | None = None) -> Page:
-        """Fetch one page of the members of the project, by name."""
+        """Fetch one page of the project's members, ordered by name."""
         return await self._page("/members", {"limit": limit, "cursor": cursor})
 
     async def put_member(self, name: str, role: str) -> ProjectMember:
-        """Give a user a role in the project, in place of an earlier one."""
+        """Give a user a role in the project, replacing any earlier role."""
         return cast("ProjectMember", await self._send("PUT", f"/members/{quoted(name)}", {"role": role}))
 
     async def remove_member(self, name: str) -> ProjectMember | None:
-        """Take a user's role in the project away. Returns what a group of single sign-on still gives, if anything."""
+        """Remove a user's role in the project. Return the membership that an SSO group still grants, if any."""
         request = Request(method="DELETE", path=f"{API}/members/{quoted(name)}")
         return cast("ProjectMember | None", await self._transport.fetch_json(request))
 
     async def fetch_member_dependents(self, name: str) -> list[UserDependent]:
-        """Fetch what stops if a user's role in the project is taken away."""
+        """Fetch the objects that would stop working if the user's role in the project were removed."""
         return list((await self._get(f"/members/{quoted(name)}/dependents"))["items"])
 
     async def transfer_member(self, name: str, heir: str) -> list[UserDependent]:
-        """As `transfer_user`, for a role in the project."""
+        """Remove a user's role in the project, and transfer the dependent objects as `transfer_user` does."""
         return await self._transfer(f"/members/{quoted(name)}", heir)
 
     async def _transfer(self, path: str, heir: str) -> list[UserDependent]:

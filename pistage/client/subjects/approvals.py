@@ -1,4 +1,4 @@
-"""Requests for approvals."""
+"""Client methods for manual approvals."""
 
 from __future__ import annotations
 
@@ -13,22 +13,25 @@ if TYPE_CHECKING:
 
 
 class ApprovalCalls(Calls):
-    """One method for each route."""
+    """The `Client` methods that list pending approvals, and approve or reject tasks."""
 
     async def fetch_approvals(
         self, *, run: str | None = None, limit: int | None = None, cursor: str | None = None
     ) -> Page:
-        """Fetch one page of the tasks that wait for an approval, of all runs or of one."""
+        """Fetch one page of the tasks that await approval, in all runs or only in `run`."""
         return await self._page("/approvals", {"run": run, "limit": limit, "cursor": cursor})
 
     async def approve_task(
         self, run: str, task: str, *, inputs: Mapping[str, Any] | None = None, comment: str = ""
     ) -> Run:
-        """Approve a task that waits for that. PistageError `forbidden`, or `conflict` after another decision."""
+        """Approve a task that awaits approval.
+
+        Raises PistageError `forbidden` if the caller may not approve it, or `conflict` if it was already decided.
+        """
         body = {"task": task, "with": dict(inputs or {}), "comment": comment}
         return cast("Run", await self._post(f"/runs/{quoted(run)}/approve", body))
 
     async def reject_task(self, run: str, task: str, *, comment: str = "") -> Run:
-        """Reject a task that waits for an approval, which cancels it. The errors are those of `approve_task`."""
+        """Reject a task that awaits approval, which cancels the task. Raises the same errors as `approve_task`."""
         body = {"task": task, "reject": True, "comment": comment}
         return cast("Run", await self._post(f"/runs/{quoted(run)}/approve", body))

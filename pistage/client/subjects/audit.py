@@ -1,4 +1,4 @@
-"""Requests for the audit trail."""
+"""Client methods for the audit log."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class AuditCalls(Calls):
-    """One method for each route."""
+    """The `Client` method that reads the audit log."""
 
     async def fetch_audit(
         self,
@@ -24,6 +24,6 @@ class AuditCalls(Calls):
         limit: int | None = None,
         cursor: str | None = None,
     ) -> Page:
-        """Fetch one page of the audit trail, newest first: rows from `since` on and before `until`, both RFC 3339."""
+        """Fetch one page of the audit log, newest first. `since` (inclusive) and `until` (exclusive) are RFC 3339."""
         wanted = {"since": since, "until": until, "user": user, "action": action, "outcome": outcome}
         return await self._page("/audit", {**wanted, "limit": limit, "cursor": cursor})

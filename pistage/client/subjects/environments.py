@@ -1,4 +1,4 @@
-"""Requests for environments."""
+"""Client methods for deployment environments and rollbacks."""
 
 from __future__ import annotations
 
@@ -16,41 +16,41 @@ if TYPE_CHECKING:
 
 
 class EnvironmentCalls(Calls):
-    """One method for each route. Masters without environments cause PistageError `usage`."""
+    """The `Client` methods for environments. They raise PistageError `usage` if the masters are too old for them."""
 
     async def fetch_environments(
         self, *, pipeline: str | None = None, limit: int | None = None, cursor: str | None = None
     ) -> Page:
-        """Fetch one page of the environments; with `pipeline`, of those that it deploys to."""
+        """Fetch one page of environments, optionally only those that `pipeline` deploys to."""
         with _known_route():
             return await self._page("/environments", {"pipeline": pipeline, "limit": limit, "cursor": cursor})
 
     async def fetch_environment(self, name: str) -> ShownEnvironment:
-        """Fetch an environment with its history."""
+        """Fetch an environment with its deployment history."""
         with _known_route():
             return cast("ShownEnvironment", await self._get(_path(name)))
 
     async def put_environment(
         self, name: str, *, repositories: Sequence[str] = (), branches: Sequence[str] = (), tags: Sequence[str] = ()
     ) -> ShownEnvironment:
-        """Replace the rule of who may deploy. Without repositories the rule is removed."""
+        """Replace the rule that restricts deployments to an environment. Without `repositories`, remove the rule."""
         body = {"repositories": list(repositories), "branches": list(branches), "tags": list(tags)}
         with _known_route():
             return cast("ShownEnvironment", await self._send("PUT", _path(name), body))
 
     async def delete_environment(self, name: str) -> None:
-        """Forget an environment with its rule and its history."""
+        """Delete an environment with its rule and its history."""
         with _known_route():
             await self._delete(_path(name))
 
     async def roll_back(self, name: str, *, to: str | None = None, request_key: str | None = None) -> Run:
-        """Deploy the previous success again, or that of the run `to`. Returns the new run."""
+        """Redeploy the previous successful deployment, or the deployment of the run `to`. Return the new run."""
         headers = {"Idempotency-Key": request_key or fresh_key()}
         with _known_route():
             return cast("Run", await self._post(f"{_path(name)}/rollback", {"to": to}, headers=headers))
 
     async def fetch_changes(self, run: str, task: str) -> DeploymentChanges:
-        """Fetch the commits that a task would add to its environment."""
+        """Fetch the commits that a deployment task would add to its environment."""
         with _known_route():
             return cast("DeploymentChanges", await self._get(f"/runs/{quoted(run)}/changes", {"task": task}))
 

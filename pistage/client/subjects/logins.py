@@ -1,4 +1,4 @@
-"""Requests that get a token for a terminal. They need no credential."""
+"""Client methods for logging in from a terminal, by password or device code. They need no credential."""
 
 from __future__ import annotations
 
@@ -11,23 +11,26 @@ if TYPE_CHECKING:
 
 
 class LoginCalls(Calls):
-    """One method for each route."""
+    """The `Client` methods that obtain a token for `pistage login`."""
 
     async def fetch_login_options(self) -> LoginOptions:
-        """Fetch the ways in which a person can log in."""
+        """Fetch the login methods that the cluster offers."""
         return cast("LoginOptions", await self._get("/session/options"))
 
     async def begin_device_login(self, project: str | None = None) -> NewDeviceLogin:
-        """Get a code that a person confirms in a browser, for a token of `project` or of all their projects."""
+        """Request a device code, which the user confirms in a browser. The token is for `project`, or all projects."""
         return cast("NewDeviceLogin", await self._post("/device-logins", {"project": project}))
 
     async def fetch_device_token(self, secret: str) -> TerminalToken | None:
-        """Fetch the token for the secret of a code; None until it is confirmed. PistageError `not_found` at its end."""
+        """Poll for the token of a device login, and return None until the user has confirmed the code.
+
+        Raises PistageError `not_found` once the code is no longer valid.
+        """
         return cast("TerminalToken | None", await self._post("/device-logins/token", {"secret": secret}))
 
     async def log_in(
         self, password: str, *, user: str | None = None, invitation: str | None = None, project: str | None = None
     ) -> TerminalToken:
-        """Make a token by the password of a `user`, or by the code of an `invitation`, which sets the password."""
+        """Obtain a token with the password of `user`, or with an `invitation` code, which also sets the password."""
         shown = {"user": user, "invitation": invitation, "password": password, "project": project}
         return cast("TerminalToken", await self._post("/session/token", shown))

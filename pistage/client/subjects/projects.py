@@ -1,4 +1,4 @@
-"""Requests for projects: their settings and quotas, and the agents that are given to them."""
+"""Client methods for projects: their settings, quotas and dedicated agents."""
 
 from __future__ import annotations
 
@@ -14,28 +14,28 @@ if TYPE_CHECKING:
 
 
 class ProjectCalls(Calls):
-    """One method for each route."""
+    """The `Client` methods that manage projects and dedicate agents to them."""
 
     async def fetch_projects(self) -> list[ListedProject]:
-        """Fetch the projects in which the caller has a role, each with its quota and what it uses."""
+        """Fetch the projects in which the caller has a role, each with its quota and usage."""
         return cast("list[ListedProject]", (await self._get("/projects"))["items"])
 
     async def put_project(self, name: str, body: Mapping[str, Any] | None = None) -> ListedProject:
-        """Add or change a project. Of {"is_public", "is_strict", "uses_shared_agents", "quota"}, missing keys stay."""
+        """Create or update a project. Omitted keys of {is_public, is_strict, uses_shared_agents, quota} are unchanged."""
         return cast("ListedProject", await self._send("PUT", f"/projects/{quoted(name)}", body or {}))
 
     async def fetch_strictness(self, project: str | None = None) -> Strictness:
-        """Fetch what strictness changes in a project; by default in that of this client."""
+        """Fetch the permissive defaults that strict mode turns off in a project, by default the client's project."""
         return cast("Strictness", await self._get("/strictness", None if project is None else {"project": project}))
 
     async def remove_project(self, name: str, *, is_purged: bool = False) -> None:
-        """Remove a project. PistageError `conflict` if it is not empty, unless all that it has `is_purged`."""
+        """Delete a project. Raise PistageError `conflict` if it is not empty, unless `is_purged` deletes its contents."""
         parameters = {"purge": "1"} if is_purged else {}
         request = Request(method="DELETE", path=f"{API}/projects/{quoted(name)}", parameters=parameters)
-        while await self._transport.fetch_text(request):  # an answer with a body: runs are left
+        while await self._transport.fetch_text(request):  # a response with a body means that runs remain to be deleted
             pass
 
     async def assign_agent(self, agent_id: str, projects: Sequence[str] | None) -> Agent:
-        """Give an agent to projects, whose tasks alone it takes; None shares it."""
+        """Dedicate an agent to `projects`, so that it runs only their tasks. None makes the agent shared."""
         body = {"projects": None if projects is None else list(projects)}
         return cast("Agent", await self._send("PUT", f"/agents/{quoted(agent_id)}/projects", body))

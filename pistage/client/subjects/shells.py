@@ -1,4 +1,4 @@
-"""Requests for shells."""
+"""Client methods for debug shells."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class ShellCalls(Calls):
-    """One method for both routes."""
+    """The `Client` method that requests a debug shell and connects to it."""
 
     @asynccontextmanager
     async def open_shell(
@@ -28,10 +28,10 @@ class ShellCalls(Calls):
         size: tuple[int, int] | None = None,
         terminal: str = "xterm",
     ) -> AsyncIterator[ShellSession]:
-        """Run `command`, else a shell, beside a step that is held or runs. That marks the run for good.
+        """Run `command`, or else a shell, in a paused or running step. This permanently marks the run as debugged.
 
-        With a `size` of rows and columns it gets a terminal, whose TERM is `terminal`. Its processes end with the
-        block. It needs an event loop, whatever the network is.
+        With `size` (rows, columns), the command gets a terminal whose TERM is `terminal`. Its processes are stopped
+        when the block exits. This method needs an event loop, even on a blocking network.
         """
         from pistage.client.shells.session import connected
 

@@ -1,4 +1,4 @@
-"""Requests for the statistics of pipelines."""
+"""Client methods for pipeline statistics."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ if TYPE_CHECKING:
 
 
 class StatisticsCalls(Calls):
-    """One method for each route."""
+    """The `Client` methods that fetch the success rates and durations of pipelines."""
 
     async def fetch_pipelines(
         self, *, last: int | None = None, limit: int | None = None, cursor: str | None = None
     ) -> Page:
-        """Fetch one page of the pipelines, each with the figures of its `last` runs."""
+        """Fetch one page of pipelines, each with statistics over its `last` most recent runs."""
         return await self._page("/statistics", {"last": last, "limit": limit, "cursor": cursor})
 
     async def fetch_statistics(
         self, pipeline: str, *, branch: str | None = None, last: int | None = None
     ) -> PipelineDetails:
-        """Fetch the figures of a pipeline with those of its tasks, steps and tests. PistageError `not_found`."""
+        """Fetch the statistics of a pipeline and its tasks, steps and tests. Raise PistageError `not_found` if none."""
         asked = {key: str(value) for key, value in (("branch", branch), ("last", last)) if value is not None}
         return cast("PipelineDetails", await self._get(f"/statistics/{quoted(pipeline)}", asked))

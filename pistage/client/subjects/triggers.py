@@ -1,4 +1,4 @@
-"""Requests for triggers and notices: schedules, webhooks, runs after runs, forges, repositories, receivers."""
+"""Client methods for schedules, backfills, webhooks, `after` rules, Git providers, repositories and notifications."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ if TYPE_CHECKING:
 
 
 class TriggerCalls(Calls):
-    """One method for each route."""
+    """The `Client` methods for triggers, Git providers, repositories and notification channels."""
 
     # --- schedules -----------------------------------------------------------------------------------------
 
     async def fetch_schedules(self, *, limit: int | None = None, cursor: str | None = None) -> Page:
-        """Fetch one page of schedules, by name."""
+        """Fetch one page of schedules, ordered by name."""
         return await self._page("/schedules", {"limit": limit, "cursor": cursor})
 
     async def fetch_schedule(self, name: str, *, count: int = 10, gaps: int | None = None) -> Schedule:
-        """Fetch a schedule with its next `count` times and its latest `gaps`, by default 20."""
+        """Fetch a schedule with its next `count` run times, and its latest `gaps` gaps (20 by default)."""
         query = {"next": str(count)} | ({} if gaps is None else {"gaps": str(gaps)})
         return cast("Schedule", await self._get(f"/schedules/{quoted(name)}", query))
 
     async def fetch_fires(self, name: str, *, limit: int | None = None, cursor: str | None = None) -> Page:
-        """Fetch past times of a schedule and their results, latest first."""
+        """Fetch one page of a schedule's past occurrences ("fires") and their results, newest first."""
         return await self._page(f"/schedules/{quoted(name)}/fires", {"limit": limit, "cursor": cursor})
 
     async def put_schedule(self, name: str, body: Mapping[str, Any]) -> Schedule:
@@ -44,7 +44,7 @@ class TriggerCalls(Calls):
         return cast("Schedule", await self._post(f"/schedules/{quoted(name)}/{verb}", {}))
 
     async def delete_schedule(self, name: str) -> None:
-        """Delete a schedule; its runs stay."""
+        """Delete a schedule. Its runs are retained."""
         await self._delete(f"/schedules/{quoted(name)}")
 
     async def start_backfill(self, name: str, body: Mapping[str, Any]) -> Backfill:
@@ -60,46 +60,46 @@ class TriggerCalls(Calls):
         return cast("Backfill", await self._send("DELETE", f"/schedules/{quoted(name)}/backfill", {}))
 
     async def fetch_days(self, name: str, *, limit: int | None = None, cursor: str | None = None) -> Page:
-        """Fetch the results of a schedule by local date, latest first: `limit` days back from the date `cursor`."""
+        """Fetch a schedule's results per local date, newest first, for `limit` days back from the date `cursor`."""
         return await self._page(f"/schedules/{quoted(name)}/days", {"limit": limit, "cursor": cursor})
 
     # --- how repositories fare -----------------------------------------------------------------------------
 
     async def fetch_repositories(self, *, limit: int | None = None, cursor: str | None = None) -> Page:
-        """Fetch one page of repositories, by name."""
+        """Fetch one page of repositories, ordered by name."""
         return await self._page("/repositories", {"limit": limit, "cursor": cursor})
 
     async def fetch_repository(self, name: str, *, branch: str | None = None) -> RepositoryState:
-        """Fetch a repository with the head of a branch, by default of its default branch."""
+        """Fetch a repository with the status of `branch`, or else of its default branch."""
         asked = {} if branch is None else {"branch": branch}
         return cast("RepositoryState", await self._get(f"/repositories/{quoted(name)}", asked))
 
     async def fetch_heads(
         self, name: str, *, kind: str = "branch", limit: int | None = None, cursor: str | None = None
     ) -> Page:
-        """Fetch one page of a repository's heads of a kind (branch, tag or pull_request), the last moved first."""
+        """Fetch one page of a repository's refs of one `kind` (branch, tag or pull_request), latest update first."""
         return await self._page(f"/repositories/{quoted(name)}/heads", {"kind": kind, "limit": limit, "cursor": cursor})
 
     async def fetch_repository_deliveries(
         self, name: str, *, limit: int | None = None, cursor: str | None = None
     ) -> Page:
-        """Fetch one page of a repository's deliveries, the newest first."""
+        """Fetch one page of a repository's events ("deliveries") with the runs that they started, newest first."""
         return await self._page(f"/repositories/{quoted(name)}/deliveries", {"limit": limit, "cursor": cursor})
 
     # --- runs after other runs -----------------------------------------------------------------------------
 
     async def fetch_afters(self, *, limit: int | None = None, cursor: str | None = None) -> Page:
-        """Fetch one page of definitions that run after other runs, by name."""
+        """Fetch one page of the pipelines that run after other pipelines, ordered by name."""
         return await self._page("/afters", {"limit": limit, "cursor": cursor})
 
     async def delete_after(self, name: str) -> None:
-        """Stop running a definition after other runs; its existing runs stay."""
+        """Stop running a pipeline after other pipelines. Its runs are retained."""
         await self._delete(f"/afters/{quoted(name)}")
 
     # --- webhooks ------------------------------------------------------------------------------------------
 
     async def fetch_webhooks(self, *, limit: int | None = None, cursor: str | None = None) -> Page:
-        """Fetch one page of webhooks, by name."""
+        """Fetch one page of webhooks, ordered by name."""
         return await self._page("/webhooks", {"limit": limit, "cursor": cursor})
 
     async def fetch_webhook(self, name: str) -> Webhook:
@@ -109,34 +109,35 @@ class TriggerCalls(Calls):
     async def put_webhook(self, name: str, body: Mapping[str, Any]) -> Webhook:
         """Create or replace a webhook that runs {"action": name} or {"definition": text}.
 
-        Without a `secret` a new webhook gets one that only this response contains: set one if the response may be lost.
+        If `body` has no `secret`, a new webhook gets a generated one that appears only in this response. Pass a secret
+        if the response might be lost.
         """
         return cast("Webhook", await self._send("PUT", f"/webhooks/{quoted(name)}", body))
 
     async def delete_webhook(self, name: str) -> None:
-        """Delete a webhook; its runs stay."""
+        """Delete a webhook. Its runs are retained."""
         await self._delete(f"/webhooks/{quoted(name)}")
 
     # --- forges and repositories ---------------------------------------------------------------------------
 
     async def fetch_forges(self, *, limit: int | None = None, cursor: str | None = None) -> Page:
-        """Fetch one page of forges, by name."""
+        """Fetch one page of Git providers, ordered by name."""
         return await self._page("/forges", {"limit": limit, "cursor": cursor})
 
     async def put_forge(self, name: str, body: Mapping[str, Any]) -> AddedForge:
-        """Add or replace a forge: `body` is {"kind", "url", "token", …}."""
+        """Add or replace a Git provider. `body` is {"kind", "url", "token", …}."""
         return cast("AddedForge", await self._ask_through_forge("PUT", f"/forges/{quoted(name)}", body))
 
     async def delete_forge(self, name: str) -> None:
-        """Delete a forge that has no repositories."""
+        """Delete a Git provider, which must have no repositories."""
         await self._delete(f"/forges/{quoted(name)}")
 
     async def put_repository(self, name: str, body: Mapping[str, Any]) -> AddedRepository:
-        """Add or mend a repository: `body` is {"forge", "path", …} or {"url", …}."""
+        """Add a repository, or update it and repair its webhook. `body` is {"forge", "path", …} or {"url", …}."""
         return cast("AddedRepository", await self._ask_through_forge("PUT", f"/repositories/{quoted(name)}", body))
 
     async def delete_repository(self, name: str) -> RemovedRepository:
-        """Delete a repository and its hook; its runs stay."""
+        """Delete a repository and its webhook at the Git provider. Its runs are retained."""
         return cast("RemovedRepository", await self._ask_through_forge("DELETE", f"/repositories/{quoted(name)}"))
 
     async def _ask_through_forge(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Any:
@@ -147,20 +148,20 @@ class TriggerCalls(Calls):
     # --- notices -------------------------------------------------------------------------------------------
 
     async def fetch_receivers(self) -> list[Receiver]:
-        """Fetch the receivers of notices."""
+        """Fetch all notification channels."""
         return cast("list[Receiver]", (await self._get("/notices"))["items"])
 
     async def put_receiver(self, name: str, body: Mapping[str, Any]) -> Receiver:
-        """Create or replace a receiver: `body` is {"url", "on", "pipelines", "body", "headers", "secret"}."""
+        """Create or replace a notification channel from {"url", "on", "pipelines", "body", "headers", "secret"}."""
         return cast("Receiver", await self._send("PUT", f"/notices/{quoted(name)}", body))
 
     async def delete_receiver(self, name: str, *, is_forced: bool = True) -> list[dict[str, Any]]:
-        """Delete a receiver; returns definitions that name it: {kind, name}.
+        """Delete a notification channel, and return the pipelines that refer to it, as {kind, name}.
 
-        PistageError `conflict` if there are any and not `is_forced`.
+        Raises PistageError `conflict` if there are any, unless `is_forced`.
         """
         return await self._delete_used(f"/notices/{quoted(name)}", is_forced=is_forced)
 
     async def test_receiver(self, name: str) -> dict[str, Any]:
-        """Send a test notice to a receiver: whether it was delivered, the status and the reason."""
+        """Send a test notification to a channel. Return whether it was delivered, the HTTP status and the reason."""
         return dict(await self._post(f"/notices/{quoted(name)}/test", {}))

@@ -27,7 +27,7 @@ class HeadLister:
 
     def __init__(self) -> None:
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=65),  # looks are bounded for each server
+            connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=65),  # polls are limited per server
             timeout=_TIMEOUT,
             cookie_jar=aiohttp.DummyCookieJar(),
             middlewares=[through_proxy],

@@ -1,4 +1,4 @@
-"""Polls a repository ("look" in identifiers): lists its refs, and creates runs for those that moved since last time."""
+"""Polls a repository: lists its refs, and creates runs for those that have moved. Identifiers call a poll a `look`."""
 
 from __future__ import annotations
 

@@ -1,1 +1,8 @@
-"""Reuse of results on the leader: reads the inputs of due tasks, and decides which of them need not run."""
+"""Result reuse on the leader: decides which tasks can take an earlier result instead of running.
+
+`reuser` makes the decision for each due task. `inputs` computes the task's key, with file digests from `contents`.
+`images` checks that the container images are unchanged, using `lookups` to resolve tags, and `misses` explains why a
+task has to run.
+
+See docs/internals/decisions/0034-result-reuse.md.
+"""

@@ -1,4 +1,4 @@
-"""Digests of the files that tasks begin with: those of a commit, of a working tree, and of artifacts."""
+"""Computes digests of a task's input files for result reuse: from a commit, a working tree, or artifacts."""
 
 from __future__ import annotations
 
@@ -37,9 +37,10 @@ class SelectedFiles(Frozen):
 
 
 class ContentDigests:
-    """Calls raise PistageError. Commits and bundles never change, so their digests are kept for a while.
+    """Computes digests of the files in commits, working trees and artifacts. Methods raise PistageError.
 
-    `opened_trees` gives the working trees that may be read.
+    Commits and bundles are immutable, so their digests are cached. `opened_trees` returns the working trees that may be
+    read.
     """
 
     def __init__(
@@ -53,7 +54,7 @@ class ContentDigests:
         self._selections: Recent[SelectedFiles] = Recent(_RECENT_BYTES)
 
     async def of_commit(self, repository: StoredRepository, commit: str, wanted: Sequence[Patterns]) -> list[str]:
-        """A digest for each list of patterns. The commit is listed at most once."""
+        """Return a digest of the matching files for each list of patterns. The commit is listed at most once."""
         return [one.digest for one in await self.selections(repository, commit, wanted)]
 
     async def selections(
@@ -78,18 +79,18 @@ class ContentDigests:
         return await self._history_of(repository).list_earlier_files(commit, other)
 
     async def changed(self, repository: StoredRepository, old: str, new: str, patterns: Patterns) -> list[str]:
-        """The files in the digest that differ between two commits; none if that is not known at once."""
+        """Return the matching files that differ between two commits, or an empty list if that would need a fetch."""
         paths = await self._history_of(repository).changed_paths(old, new) or ()
         return await asyncio.to_thread(_among, paths, patterns)
 
     async def of_tree(self, top: str, patterns: Patterns, *, has_submodules: bool) -> dict[str, str]:
-        """By path, the digests of the selected files of a working tree, as its checkout would have them now."""
+        """Return the digests, by path, of the matching files in a working tree, as a checkout would contain them."""
         if top not in self._opened_trees():
             raise PistageError(Code.FORBIDDEN, "`pistage run` has not opened this working tree")
         found: dict[str, str] = {}
         prefixes = [""]
         try:
-            for prefix in prefixes:  # which grow by their submodules
+            for prefix in prefixes:  # the list grows as submodules are found
                 listed = await tree.list_tree(partial(run_git_in_tree, Path(top, prefix), timeout_s=_GIT_S))
                 files = await asyncio.to_thread(list, tree.working_files(Path(top, prefix), listed))
                 found |= await asyncio.to_thread(_digests_of, top, prefix, files, patterns)
@@ -100,7 +101,10 @@ class ContentDigests:
         return found
 
     async def of_bundle(self, bundle: str) -> str:
-        """A digest of the names, modes and contents of an artifact, without the times: a rebuild changes those."""
+        """Return a digest of an artifact's file names, modes and contents.
+
+        Timestamps are excluded, because a rebuild changes them.
+        """
         if (known := self._recent.get(bundle)) is None:
             root = await self._bundles.root(bundle)
             digest = hashlib.sha256(b"".join(block.digest for block in root.contents))
@@ -110,7 +114,7 @@ class ContentDigests:
         return known
 
     async def refuse_unless_whole(self, bundles: Iterable[str]) -> None:
-        """PistageError unless the masters have every block of these artifacts. No content is read."""
+        """Raise PistageError unless the masters have every block of these artifacts. File contents are not read."""
         for bundle in bundles:
             await self._bundles.refuse_unless_whole(await self._bundles.root(bundle))
 
@@ -124,7 +128,8 @@ def _among(paths: Sequence[str], patterns: Patterns) -> list[str]:
     submodules = reached_submodules(patterns, [path[:-1] for path in paths if path.endswith("/")])
     files = (path for path in paths if not path.endswith("/"))
     named = [*(path for path in files if passes(path) or shapes_checkout(patterns, path)), *submodules]
-    return named or [path for path in paths if path == ".gitmodules"]  # it also counts for unchanged submodules
+    # .gitmodules is part of the digest even if no submodule changed.
+    return named or [path for path in paths if path == ".gitmodules"]
 
 
 def _digests_of(top: str, prefix: str, files: Sequence[tree.WorkingFile], patterns: Patterns) -> Mapping[str, str]:

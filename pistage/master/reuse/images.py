@@ -1,7 +1,7 @@
-"""Finds out whether a task would still get the images of an earlier result.
+"""Checks, for result reuse, whether a task would still get the same container images as an earlier result.
 
-An agent resolves the names as it would for the task. Any agent that could run the task can resolve a tag in a registry.
-Only the agent that made the result knows its local images.
+An agent resolves the image names as it would for the task. Any agent that could run the task can resolve a registry
+tag, but only the agent that produced the result can check its local images.
 """
 
 from __future__ import annotations
@@ -29,17 +29,21 @@ from pistage.wire.secrets import RegistryLogin
 _ANSWER_S: Final = 5.0
 _NOTE_CHARS_MAX: Final = 1_000
 _POLL_S: Final = 0.02
-#: How long after an election an agent may take to connect; the agent of a personal master starts with it.
+#: How long after an election an agent may take to connect. The agent of a personal master gets longer, because it
+#: starts together with the master.
 _CONNECT_S, _OWN_CONNECT_S = 3.0, 15.0
 
 
 class ImageCheck:
-    """For one round of decisions. Local images of an absent agent count by name, unless the master `is_personal`."""
+    """Checks whether the images of earlier results have changed, caching responses for one round of reuse decisions.
+
+    If the agent is disconnected, its local images are assumed to be unchanged, unless the master `is_personal`.
+    """
 
     def __init__(self, sessions: Sessions, *, is_personal: bool, lookups: TagLookups | None = None) -> None:
         self._sessions, self._is_personal, self._lookups = sessions, is_personal, lookups
         self._answers: dict[object, wire.ImageIds | None] = {}
-        #: For the last task of `change_for`: the tags that were taken for unchanged without their registry.
+        #: Notes from the last `change_for` call about tags that were assumed unchanged without checking their registry.
         self.notes: tuple[str, ...] = ()
 
     async def change_for(self, run: Row, task: Task, source: Row) -> str:
@@ -78,7 +82,8 @@ class ImageCheck:
     ) -> str:
         unknown = f"no agent could resolve the tag of the image {min(tags)}, which may have changed"
         await self._can_be_asked(source)  # after an election, this waits for the agents to connect
-        # Only an attempt can show that its code is as approved, which the credentials of its definition require.
+        # Credentials from the pipeline file require approved code, and only a real attempt can prove that its code is
+        # the approved version.
         if self._lookups is None or (task.approval and any(task.credentials())):
             return unknown
         agents = [one for one in await self._lookups.load_agents(run, task) if self._sessions.takes_work(one.id)]
@@ -106,7 +111,8 @@ class ImageCheck:
         until = self._sessions.opened_at + (_OWN_CONNECT_S if self._is_personal else _CONNECT_S)
         while not self._sessions.takes_work(source["agent_id"]) and time.monotonic() < until:  # noqa: ASYNC110 - no event tells
             await asyncio.sleep(_POLL_S)
-        return self._sessions.is_connected(source["agent_id"])  # one that takes no work gives no answer: a miss
+        # An agent that accepts no work will not respond, which causes a miss.
+        return self._sessions.is_connected(source["agent_id"])
 
     async def _ask(
         self,
@@ -114,7 +120,7 @@ class ImageCheck:
         asked: wire.AskImages,
         hand_out: Callable[[], Awaitable[Mapping[str, RegistryLogin]]] | None = None,
     ) -> wire.ImageIds | None:
-        """Ask once in this round. Return None if the agent gives no answer."""
+        """Query an agent for image ids, at most once per round. Return None if it does not respond."""
         key = (agent_id, asked.names, asked.tags, frozenset(asked.policies.items()))
         if key not in self._answers:
             asked = replace(asked, question=wire.new_id(), logins=await hand_out() if hand_out else {})

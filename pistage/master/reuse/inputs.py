@@ -1,4 +1,4 @@
-"""Collects the inputs of the due tasks of one run, and makes their keys."""
+"""Collects the inputs of a run's due tasks, and computes their reuse keys."""
 
 from __future__ import annotations
 
@@ -35,49 +35,52 @@ from pistage.value import Frozen, field, replace
 
 
 class DueRun(Frozen):
-    """A run with tasks whose keys are due. `patterns` are the `reuse.paths` of all its open tasks."""
+    """A run with tasks whose reuse keys are due. `patterns` holds the `reuse.paths` of all its unfinished tasks."""
 
     row: Row
     git: GitFacts | None
     repository: StoredRepository | None
     patterns: tuple[Patterns, ...]
-    owners: Mapping[int, CacheOwner]  # of the due tasks, by position
+    owners: Mapping[int, CacheOwner]  # cache owner of each due task, by position
     scheduled: ScheduledTime | None = None
     last_passes: Mapping[str, LastPass] = field(default_factory=dict)  # by task
 
 
 class KeyedTask(Frozen):
-    """A resolved task with its key. `files` is the digest that its agent must confirm, of a working tree."""
+    """A fully evaluated task with its reuse key.
+
+    For a working tree, `files` is the digest of the input files, which the agent must confirm.
+    """
 
     task: Task
     key: ResultKey
     files: str = ""
     files_key: str = ""
-    patterns: Patterns = ()  # those that select files in a working tree
+    patterns: Patterns = ()  # the patterns that match files in a working tree
     failure: str = ""  # set if a pattern is stale
 
 
 class _Files(Frozen):
     digest: str = ""
     empty: Patterns = ()  # the patterns that select no file
-    selecting: Patterns = ()  # the others, for a working tree
+    selecting: Patterns = ()  # the patterns that do select files; set for a working tree
     named: Mapping[str, str] = field(default_factory=dict)
 
 
 class KeyMaker:
-    """For one round of decisions, in which the files of each list of patterns are read once."""
+    """Computes the reuse keys of a run's tasks for one round of decisions, reading each set of files only once."""
 
     def __init__(self, replica: Replica, contents: ContentDigests, run: DueRun) -> None:
         self._replica, self._contents, self._run = replica, contents, run
         self._files: dict[tuple[Patterns, bool], _Files] = {}
-        self._problem: PistageError | None = None  # of the commit, which is not tried again in this round
+        self._problem: PistageError | None = None  # error from reading the commit, which is not retried in this round
         self._stale: StalePatterns | None = None
         if run.repository is not None and run.git is not None:
             list_files = partial(contents.list_earlier_files, run.repository)
             self._stale = StalePatterns(list_files, run.git, is_retry=run.row["retry_of"] is not None)
 
     async def keyed(self, due: Row) -> KeyedTask:
-        """PistageError, with a sentence for people, if the task can have no key."""
+        """Compute a task's reuse key. Raises PistageError, with a message for users, if the task cannot have one."""
         run, task = self._run.row, await asyncio.to_thread(_resolved, due)
         if (obstacle := next(obstacles_of(task), None)) is not None:
             raise PistageError(Code.CONFLICT, obstacle.reason)
@@ -85,7 +88,7 @@ class KeyMaker:
             secrets = await _secret_versions(snapshot, run, due["position"], task)
             stored = await file_queries.files_at_start(snapshot, run["id"], task)
         files, artifacts = await self._files_of(task), dict[str, str]()
-        for one in stored:  # several may go to one directory
+        for one in stored:  # several artifacts may share one directory
             artifacts[one.directory] = artifacts.get(one.directory, "") + await self._contents.of_bundle(one.bundle)
         owner = self._run.owners[due["position"]]
         inputs = TaskInputs(
@@ -168,7 +171,11 @@ def _of_tree(digests: Mapping[str, str], patterns: Patterns) -> _Files:
 
 
 async def _secret_versions(snapshot: Snapshot, run: Row, position: int, task: Task) -> dict[str, str]:
-    """By name. PistageError unless the run would get them: a hit must not give it what was made with them."""
+    """Return the versions of a task's secrets, by name.
+
+    Raises PistageError unless the run may use them, because reuse must not give it results that were produced with
+    secrets it cannot access.
+    """
     names = {one.name for one in task.secret_uses()}
     logins = {SECRET_OF_REGISTRY + one for one in registries_of(task)} if run["is_untrusted"] else set()
     if run["is_untrusted"] and task.checkout is not None and task.checkout.has_submodules:
@@ -181,4 +188,5 @@ async def _secret_versions(snapshot: Snapshot, run: Row, position: int, task: Ta
         await refuse_unless_for_task(snapshot, run["id"], position, rules)
     if external := sorted(name for name in names if rules[name].source):
         raise PistageError(Code.CONFLICT, f"the secret {external[0]!r} is set with --from, so its version is unknown")
-    return {name: known[name][0] for name in names if not name.startswith(SECRET_GIVEN)}  # that name follows the value
+    # Such a name is derived from the value.
+    return {name: known[name][0] for name in names if not name.startswith(SECRET_GIVEN)}

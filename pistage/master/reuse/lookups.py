@@ -1,4 +1,4 @@
-"""Chooses the agents that may resolve the tags of a task with `reuse`, and hands them its registry logins."""
+"""Chooses the agents that may resolve image tags for a task with `reuse`, and gives them its registry logins."""
 
 from __future__ import annotations
 
@@ -23,13 +23,16 @@ from pistage.wire.secrets import RegistryLogin
 
 
 class TagLookups:
-    """An agent gets a login here only if it could get the same login by running the task."""
+    """Selects agents and registry logins for resolving image tags.
+
+    An agent receives a login here only if it could get the same login by running the task.
+    """
 
     def __init__(self, replica: Replica, secrets: SecretStore, audit: AuditTrail) -> None:
         self._replica, self._secrets, self._audit = replica, secrets, audit
 
     async def load_agents(self, run: Row, task: Task) -> list[AgentInfo]:
-        """Return the agents that resolve tags, and that the project and labels of the task allow."""
+        """Return the agents that can resolve image tags, and that the task's project and label constraints allow."""
         async with self._replica.reader.single() as snapshot:
             agents = await placement_queries.agents_of_project(snapshot, run["project"])
         return [
@@ -44,7 +47,10 @@ class TagLookups:
         ]
 
     async def hand_out(self, run: Row, task: Task, names: Iterable[str], agent: AgentInfo) -> dict[str, RegistryLogin]:
-        """Return the run's logins for these images by name, once the audit log has them. May raise PistageError."""
+        """Return the run's registry logins by image name, after recording them in the audit log.
+
+        May raise PistageError.
+        """
         logins: dict[str, RegistryLogin] = {}
         secrets: set[str] = set()
         own = {one.image: one.auth for one in task.containers if one.auth and one.auth.username}

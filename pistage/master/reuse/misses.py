@@ -1,4 +1,4 @@
-"""Explains why a key has no result: what became of the last task with it, or which inputs have changed."""
+"""Explains a result reuse miss: what happened to the last task with the same key, or which inputs have changed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ _NAMED_MAX: Final = 5
 
 
 class MissExplainer:
-    """For one round of decisions, in which each pair of commits is compared once for a list of patterns."""
+    """Explains why tasks cannot reuse a result, for one round of decisions.
+
+    Each pair of commits is compared only once per list of patterns.
+    """
 
     def __init__(self, replica: Replica, contents: ContentDigests, run: DueRun) -> None:
         self._replica, self._contents, self._run = replica, contents, run
@@ -30,7 +33,7 @@ class MissExplainer:
         self._refs = [""] if repository is None or git is None else [git.ref, BRANCHES + repository.default_branch]
 
     async def reason(self, keyed: KeyedTask) -> str:
-        """Why the task has to run, for people."""
+        """Return a message for users that explains why the task has to run."""
         async with self._replica.reader.snapshot() as snapshot:
             same = await reuse_queries.last_with_key(snapshot, keyed.key.key)
             last = await reuse_queries.last_result(snapshot, self._run.row["id"], keyed.task.name, self._refs)

@@ -1,4 +1,4 @@
-"""On the leader: proposes a hit or a miss for each task whose key is due. Whatever is in doubt is a miss."""
+"""Result reuse decisions on the leader: proposes a hit or a miss for each due task. Any doubt results in a miss."""
 
 from __future__ import annotations
 
@@ -29,27 +29,30 @@ from pistage.value import replace
 
 log = logging.getLogger(__name__)
 
-_RUNS_AT_ONCE: Final = 16  # others wait, while Git or an agent is asked for these
+_RUNS_AT_ONCE: Final = 16  # further runs wait while these query Git or an agent
 _TASKS_AT_ONCE: Final = 200
-_COMMAND_BYTES_MAX: Final = limits.MIB  # beyond it, the other due tasks wait for the next round
+_COMMAND_BYTES_MAX: Final = limits.MIB  # above this size, the remaining due tasks wait for the next round
 
 
 class Reuser:
-    """Run `serve` while this master leads. The next leader continues with the tasks that are still due."""
+    """Decides which tasks can reuse an earlier result. Run `serve` while this master is the leader.
+
+    After a leader change, the new leader continues with the tasks that are still due.
+    """
 
     def __init__(self, replica: Replica, contents: ContentDigests, new_image_check: Callable[[], ImageCheck]) -> None:
         self._replica, self._contents, self._new_image_check = replica, contents, new_image_check
         self._slots = asyncio.Semaphore(_RUNS_AT_ONCE)
-        self._has_held = False  # some run with due tasks waits for its concurrency group
+        self._has_held = False  # a run with due tasks is waiting for its concurrency group
         waiting = "tasks wait for earlier results"
         self._workers = DueWorkers(replica, self._due, self._decide, is_new=self._is_new, waiting=waiting)
 
     async def serve(self) -> None:
-        """Until cancelled."""
+        """Make reuse decisions for due tasks, until cancelled."""
         await self._workers.serve()
 
     async def decide_due(self) -> bool:
-        """One round for each run, in turn. Returns whether a command was proposed."""
+        """Run one round of decisions for each run in turn. Return whether a command was proposed."""
         return any([await self._decide(run_id) for run_id in await self._due()])
 
     async def _due(self) -> list[str]:
@@ -78,14 +81,17 @@ class Reuser:
 
 
 class _Round:
-    """The decisions for the tasks of one run that are due together."""
+    """One round of reuse decisions, for the tasks of a run that are due at the same time."""
 
     def __init__(self, replica: Replica, contents: ContentDigests, images: ImageCheck, run: DueRun) -> None:
         self._replica, self._contents, self._images, self._run = replica, contents, images, run.row
         self._keys, self._misses = KeyMaker(replica, contents, run), MissExplainer(replica, contents, run)
 
     async def decision(self, due: Row) -> ReuseDecision:
-        """Never raises: that would stop this leader, and then each of its successors."""
+        """Decide whether a task is a reuse hit or miss.
+
+        Never raises, because an exception would stop this leader, and then each of its successors.
+        """
         made = ReuseDecision(run_id=self._run["id"], position=due["position"])
         try:
             keyed = await self._keys.keyed(due)
@@ -107,7 +113,7 @@ class _Round:
         )
 
     async def _look_up(self, keyed: KeyedTask) -> tuple[str, str]:
-        """The id of the run whose result replaces the task, or else the reason why none does."""
+        """Return the id of the run whose result can be reused and "", or else "" and the reason for the miss."""
         if reason := _reason_to_be_fresh(self._run, keyed.task):
             return "", reason
         async with self._replica.reader.snapshot() as snapshot:
@@ -144,7 +150,7 @@ async def _load_run(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> DueR
 
 
 def _takes_untrusted(source: Row) -> bool:
-    """Whether the agent of a result is known to run untrusted tasks."""
+    """Return whether the agent that produced a result is known to accept untrusted runs."""
     return source["info"] is not None and not codec.from_json(AgentInfo, source["info"]).refuses_untrusted
 
 

@@ -1,7 +1,8 @@
-"""On the leader, exports the trace of each run that ends.
+"""Exports an OpenTelemetry trace for each finished run, from the leader.
 
-The state is the queue: a replicated cursor follows the history of events. So no run waits for the collector, a backlog
-takes no memory, and the next leader continues. Delivery is at least once, with the same ids.
+The state serves as the queue: a replicated cursor follows the event history. Runs therefore never wait for the
+collector, a backlog uses no memory, and a new leader continues where the last one stopped. Delivery is at least once,
+and repeats have the same ids.
 """
 
 from __future__ import annotations
@@ -28,15 +29,18 @@ from pistage.master.traces.status import ExportStatus
 
 log = logging.getLogger(__name__)
 
-_POLL_S: Final = 1.0  # runs that end within this time share a request and a Raft entry
+_POLL_S: Final = 1.0  # runs that finish within this interval share a request and a Raft entry
 _EVENTS_AT_ONCE: Final = 1_000
-_SPANS_AT_ONCE: Final = 200  # about 100 KB; proxies often refuse more than 1 MiB
+_SPANS_AT_ONCE: Final = 200  # about 100 KB; proxies often reject more than 1 MiB
 _AGE_MAX_MS: Final = 24 * 3_600 * 1_000
 _BACKOFF_STEPS: Final = 4  # 1, 4, 16 and then always 64 s
 
 
 class TraceExporter:
-    """Run `serve` while this master leads. `url_of_run` gives a run's page from its project and id."""
+    """Sends the traces of finished runs to an OTLP collector. Run `serve` while this master is the leader.
+
+    `url_of_run` returns the URL of a run's page, given its project and id.
+    """
 
     def __init__(
         self, replica: Replica, endpoint: OtlpEndpoint, status: ExportStatus, url_of_run: Callable[[str, str], str]
@@ -45,12 +49,12 @@ class TraceExporter:
         self._cursor = 0
 
     async def open(self) -> None:
-        """Call at the master's start. Unless a cursor is replicated, the export begins with the next run that ends."""
+        """Initialize the cursor at startup. Without a replicated cursor, export starts with the next run to finish."""
         async with self._replica.reader.single() as snapshot:
             self._cursor = await trace_queries.last_event(snapshot)
 
     async def serve(self) -> None:
-        """Export until cancelled."""
+        """Export traces until cancelled."""
         async with self._replica.reader.single() as snapshot:
             recorded = await trace_queries.cursor(snapshot)
         self._cursor = self._cursor if recorded is None else recorded
@@ -67,10 +71,10 @@ class TraceExporter:
                         is_recorded = await self._record()
                     await asyncio.sleep(_POLL_S if len(events) < _EVENTS_AT_ONCE else 0)
         finally:
-            self._status.is_failing = False  # only the leader knows
+            self._status.is_failing = False  # only the leader reports export failures
 
     async def _record(self) -> bool:
-        """Replicate the cursor, if that is possible now. Export goes on without it."""
+        """Try to replicate the cursor, and return whether that succeeded. Export continues either way."""
         if self._replica.command_version < versions.SINCE[RecordTraced]:
             return False
         try:
@@ -84,7 +88,8 @@ class TraceExporter:
         fresh = [end["run_id"] for end in ends if not self._is_expired(end)]
         if len(fresh) < len(ends):
             log.warning("the traces of %d runs are dropped: they are more than a day old", len(ends) - len(fresh))
-            self._status.spans_dropped += len(ends) - len(fresh)  # their roots; a long pause may leave too many to read
+            # Count only root spans; after a long pause, there may be too many to load.
+            self._status.spans_dropped += len(ends) - len(fresh)
         async for batch in self._batches(fresh):
             await self._send(session, batch, newest=ends[-1])
 
@@ -100,7 +105,7 @@ class TraceExporter:
                     if len(batch) == _SPANS_AT_ONCE:
                         yield batch
                         batch = []
-            except Exception:  # one damaged run must not bring down each leader in turn
+            except Exception:  # one damaged run must not crash each leader in turn
                 log.exception("run=%s its trace is incomplete", run_id)
         if batch:
             yield batch

@@ -1,4 +1,4 @@
-"""A client of OTLP/HTTP with JSON encoding (https://opentelemetry.io/docs/specs/otlp/)."""
+"""An OpenTelemetry client for OTLP/HTTP with JSON encoding (https://opentelemetry.io/docs/specs/otlp/)."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ _RETRYABLE: Final = frozenset({429, 502, 503, 504})  # the specification forbids
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=limits.NOTICE_TOTAL_S, sock_connect=limits.NOTICE_CONNECT_S)
 _KIND_INTERNAL, _KIND_SERVER, _STATUS_ERROR = 1, 2, 2
 
-#: Those that are None or "" are not sent.
+#: Span attributes. Values that are None or "" are not sent.
 Attributes = Mapping[str, str | int | None]
 
 
 class TraceSpan(Frozen):
-    """A span. Ids are in hex and times in milliseconds UTC. The attribute `error.type` marks it as failed."""
+    """An OpenTelemetry span. Ids are hex, and times are milliseconds UTC. The attribute `error.type` marks a failure."""
 
     trace_id: str
     id: str
@@ -39,7 +39,7 @@ class TraceSpan(Frozen):
 
 
 class ExportResult(Frozen):
-    """The result of one request. `rejected` spans must not be sent again; `problem` is for the log."""
+    """The result of one export request. `rejected` counts spans that must not be resent; `problem` is for logging."""
 
     problem: str = ""
     rejected: int = 0
@@ -60,7 +60,10 @@ class _Answer(Frozen, rename="camel"):
 
 
 class OtlpEndpoint:
-    """A collector. The operator chose its address, so it may be private. PistageError `usage` for wrong settings."""
+    """A client for an OTLP collector. Its address comes from a cluster administrator, so it may be private.
+
+    The constructor raises PistageError `usage` for invalid settings.
+    """
 
     def __init__(self, url: str, headers_file: Path | None) -> None:
         if problem := problem_of_url(url):
@@ -72,7 +75,7 @@ class OtlpEndpoint:
         self._load_headers()
 
     async def export(self, session: aiohttp.ClientSession, spans: Sequence[TraceSpan]) -> ExportResult:
-        """Send spans once. The headers are read for each request, so that a key can be rotated."""
+        """Send spans without retrying. The headers file is reread for each request, so that keys can be rotated."""
         try:
             own = await asyncio.to_thread(self._load_headers)
             headers = {"user-agent": f"Pistage/{__version__}", **own, "content-type": "application/json"}
@@ -85,7 +88,7 @@ class OtlpEndpoint:
         except (aiohttp.ClientError, OSError, ValueError) as error:
             return ExportResult(problem=reason_of_fault(error), is_retryable=True)
         message = answer.message or answer.partial_success.error_message
-        for value in filter(None, own.values()):  # a server may quote the key that it refuses
+        for value in filter(None, own.values()):  # a server may echo the key that it rejects
             message = message.replace(value.split()[-1], "***")
         problem = f"it answered {response.status}" + (f": {message[:300]!r}" if message else "")
         if response.status in _RETRYABLE:
@@ -102,19 +105,20 @@ class OtlpEndpoint:
             if line and not line.startswith("#"):
                 name, colon, value = line.partition(":")
                 headers[name.lower()] = value.strip()
-                if not colon or problem_of_headers(headers):  # which would quote the line, and so perhaps a key
+                # Do not use its message, which quotes the line and may reveal a key.
+                if not colon or problem_of_headers(headers):
                     message = f"traces_headers_file {self._headers_file}:{number}: this header cannot be sent"
                     raise PistageError(Code.USAGE, message, hint="write lines like 'Authorization: Bearer KEY'")
         return headers
 
 
 async def _answer_of(response: aiohttp.ClientResponse) -> _Answer:
-    """What the body adds to the status. Proxies answer with HTML, and some backends with nothing."""
+    """Parse a response body, ignoring errors: proxies respond with HTML, and some backends with an empty body."""
     body = b""
     try:
         while piece := await response.content.read(limits.NOTICE_ANSWER_BYTES_MAX - len(body)):
             body += piece
-        return msgspec.json.decode(body, type=_Answer, strict=False)  # 64-bit numbers come as strings
+        return msgspec.json.decode(body, type=_Answer, strict=False)  # 64-bit numbers are encoded as strings
     except (aiohttp.ClientError, OSError, ValueError, RecursionError, msgspec.DecodeError):
         return _Answer()
 

@@ -1,6 +1,6 @@
-"""The spans of a run that has ended, named by OpenTelemetry's semantic conventions for CI/CD.
+"""Builds the trace spans of a finished run, following OpenTelemetry's semantic conventions for CI/CD.
 
-No span has a reason, a note or a command: these may quote parameters and logs.
+Spans contain no reasons, notes or commands, because those may quote parameters and logs.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _RESULTS: Final[Mapping[str, str]] = {
     State.SKIPPED: "skip",
     State.CANCELLED: "cancellation",
 }
-#: Every other class is a fault of the system: "error".
+#: All other failure classes are infrastructure faults, reported as "error".
 _FAILURES: Final[Mapping[str, str]] = {
     FailureClass.FAILURE: "failure",
     FailureClass.OOM: "failure",
@@ -36,14 +36,17 @@ _FAILURES: Final[Mapping[str, str]] = {
 
 
 async def load_spans(reader: Reader, run_id: str, url_of_run: Callable[[str, str], str]) -> AsyncIterator[TraceSpan]:
-    """The spans of a run, parents first. It reads one attempt at a time, and holds no connection while it yields."""
+    """Yield the spans of a run, parents first.
+
+    Attempts are loaded one at a time, and no database connection is held while yielding.
+    """
     async with reader.snapshot() as snapshot:
         run, tasks = await trace_queries.run_with_tasks(snapshot, run_id)
     if run is None:
         return
     url = URL(url_of_run(run["project"], run_id))
     yield (root := _run_span(run, url))
-    parents: dict[int | None, TraceSpan] = {None: root}  # by `leg_of`
+    parents: dict[int | None, TraceSpan] = {None: root}  # keyed by `leg_of`
     names_from, step_names = None, {}
     for task, name in zip(tasks, _task_names(tasks, run["source"]), strict=True):
         position, parent = task["position"], parents[task["leg_of"]]
@@ -70,7 +73,7 @@ async def load_spans(reader: Reader, run_id: str, url_of_run: Callable[[str, str
 async def _below_task(
     reader: Reader, task: TraceSpan, attempts: Sequence[Row], step_names: Mapping[str, str]
 ) -> AsyncIterator[TraceSpan]:
-    """The steps of a task; grouped by attempt if there were several."""
+    """Yield the spans of a task's steps, grouped under attempt spans if there were several attempts."""
     for attempt in attempts:
         parent = task
         if len(attempts) > 1:
@@ -78,12 +81,12 @@ async def _below_task(
             result = {key: "moved"} if attempt["is_returned"] else _outcome(key, attempt["state"], attempt["failure"])
             about = {**_placement(attempt), **result}
             yield (parent := _child(task, span_id_of(attempt["id"]), f"attempt {attempt['number']}", attempt, about))
-        if attempt["is_returned"]:  # no step has begun
+        if attempt["is_returned"]:  # no step was started
             continue
         async with reader.single() as snapshot:
             steps = await trace_queries.steps(snapshot, attempt["id"])
         for step in steps:
-            if name := step_names.get(step["id"]):  # else it is a service
+            if name := step_names.get(step["id"]):  # otherwise it is a service
                 result = _outcome("pistage.step.result", step["state"], step["failure"] or attempt["failure"])
                 about = {"pistage.step.id": step["id"], "process.exit.code": step["exit_code"], **result}
                 yield _child(parent, span_id_of(attempt["id"], step["id"]), name, step, about)
@@ -115,7 +118,10 @@ def _run_span(run: Row, url: URL) -> TraceSpan:
 
 
 def _child(parent: TraceSpan, span_id: str, name: str, row: Row, attributes: Attributes) -> TraceSpan:
-    """A span within its parent, whatever an agent's clock said. What never started has no duration."""
+    """Return a child span, clamped to its parent's time range in case an agent's clock was wrong.
+
+    Work that never started gets a duration of zero.
+    """
     end = min(max(row["finished_at"] or parent.end, parent.start), parent.end)
     start = min(max(row["started_at"] or end, parent.start), end)
     ids = {"trace_id": parent.trace_id, "id": span_id, "parent_id": parent.id}
@@ -135,7 +141,11 @@ def _placement(attempt: Row) -> Attributes:
 
 
 def _task_names(tasks: Sequence[Row], source: str) -> Iterator[str]:
-    """A leg is named after its values. Any that the file lacks came from a parameter or an output: number that leg."""
+    """Yield the span name of each task.
+
+    A matrix job is named after its values. A value that is not in the pipeline file came from a parameter or an output
+    and must not be exported, so such a job is numbered instead.
+    """
     names, counts = {task["position"]: task["name"] for task in tasks}, Counter[int | None]()
     for task in tasks:
         counts[matrix := task["leg_of"]] += 1
@@ -144,6 +154,9 @@ def _task_names(tasks: Sequence[Row], source: str) -> Iterator[str]:
 
 
 def _step_names(task: Task | None) -> dict[str, str]:
-    """A step without a name is named after its command, with parameters filled in: number that step."""
+    """Return the span name of each step, by step id.
+
+    An unnamed step is normally named after its command, which may contain parameter values, so it is numbered instead.
+    """
     steps = task.steps() if task else ()
     return {step.id: f"step {step.id}" if step.name == default_name(step) else step.name for step in steps}

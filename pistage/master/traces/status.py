@@ -1,4 +1,4 @@
-"""What the metrics show of the export of traces."""
+"""Counters of the trace export, for the metrics endpoint."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pistage.value import Mutable
 
 
 class ExportStatus(Mutable):
-    """Counts since this master started, and whether its last request as the leader failed."""
+    """Spans sent and dropped since this master started, and whether its last export request as the leader failed."""
 
     spans_sent: int = 0
     spans_dropped: int = 0

@@ -1,1 +1,9 @@
-"""What starts runs, and what follows their end: schedules, rules after other runs, webhook deliveries, notices."""
+"""Triggers that start runs, and notifications that report their results.
+
+On the leader, `schedules` starts cron runs, with back-pressure from `backlog`; `backfills` runs past dates; and
+`afters` starts downstream runs. `approval_timeouts` expires approvals, and `notifier` delivers notifications. On every
+master, `webhook_inbox` stores webhook deliveries while there is no leader.
+
+See docs/internals/decisions/0010-schedules.md, docs/internals/decisions/0012-triggers.md and
+docs/internals/decisions/0013-notices.md.
+"""

@@ -1,6 +1,6 @@
-"""The after-runs trigger: on the leader, starts the runs that follow the end of others, as `after` rules say.
+"""Downstream triggers: the leader starts runs when other runs finish, according to `after` rules.
 
-The state machine decides which rules are due. The trigger makes their plans and proposes the runs.
+The state machine decides which rules are due. This trigger plans their runs and proposes them.
 """
 
 from __future__ import annotations
@@ -31,19 +31,22 @@ _COMMAND_TASKS_MAX: Final = 5_000
 
 
 class _Due(Frozen, kw_only=False):
-    """The runs after which one definition is due to run."""
+    """An `after` rule that is due, with the finished upstream runs that triggered it."""
 
     after_id: str
     fence: int
     project: str
     definition: str
     rule: AfterRule | None  # None if its row cannot be read
-    runs: tuple[str, ...]  # the runs that have ended, in that order
-    time: ScheduledTime | None = None  # their logical date, which the runs after them have, too
+    runs: tuple[str, ...]  # ids of the upstream runs, in the order in which they finished
+    time: ScheduledTime | None = None  # their logical date, which the downstream runs inherit
 
 
 class AfterRunsTrigger:
-    """Run `serve` while this master leads. The next leader continues with the rules that are still due."""
+    """Starts downstream runs for `after` rules. Run `serve` while this master is the leader.
+
+    After a leader change, the new leader continues with the rules that are still due.
+    """
 
     def __init__(self, replica: Replica, planner: Planner, *, refuse_unless_space: Callable[[], None]) -> None:
         self._replica, self._planner, self._refuse_unless_space = replica, planner, refuse_unless_space
@@ -65,14 +68,15 @@ class AfterRunsTrigger:
         return bool(due)
 
     async def _due(self) -> list[_Due]:
-        """The oldest due runs, by definition."""
+        """Return the oldest upstream runs that await a downstream run, grouped by rule."""
         async with self._replica.reader.snapshot() as snapshot:
             due = await after_queries.due_runs(snapshot, limits.AFTERS_AT_ONCE)
         found = []
         for row, runs, scheduled in due:
             rule: AfterRule | None = codec.from_json_or_none(AfterRule, row["spec"])
             time: ScheduledTime | None = codec.from_json_or_none(ScheduledTime, scheduled) if scheduled else None
-            time = time and replace(time, schedule_id="", nominal=None)  # they decide no result of that schedule
+            # Downstream runs do not count as results of the upstream schedule.
+            time = time and replace(time, schedule_id="", nominal=None)
             found.append(_Due(row["id"], row["fence"], row["project"], row["definition"], rule, runs, time))
         return found
 
@@ -91,14 +95,14 @@ class AfterRunsTrigger:
             except PistageError as refusal:
                 if refusal.code in TRANSIENT_CODES:
                     raise
-                # A command that the state refuses must not be retried for ever, nor delay the others.
+                # A command that the state machine rejects must not be retried forever, or delay the others.
                 log.error("after=%s: %s", due.definition, refusal)
                 refused = refused_run.plan_instead_of(plan, refusal, self._replica)
                 instead = replace(command, plan=refused, reason=str(refusal))
                 await self._propose(instead, due.runs[start : start + at_once])
 
     async def _plan(self, due: _Due) -> Plan | PistageError:
-        """The plan of the definition, or why there is none."""
+        """Return the plan of the downstream pipeline, or the error that prevented planning."""
         if due.rule is None:
             return PistageError(Code.INTERNAL, UNREADABLE)
         async with self._replica.reader.single() as snapshot:

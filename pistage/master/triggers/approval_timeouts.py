@@ -1,4 +1,4 @@
-"""On the leader, ends tasks that have waited too long for an approval."""
+"""Approval timeouts: the leader expires tasks that have waited too long for an approval."""
 
 from __future__ import annotations
 
@@ -12,14 +12,17 @@ from pistage.master.state.queries import approval_queries
 
 
 class ApprovalTimeouts:
-    """Run `serve` while this master leads. `earliest_ms` returns a time (ms UTC) that has passed for certain."""
+    """Expires overdue approvals. Run `serve` while this master is the leader.
+
+    `earliest_ms` returns a time (ms UTC) that has certainly passed.
+    """
 
     def __init__(self, replica: Replica, earliest_ms: Callable[[], int]) -> None:
         self._replica, self._earliest_ms = replica, earliest_ms
         self._work = DueWork(replica, self._expire, is_new=lambda _: False, waiting="approvals wait beyond their time")
 
     async def serve(self) -> None:
-        """Look every few seconds, until cancelled."""
+        """Check for overdue approvals every few seconds, until cancelled."""
         await self._work.serve()
 
     async def _expire(self) -> bool:

@@ -1,6 +1,6 @@
-"""The backfill trigger: on the leader, proposes the next run of each backfill that has room for one.
+"""The backfill trigger: the leader proposes the next run of each backfill that is below its concurrency limit.
 
-It has a loop of its own, so that planning an old day never delays the times of `cron.py`.
+It has its own loop, so that planning runs for past dates never delays the regular runs of `schedules`.
 """
 
 from __future__ import annotations
@@ -26,11 +26,14 @@ from pistage.value import replace
 
 log = logging.getLogger(__name__)
 
-_READ_AT_ONCE: Final = 8  # stored periods
+_READ_AT_ONCE: Final = 8  # stored periods loaded per query
 
 
 class BackfillTrigger:
-    """Run `serve` while this master leads. The next leader continues at the cursor of each backfill."""
+    """Starts the runs of backfills. Run `serve` while this master is the leader.
+
+    After a leader change, the new leader continues at each backfill's cursor.
+    """
 
     def __init__(self, replica: Replica, planner: Planner, *, refuse_unless_space: Callable[[], None]) -> None:
         self._replica, self._planner, self._refuse_unless_space = replica, planner, refuse_unless_space
@@ -48,7 +51,10 @@ class BackfillTrigger:
         return any([await self._fire(one) for one in due])
 
     async def _fire(self, due: DueBackfill) -> bool:
-        """Run the next time, or end the backfill: with a reason if it cannot go on. False if it has to wait."""
+        """Start a backfill's next run, or finish the backfill, with a reason if it cannot continue.
+
+        Returns False if the backfill has to wait.
+        """
         self._refuse_unless_space()
         record = due.record
         fire = Fire(schedule_id=record.schedule_id, fence=due.fence, after=record.cursor, nominal=0, backfill=record.id)
@@ -67,7 +73,7 @@ class BackfillTrigger:
         return True
 
     async def _next_period(self, record: Backfill, schedule: Schedule) -> Period | None:
-        """Find the first period after the cursor that the backfill chooses."""
+        """Return the first period after the cursor that the backfill selects, or None."""
         first, last, after = date.fromisoformat(record.first_day), date.fromisoformat(record.last_day), record.cursor
         while after < record.until:
             async with self._replica.reader.single() as snapshot:

@@ -1,4 +1,4 @@
-"""The backlog of schedules with `catch_up: all`: keeps the state machine from skipping any of their times."""
+"""Back-pressure for schedules with `catch_up: all`, so that the state machine skips none of their occurrences."""
 
 from __future__ import annotations
 
@@ -14,22 +14,23 @@ from pistage.value import replace
 
 
 class Backlog:
-    """Counts the room in concurrency groups for one round of fires.
+    """Tracks the free queue capacity of concurrency groups during one round of scheduled runs.
 
-    The state machine skips a time if SCHEDULE_QUEUED_MAX runs wait. So the leader leaves further times undecided until
-    there is room (back-pressure).
+    The state machine skips an occurrence if `SCHEDULE_QUEUED_MAX` runs are waiting. The leader therefore leaves further
+    occurrences undecided until there is capacity (back-pressure).
     """
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._group_of: dict[str, str] = {}  # by the id of a schedule whose runs queue
-        self._room: dict[str, int] = {}  # by group, which schedules may share
+        self._group_of: dict[str, str] = {}  # concurrency group by schedule id, for schedules whose runs queue
+        self._room: dict[str, int] = {}  # free capacity by concurrency group, which schedules may share
 
     async def admit(self, about: EnabledSchedule, plan: Plan, *, is_late: bool) -> Plan:
-        """The plan for the due times of a schedule. Call it before `has_room` and `take`.
+        """Return the plan to use for a schedule's due occurrences. Call this before `has_room` and `take`.
 
-        `overlap: skip` would drop all missed times but the first. Release 0.3.0 stored it by default, so it is
-        suspended from a time that `is_late` until the queue is empty: the plan then names a group that queues.
+        `overlap: skip` would drop all missed occurrences except the first, and release 0.3.0 stored that setting by
+        default. It is therefore suspended from the first overdue occurrence (`is_late`) until the queue is empty,
+        during which the plan uses a concurrency group that queues.
         """
         overlap = about.schedule.overlap
         if about.schedule.catch_up is not CatchUp.ALL or plan.refusal:
@@ -48,10 +49,10 @@ class Backlog:
         return plan
 
     def has_room(self, schedule_id: str) -> bool:
-        """Whether the next time of a schedule may be decided now."""
+        """Return whether the schedule's queue has capacity for its next occurrence."""
         return schedule_id not in self._group_of or self._room[self._group_of[schedule_id]] > 0
 
     def take(self, schedule_id: str) -> None:
-        """Count a new run of a schedule."""
+        """Count a new run of a schedule against its queue's capacity."""
         if schedule_id in self._group_of:
             self._room[self._group_of[schedule_id]] -= 1

@@ -1,4 +1,7 @@
-"""The notifier: on the leader, sends a notice to each receiver when a run ends, and retries until it is delivered."""
+"""Delivers notifications from the leader: sends one to each channel when a run finishes, and retries on failure.
+
+Identifiers call a notification a "notice", and a notification channel a "receiver".
+"""
 
 from __future__ import annotations
 
@@ -28,23 +31,23 @@ from pistage.value import Mutable, field, replace
 
 log = logging.getLogger(__name__)
 
-_CHECK_EVERY_S: Final = 1.0  # the clock may be set
+_CHECK_EVERY_S: Final = 1.0  # wake up regularly, because the clock may be adjusted
 _RETRY_S: Final = 0.5
 _TEST_S: Final = 6.0  # the client waits for the result, and tries another master after 8 s
-_PATH_CHARS_MAX: Final = 600  # so that a link fits into each chat's message
+_PATH_CHARS_MAX: Final = 600  # keeps a link within the message size limit of every chat service
 _AGENT: Final = f"Pistage/{__version__}"
 _INTERNAL_ERROR: Final = PostResult(verdict=NoticeState.WAITING, reason="a bug in Pistage; see the master's log")
 
 
 class RequestSender(Protocol):
-    """Sends one request. `web.outbound.OutboundHttp` is one."""
+    """Sends a single HTTP request. `web.outbound.OutboundHttp` implements it."""
 
     async def post(self, url: str, body: bytes, headers: Mapping[str, str]) -> PostResult:
-        """Send it and return the result, also of a failure of the network."""
+        """Send a POST request and return the result. Network failures are returned too, not raised."""
 
 
 class _Target(Mutable, kw_only=False):
-    """The notices for one receiver; `due` is a heap by time."""
+    """The pending notifications of one channel. `due` is a heap ordered by due time."""
 
     project: str
     due: list[tuple[int, Key]] = field(default_factory=list)
@@ -52,10 +55,10 @@ class _Target(Mutable, kw_only=False):
 
 
 class Notifier:
-    """Run `serve` while this master leads. The next leader continues from what is recorded.
+    """Delivers pending notifications. Run `serve` while this master is the leader.
 
-    Delivers at least once: if a leader fails between a delivery and its record, the next one delivers again, with the
-    same delivery id.
+    Delivery is at least once. A new leader continues from the recorded state, so if a leader fails between delivering a
+    notification and recording that, the next one delivers it again with the same delivery id.
     """
 
     def __init__(
@@ -68,14 +71,14 @@ class Notifier:
         url_of_page: Callable[[str, str], str] = lambda project, path: "",
     ) -> None:
         self._replica, self._sender, self._rng = replica, sender, rng or random.Random()
-        self._reveal = reveal  # opens the credentials of a receiver
+        self._reveal = reveal  # decrypts a channel's credentials
         self._url_of_page = url_of_page
         self._targets: dict[str, _Target] = {}
         self._due_at: dict[Key, int] = {}
-        self._in_flight: dict[Key, str] = {}  # with their projects
+        self._in_flight: dict[Key, str] = {}  # project by notification
         self._changed: set[Key] = set()
         self._has_new = asyncio.Event()
-        self._is_idle = asyncio.Event()  # no notice is due
+        self._is_idle = asyncio.Event()  # set while no notification is due
         self._tests = asyncio.Semaphore(limits.NOTICES_TO_ONE_AT_ONCE)
         self._is_serving = False
         replica.on_applied(self._note)
@@ -87,7 +90,7 @@ class Notifier:
             self._has_new.set()
 
     async def serve(self) -> None:
-        """Deliver the notices that are due, until cancelled."""
+        """Deliver the notifications that are due, until cancelled."""
         for known in (self._targets, self._due_at, self._in_flight, self._changed):
             known.clear()
         self._is_serving = True
@@ -107,7 +110,7 @@ class Notifier:
             self._is_idle.clear()
 
     async def until_idle(self) -> None:
-        """Wait until no notice is due now. Notices to be retried later do not count."""
+        """Wait until no notification is due. Notifications that will be retried later do not count."""
         await self._is_idle.wait()
 
     async def _wait(self, next_at: int | None) -> None:
@@ -119,7 +122,7 @@ class Notifier:
             async with asyncio.timeout(min(_CHECK_EVERY_S, max(0.0, left_s))):
                 await self._has_new.wait()
 
-    # --- waiting notices --------------------------------------------------------------------------------------------
+    # --- pending notifications ---
 
     async def _reload_changed(self) -> None:
         changed = self._changed - self._in_flight.keys()  # those in flight are reloaded afterwards
@@ -140,7 +143,7 @@ class Notifier:
     # --- delivery ----------------------------------------------------------------------------------------------
 
     def _start_due(self, tasks: asyncio.TaskGroup) -> int | None:
-        """Start as many due deliveries as the limits allow. Returns when the next one is due, milliseconds UTC."""
+        """Start as many due deliveries as the limits allow. Return when the next one is due, in milliseconds UTC."""
         while True:
             found = self._next()
             if found is None or found[0] > self._replica.now_ms():
@@ -154,13 +157,13 @@ class Notifier:
             tasks.create_task(self._deliver(key, found[1]))
 
     def _next(self) -> tuple[int, str] | None:
-        """The next notice within the limits: when it is due, and its target."""
+        """Return the due time and channel of the next notification that the concurrency limits allow, or None."""
         if len(self._in_flight) >= limits.NOTICES_AT_ONCE:
             return None
         best: tuple[int, str] | None = None
         for name, target in list(self._targets.items()):
             while target.due and self._due_at.get(target.due[0][1]) != target.due[0][0]:
-                heapq.heappop(target.due)  # outdated: the notice has changed, or no longer waits
+                heapq.heappop(target.due)  # outdated entry: the notification changed or is not pending
             if not target.due:
                 if not target.in_flight:
                     del self._targets[name]
@@ -217,8 +220,8 @@ class Notifier:
             return await self._send(notice.receiver, notice.told, notice.delivery)
         except PistageError as refusal:
             return PostResult(verdict=NoticeState.GIVEN_UP, reason=refusal.message)
-        except Exception as bug:  # one notice must not bring down each leader in its turn
-            # Where, and not what it says: that may have the URL in it.
+        except Exception as bug:  # one notification must not crash each leader in turn
+            # Log the traceback but not the message, which may contain the channel's URL.
             where = "".join(traceback.format_tb(bug.__traceback__))
             log.error("run=%s notice=%d could not be sent: %s at\n%s", *notice.key, type(bug).__name__, where)
             return _INTERNAL_ERROR
@@ -226,31 +229,34 @@ class Notifier:
     async def _send(self, receiver: Receiver, told: NoticeContent, delivery: str) -> PostResult:
         receiver = await self._reveal(receiver) if self._reveal is not None else receiver
         told = replace(told, run={**told.run, "url": self._url_of_page(str(told.run["project"]), _page_of(told))})
-        # On a thread: a template may take a tenth of a second.
+        # Render in a thread, because a template may take a tenth of a second.
         body = await asyncio.to_thread(body_of, told, receiver.body, receiver.format)
         headers = headers_of(receiver, told, body, delivery=delivery, at_s=wire.now_ms() // 1000, agent=_AGENT)
         return await self._sender.post(receiver.url, body, headers)
 
     async def _record(self, command: RecordTry) -> None:
-        """Record a try, and retry until it is recorded. Meanwhile the notice stays in flight and is not sent again."""
+        """Record a delivery attempt, retrying until that succeeds.
+
+        Meanwhile, the notification counts as in flight and is not sent again.
+        """
         while True:
             try:
                 await self._replica.propose(command)
             except PistageError as refusal:
-                if refusal.code is Code.CONFLICT:  # already recorded, or given up meanwhile
+                if refusal.code is Code.CONFLICT:  # already recorded, or abandoned in the meantime
                     return
                 log.warning("run=%s the result of a notification is not recorded yet: %s", command.run_id, refusal)
                 await asyncio.sleep(_RETRY_S)
             else:
                 return
 
-    # --- tests of a receiver
-    # --------------------------------------------------------------------------------------------------
+    # --- channel tests ---
 
     async def test(self, receiver: Receiver, told: NoticeContent, delivery: str) -> PostResult:
-        """Send a test notice now, once, without a record.
+        """Send a test notification once, immediately, without recording it.
 
-        PistageError `invalid` if its body cannot be made, `unavailable` while many others are tested.
+        Raises PistageError `invalid` if its body cannot be rendered, or `unavailable` while too many other tests are
+        running.
         """
         if self._tests.locked():
             raise PistageError(Code.UNAVAILABLE, "other channels are being tested", hint="try again in some seconds")
@@ -262,7 +268,7 @@ class Notifier:
 
 
 def _page_of(told: NoticeContent) -> str:
-    """The path of the console's page that a notice links to."""
+    """Return the path of the console page that a notification links to."""
     if told.schedule is None:
         return "/runs" if told.event == TEST else f"/runs/{told.run['id']}"
     path = f"/schedules/{quote(str(told.schedule['name']), safe='')}"

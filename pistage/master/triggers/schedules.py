@@ -1,6 +1,7 @@
-"""The cron trigger: on the leader, starts the runs of schedules when their times come, many in one command.
+"""The cron trigger: the leader starts the runs of schedules when they are due, batching many into one Raft command.
 
-Every time of a schedule is decided exactly once: it starts a run, or is recorded as missed, skipped or failed.
+Every occurrence of a schedule ("fire" in identifiers) is decided exactly once: it starts a run, or is recorded as
+missed, skipped or failed.
 """
 
 from __future__ import annotations
@@ -39,9 +40,9 @@ from pistage.wire import clock
 
 log = logging.getLogger(__name__)
 
-_CHECK_EVERY_S = 1.0  # the clock may be set
-_ROOM_CHECK_EVERY_MS: Final = 5_000  # for times that wait for room in the queue of their schedule
-_PLANS_BYTES_MAX: Final = 64 * limits.MIB  # of the cache of plans
+_CHECK_EVERY_S = 1.0  # wake up regularly, because the clock may be adjusted
+_ROOM_CHECK_EVERY_MS: Final = 5_000  # for occurrences that wait for capacity in their schedule's queue
+_PLANS_BYTES_MAX: Final = 64 * limits.MIB  # size of the plan cache
 _COMMAND_BYTES_MAX: Final = 2 * limits.MIB
 _COMMAND_TASKS_MAX: Final = 5_000
 _COVERED: Final = "this date has already run under an earlier cron expression or time zone"
@@ -54,7 +55,10 @@ class _Entry(Mutable, kw_only=False):
 
 
 class _SizedPlan(Frozen, kw_only=False):
-    """A plan with its size; `plan.source` is its document, unless that is the schedule's own."""
+    """A schedule's plan with its encoded size.
+
+    `plan.source` holds the pipeline file, unless the schedule stores that file itself.
+    """
 
     plan: FirePlan
     size: int
@@ -64,7 +68,7 @@ class _SizedPlan(Frozen, kw_only=False):
 
 
 class _Batch(Mutable, kw_only=False):
-    """The fires of one command. Each plan is in it once, however many fires it has."""
+    """The schedule occurrences of one Raft command. Each plan is included once, however many occurrences use it."""
 
     plans: list[FirePlan] = field(default_factory=list)
     fires: list[Fire] = field(default_factory=list)
@@ -72,7 +76,7 @@ class _Batch(Mutable, kw_only=False):
     tasks: int = 0
 
     def add(self, fire: Fire, made: _SizedPlan | None) -> None:
-        """Add a fire with its plan; a fire without one starts no run."""
+        """Add an occurrence with its plan. An occurrence without a plan starts no run."""
         if made is None:
             self.fires.append(fire)
             return
@@ -85,7 +89,7 @@ class _Batch(Mutable, kw_only=False):
         self.tasks += len(made.plan.plan.tasks)
 
     def has_room(self, made: _SizedPlan | None) -> bool:
-        """Whether one more fire with this plan fits."""
+        """Return whether the batch has capacity for one more occurrence with this plan."""
         size, tasks = (0, 0) if made is None else (made.size, len(made.plan.plan.tasks))
         return not self.fires or (
             len(self.fires) < limits.FIRES_AT_ONCE
@@ -94,7 +98,7 @@ class _Batch(Mutable, kw_only=False):
         )
 
     def part(self, fires: Sequence[Fire]) -> _Batch:
-        """A batch of some of its fires, with their plans."""
+        """Return a new batch with only these occurrences and their plans."""
         numbers = sorted({fire.plan for fire in fires if fire.plan is not None})
         at = {number: place for place, number in enumerate(numbers)}
         kept = [fire if fire.plan is None else replace(fire, plan=at[fire.plan]) for fire in fires]
@@ -102,7 +106,10 @@ class _Batch(Mutable, kw_only=False):
 
 
 class CronTrigger:
-    """Run `serve` while this master leads. The next leader continues after the last decided time of each schedule."""
+    """Starts the runs of cron schedules. Run `serve` while this master is the leader.
+
+    After a leader change, the new leader continues after the last decided occurrence of each schedule.
+    """
 
     def __init__(
         self,
@@ -116,33 +123,34 @@ class CronTrigger:
     ) -> None:
         self._refresh = refresh
         self._replica, self._planner, self._refuse_unless_space = replica, planner, refuse_unless_space
-        #: The clock of this machine, not of the log: log time never goes back, so after one leader with a clock that
-        #: was hours ahead every schedule would fire hours early.
+        #: Uses this machine's clock rather than Raft log time. Log time never goes back, so after one leader whose
+        #: clock was hours ahead, every schedule would run hours early.
         self._now_ms, self._boottime_ms = now_ms, boottime_ms
-        self._clock_base = 0  # when the machine started, by its clock: changes only when the clock is set
+        self._clock_base = 0  # boot time by the wall clock; changes only when the clock is adjusted
         self._set_to = 0  # the time to which the clock was last set forward
         self._entries: dict[str, _Entry] = {}
         self._queue: list[tuple[int, str]] = []
         self._changed: set[str] = set()
         self._has_new = asyncio.Event()
         self._plan_cache = _PlanCache()
-        self._since = 0  # when this master began to lead, milliseconds UTC
+        self._since = 0  # when this master became the leader, in milliseconds UTC
         self._is_serving = False
         replica.on_applied(self._note)
 
     def _note(self, outcome: Outcome) -> None:
-        if outcome.has_new_actions:  # cached plans may be outdated; a plan in progress goes into the old cache
+        # Cached plans may be outdated. A plan that is still being built goes into the old cache.
+        if outcome.has_new_actions:
             self._plan_cache = _PlanCache()
         if self._is_serving and outcome.schedules:
             self._changed.update(outcome.schedules)
             self._has_new.set()
 
     async def serve(self) -> None:
-        """Fire the schedules that are due, until cancelled."""
+        """Start the runs of due schedules, until cancelled."""
         self._entries.clear()
         self._queue.clear()
         self._changed.clear()
-        self._plan_cache = _PlanCache()  # actions may have changed while another master led
+        self._plan_cache = _PlanCache()  # actions may have changed under another leader
         self._is_serving, self._since = True, self._now_ms()
         self._clock_base, self._set_to = self._since - self._boottime_ms(), 0
         try:
@@ -186,10 +194,10 @@ class CronTrigger:
                 try:
                     timer = Timer.of(about.schedule, _jitter_fraction(about.id))
                     entry = _Entry(about, timer, timer.next_due(about.decided_until))
-                except CronError as error:  # this machine does not know the time zone
+                except CronError as error:  # the time zone is unknown on this machine
                     log.error("schedule=%s does not fire: %s", about.name, error.message)
                     continue
-                except Exception:  # a bug in Pistage must not stop one leader after the other
+                except Exception:  # an internal error must not crash each leader in turn
                     log.exception("schedule=%s does not fire", about.name)
                     continue
                 self._entries[about.id] = entry
@@ -197,10 +205,10 @@ class CronTrigger:
                     heapq.heappush(self._queue, (entry.due_at, about.id))
             await asyncio.sleep(0)
 
-    # --- firing ----------------------------------------------------------------------------------------------
+    # --- starting runs ---
 
     async def _fire_due(self) -> bool:
-        """Decide a batch of due times. Returns whether there was one."""
+        """Decide a batch of due occurrences. Return whether any were due."""
         now = self._now_ms()
         self._note_clock(now)
         entries = self._due_by(now)
@@ -208,7 +216,7 @@ class CronTrigger:
             return False
         try:
             self._refuse_unless_space()
-            # On a thread: after days without a leader there are many times to compute.
+            # Use a thread: after days without a leader, there are many occurrences to compute.
             due = await asyncio.to_thread(
                 lambda: [self._timer(entry).due(entry.about.decided_until, now) for entry in entries]
             )
@@ -217,7 +225,7 @@ class CronTrigger:
             made = await self._planned([(entry, one) for entry, one in pairs if _needs_plan(one)], timelines, now)
             await self._decide(pairs, made, timelines, now)
         except BaseException:
-            self._changed.update(entry.about.id for entry in entries)  # they have left the queue: load them again
+            self._changed.update(entry.about.id for entry in entries)  # they were popped from the queue, so reload them
             raise
         return True
 
@@ -226,7 +234,7 @@ class CronTrigger:
             return await schedule_queries.load_timeline(snapshot, about.id, about.schedule, about.decided_until, now)
 
     def _time_of(self, about: EnabledSchedule, period: Period | None, nominal: int) -> ScheduledTime:
-        if period is None:  # the plan is needed only for its name and its receivers
+        if period is None:  # the plan is needed only for its name and notification channels
             return days.time_of(about.schedule, about.id, nominal)
         return period.scheduled_time(about.id, is_stored=self._replica.command_version >= versions.INTERVALS_SINCE)
 
@@ -237,9 +245,9 @@ class CronTrigger:
         self._clock_base = base
 
     def _timer(self, entry: _Entry) -> Timer:
-        """The timer of an entry. If the clock was set forward, only the last of the times it skipped fires.
+        """Return a schedule's timer. If the clock was set forward, only the last skipped occurrence runs.
 
-        `catch_up: all` is for times when no master led, and not for times that never existed.
+        `catch_up: all` is meant for periods without a leader, not for time that the clock jumped over.
         """
         if entry.about.decided_until >= self._set_to or entry.timer.schedule.catch_up is not CatchUp.ALL:
             return entry.timer
@@ -258,7 +266,7 @@ class CronTrigger:
     async def _planned(
         self, due: Sequence[tuple[_Entry, Due]], timelines: dict[str, Timeline], now: int
     ) -> dict[str, _SizedPlan | PistageError]:
-        """The plan of each schedule for its first time, or why there is none."""
+        """Return, for each schedule, the plan for its first due occurrence or the error that prevented planning."""
         by_key = {_key_of(entry.about): (entry.about, one.fires[0] if one.fires else now) for entry, one in due}
         times = [
             (about, self._time_of(about, timelines[about.id].regular_period(at), at)) for about, at in by_key.values()
@@ -294,7 +302,8 @@ class CronTrigger:
         planned, text = found
         plan = FirePlan(plan=planned.plan, source=text if about.action is not None else "")
         made = _SizedPlan(plan, len(codec.to_json(Plan, planned.plan)) + len(plan.source))
-        # Values of secrets are kept for as long as a run names them, and a plan with a date serves for one time.
+        # Do not cache plans with secret values, which are stored only while a run references them, or plans with a
+        # logical date, which apply to a single occurrence.
         if not planned.secrets and planned.plan.scheduled is None:
             plans.keep(key, made)
         return made
@@ -302,7 +311,7 @@ class CronTrigger:
     async def _plan_file(
         self, about: EnabledSchedule, time: ScheduledTime, refresh: commits.Refresh | None
     ) -> _SizedPlan | PistageError:
-        """That of a repository's schedule. It is not cached, since every push changes its commit."""
+        """Plan a schedule that is defined in a repository. It is not cached, because every push changes its commit."""
         refusal = await commits.refusal_of_schedule(self._replica, about.id, refresh)
         async with self._replica.reader.single() as snapshot:
             commit = await schedule_queries.commit_of(snapshot, about.id)
@@ -322,7 +331,7 @@ class CronTrigger:
         timelines: dict[str, Timeline],
         now: int,
     ) -> None:
-        """Propose the fires, the oldest time first: schedules of one definition may share a concurrency group."""
+        """Propose the occurrences, oldest first, because schedules of one pipeline may share a concurrency group."""
         backlog, fires = Backlog(self._replica), []
         for entry, one in due:
             admitted = await self._admitted(backlog, entry, one, made.get(entry.about.id), now)
@@ -341,18 +350,22 @@ class CronTrigger:
         if batch.fires:
             await self._propose(batch)
         for entry, _ in due:
-            if not backlog.has_room(entry.about.id):  # all at the same instant, so that their times keep their order
+            # Recheck all at the same instant, to preserve the order of their occurrences.
+            if not backlog.has_room(entry.about.id):
                 entry.due_at = now - now % _ROOM_CHECK_EVERY_MS + _ROOM_CHECK_EVERY_MS
                 heapq.heappush(self._queue, (entry.due_at, entry.about.id))
 
     async def _dated(
         self, about: EnabledSchedule, timeline: Timeline, fire: Fire, made: _SizedPlan | None
     ) -> tuple[Fire, _SizedPlan | None]:
-        """The fire with its logical date. A plan that was made for another date is made again, in the same group."""
+        """Return the occurrence with its logical date, and its plan.
+
+        A plan that was built for another date is rebuilt, in the same concurrency group.
+        """
         if made is None:
             return fire, None
         if (period := timeline.regular_period(fire.nominal)) is None:
-            if fire.until is not None:  # a failed run reports several times
+            if fire.until is not None:  # one failed run reports several occurrences
                 return fire, made
             is_covered = self._replica.command_version >= versions.INTERVALS_SINCE
             return replace(fire, is_covered=is_covered, reason=_COVERED), None
@@ -401,7 +414,10 @@ class CronTrigger:
     def _missed(
         self, entry: _Entry, known: Fire, missed: Missed, made: _SizedPlan | PistageError | None
     ) -> tuple[Fire, _SizedPlan | None]:
-        """The record of missed times. If the schedule asked for all without bounds, a failed run reports the loss."""
+        """Return the record for a range of missed occurrences.
+
+        If the schedule has `catch_up: all` without explicit bounds, a failed run reports that occurrences were lost.
+        """
         fire = replace(known, nominal=missed.first, until=missed.last, count=missed.count)
         if isinstance(made, _SizedPlan) and self._replica.command_version >= versions.CHATS_SINCE:
             fire = replace(fire, pipeline=made.plan.plan.name, notify=made.plan.plan.notify)
@@ -428,7 +444,7 @@ class CronTrigger:
             await self._propose_halves(batch, refusal)
 
     async def _propose_halves(self, batch: _Batch, refusal: PistageError) -> None:
-        """Find the fire that the state refuses by halving the batch, and record it as failed. The others go through."""
+        """Bisect a rejected batch to find the offending occurrence, and record that as failed. The others proceed."""
         if len(batch.fires) > 1:
             middle = len(batch.fires) // 2
             await self._propose(batch.part(batch.fires[:middle]))
@@ -447,20 +463,20 @@ class CronTrigger:
 
 
 class _PlanCache:
-    """A cache of plans, least recently used out first: most schedules run the same plan each time."""
+    """An LRU cache of plans, because most schedules run the same plan every time."""
 
     def __init__(self) -> None:
         self._kept: OrderedDict[str, _SizedPlan] = OrderedDict()
         self._size = 0
 
     def get(self, key: str) -> _SizedPlan | None:
-        """The plan under this key, None if there is none."""
+        """Return the cached plan for a key, or None."""
         if (made := self._kept.get(key)) is not None:
             self._kept.move_to_end(key)
         return made
 
     def keep(self, key: str, made: _SizedPlan) -> None:
-        """Store a plan, and drop the least recently used ones beyond the limit."""
+        """Cache a plan, and evict the least recently used plans above the size limit."""
         if key in self._kept:
             return
         self._kept[key] = made
@@ -471,7 +487,7 @@ class _PlanCache:
 
 
 def _needs_plan(due: Due) -> bool:
-    return bool(due.fires) or due.missed is not None  # the plan says who is told of missed times
+    return bool(due.fires) or due.missed is not None  # the plan determines who is notified of missed occurrences
 
 
 def _key_of(about: EnabledSchedule) -> str:
@@ -483,5 +499,5 @@ def _key_of(about: EnabledSchedule) -> str:
 
 
 def _jitter_fraction(schedule_id: str) -> float:
-    """The part of its jitter that a schedule waits, from 0 to 1: the same on every leader."""
+    """Return the fraction of its jitter, from 0 to 1, that a schedule waits. It is the same on every leader."""
     return int.from_bytes(hashlib.sha256(schedule_id.encode()).digest()[:4]) / (1 << 32)

@@ -1,6 +1,6 @@
-"""The inbox: accepted webhook deliveries, kept on this master's disk until a leader has made their runs.
+"""The webhook inbox: stores accepted deliveries on this master's disk until a leader has created their runs.
 
-Their senders were told that the deliveries are accepted, and will not send them again.
+The senders have already received a success response, and will not send these deliveries again.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ log = logging.getLogger(__name__)
 
 
 _RETRY_S = 1.0
-_FAILED_KEPT = 20  # files of deliveries that failed because of a bug in Pistage
+_FAILED_KEPT = 20  # how many files to retain of deliveries that hit an internal error
 
 
 class Inbox:
-    """One per master. `serve` forwards the deliveries to the leader, the oldest first."""
+    """A master's durable queue of webhook deliveries. `serve` forwards them to the leader, oldest first."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._waiting = sorted(path.name for path in directory.glob("*") if ids.is_id(path.name))
         self._size = sum((directory / name).stat().st_size for name in self._waiting)
-        self._project_of: dict[str, str] = {}  # of deliveries since the start; the files do not say
+        self._project_of: dict[str, str] = {}  # known only for deliveries since startup; not stored in the files
         self._size_of = Counter[str]()
         self._has_new = asyncio.Event()
         self._is_empty = asyncio.Event()
@@ -44,11 +44,11 @@ class Inbox:
 
     @property
     def count(self) -> int:
-        """How many deliveries wait here."""
+        """Return the number of deliveries in the inbox."""
         return len(self._waiting)
 
     async def keep(self, accepted: AcceptedDelivery, project: str = "") -> None:
-        """Store a delivery durably. PistageError `storage` if the disk or the project's share of the inbox is full."""
+        """Store a delivery durably. Raises PistageError `storage` if the disk or the project's share is full."""
         raw, own = pack_accepted(accepted), self._size_of[project]
         if own + len(raw) > share_of(limits.DELIVERIES_KEPT_BYTES_MAX, of_others=self._size - own):
             raise PistageError(Code.STORAGE, f"{self.count} deliveries wait here, and no more are kept")
@@ -56,7 +56,7 @@ class Inbox:
             await run_in_thread(self._write, accepted.id, raw)
         except OSError as error:
             raise PistageError(Code.STORAGE, f"the delivery cannot be kept: {error.strerror}") from None
-        except asyncio.CancelledError:  # the sender hung up, but the file is written
+        except asyncio.CancelledError:  # the sender disconnected, but the file was written
             self._add(accepted.id, len(raw), project)
             raise
         self._add(accepted.id, len(raw), project)
@@ -71,9 +71,9 @@ class Inbox:
         self._is_empty.clear()
 
     async def serve(self, forward: Callable[[AcceptedDelivery], Awaitable[object]]) -> None:
-        """Forward deliveries until cancelled. `forward` makes the run, or records why there is none.
+        """Forward deliveries until cancelled. `forward` creates the run, or records why there is none.
 
-        After a refusal the delivery is removed. Only if a bug in Pistage is the reason, its file stays.
+        A rejected delivery is removed. Its file is retained only if the cause was an internal error.
         """
         while True:
             if not self._waiting:
@@ -91,20 +91,23 @@ class Inbox:
                         break
                     log.error("delivery=%s makes no run: %s", name, refusal)
                     await self._remove(name, is_kept=refusal.code is Code.INTERNAL)
-                except Exception:  # it must not stop this master, and then the next one
+                except Exception:  # one delivery must not crash each master in turn
                     log.exception("delivery=%s makes no run", name)
                     await self._remove(name, is_kept=True)
                 else:
                     await self._remove(name)
 
     async def until_empty(self, patience_s: float) -> None:
-        """Wait until every delivery is forwarded, at most `patience_s`."""
+        """Wait up to `patience_s` seconds until every delivery has been forwarded."""
         with suppress(TimeoutError):
             async with asyncio.timeout(patience_s):
                 await self._is_empty.wait()
 
     async def _remove(self, name: str, *, is_kept: bool = False) -> None:
-        """Remove a delivery. With `is_kept` its file stays as NAME.failed: rename it back once the bug is fixed."""
+        """Remove a delivery from the inbox.
+
+        With `is_kept`, its file is renamed to NAME.failed, so that it can be renamed back once the bug is fixed.
+        """
         size = await run_in_thread(_remove_file, self._directory / name, is_kept)
         self._size -= size
         if name in self._project_of:
@@ -129,7 +132,7 @@ class Inbox:
 
 
 def _remove_file(path: Path, is_kept: bool) -> int:
-    """Delete the file, or rename it if `is_kept`. Returns its size."""
+    """Delete the file, or rename it if `is_kept`, and return its size."""
     try:
         size = path.stat().st_size
         if is_kept:

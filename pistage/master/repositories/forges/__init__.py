@@ -1,1 +1,7 @@
-"""The APIs of forges, behind one interface."""
+"""API clients for Git providers ("forges" in identifiers): Gitea, Forgejo, GitHub and GitLab.
+
+`interface` defines the common protocol. `gitea`, `github` (with `github_app`) and `gitlab` implement it on top of
+`common` and the HTTP client in `http`. `payloads` parses their webhook deliveries.
+
+See docs/internals/decisions/0025-repositories.md.
+"""

@@ -1,4 +1,4 @@
-"""What the repositories of all kinds of forges have in common."""
+"""Base class, response models and helpers shared by the API clients of all Git providers."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from pistage.value import replace
 
 _COMMIT: Final = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
 _HOOKS_MAX: Final = 500
-_MERGES: Final = 30  # that are read at once
+_MERGES: Final = 30  # recently closed pull requests read per request
 _TEXT_CHARS_MAX: Final = 300
 
 T = TypeVar("T")
 
 
 class ForgeUser(Model):
-    """A user of any kind of forge."""
+    """A user account, as returned by any Git provider."""
 
     login: Annotated[str, FirstOf(("login", "username"))] = ""
     id: int | None = None
@@ -42,12 +42,15 @@ class _Base(Model):
 
 
 class ClosedPull(Model):
-    """A pull request, with the names of all three kinds of forges. GitHub tells who merged it only in a delivery."""
+    """A closed pull request, accepting the field names of Gitea, GitHub and GitLab.
+
+    GitHub reports who merged it only in a webhook delivery.
+    """
 
     merged_at: str | None = None
     merge_commit_sha: str | None = None
     squash_commit_sha: str | None = None
-    sha: str | None = None  # what GitLab has merged by fast-forward
+    sha: str | None = None  # the merged commit of a GitLab fast-forward merge
     base: _Base | None = None
     target_branch: str = ""
     user: Annotated[ForgeUser | None, FirstOf(("user", "author"))] = None
@@ -68,16 +71,16 @@ class _Config(Model):
 
 
 class _Hook(ForgeItem):
-    url: str = ""  # at GitLab the address of its deliveries; the others have that in `config`
+    url: str = ""  # the delivery URL on GitLab; other providers have it in `config`
     config: _Config | None = None
 
 
 class RestRepository:
-    """The base of each `ForgeRepository`. `path` is the repository's in the API, and `url` its page."""
+    """Base class of the `ForgeRepository` implementations. `path` is the repository's API path, and `url` its web page."""
 
     _GIT_USER = "pistage"
     _PAGE_SIZE = ("per_page", 100)
-    _CLOSED = "/pulls?state=closed&sort=updated&direction=desc"  # the last changed first
+    _CLOSED = "/pulls?state=closed&sort=updated&direction=desc"  # most recently updated first
 
     def __init__(self, http: ForgeHttp, path: str, url: str, credentials: ForgeCredentials) -> None:
         self._http, self._path, self.url, self._credentials = http, path, url, credentials
@@ -103,7 +106,8 @@ class RestRepository:
         try:
             await self._http.send("DELETE", f"{self._path}/hooks/{hook_id}", await self._token())
         except ForgeRefusalError as refusal:
-            # A forge also answers 404 to who may not see its hooks; then it does not list them either.
+            # Providers also respond with 404 if the token may not see the webhooks. In that case, listing them fails
+            # too.
             if refusal.status != 404 or hook_id in await self.fetch_hooks():
                 raise
 
@@ -122,11 +126,12 @@ class RestRepository:
         return await self._http.fetch_all(kind, path, await self._token(), per_page=size, most=most)
 
     async def _fetch_newest(self, kind: type[T], below: str, pages: int, size: int = 0) -> list[T]:
-        """The first pages of a list that may be endless."""
+        """Fetch the first `pages` pages of a list that may be arbitrarily long."""
         name, size, items = self._PAGE_SIZE[0], size or self._PAGE_SIZE[1], list[T]()
         for number in range(1, pages + 1):
             path = f"{self._path}{below}{name}={size}&page={number}"
-            page = await self._http.fetch(list[kind | None], path, await self._token())  # type: ignore[valid-type]  # a type at run time
+            # Built at run time.
+            page = await self._http.fetch(list[kind | None], path, await self._token())  # type: ignore[valid-type]
             items += filter(None, page)
             if len(page) < size:
                 break
@@ -142,14 +147,17 @@ class RestRepository:
 
 
 def commit_in(text: str | None) -> str:
-    """The id of a commit; "" for the zeros with which a forge says that a ref is not there."""
+    """Return a commit id, or "" for the all-zero id that Git providers use for a nonexistent ref."""
     return text if text and text.strip("0") else ""
 
 
 def opened(
     about: PullRequest, commit: str | None, git_ref: str, author: ForgeUser | None = None
 ) -> list[OpenPullRequest]:
-    """The pull request with its texts cut to a limit; nothing while the forge does not know its commit."""
+    """Return a list with the open pull request, its title and author truncated.
+
+    The list is empty while the provider has not determined the pull request's commit.
+    """
     if not _COMMIT.fullmatch(commit or ""):
         return []
     texts: dict[str, Any] = {name: beginning_of(getattr(about, name), _TEXT_CHARS_MAX) for name in ("title", "author")}
@@ -158,5 +166,8 @@ def opened(
 
 
 def fitted(text: str, chars_max: int) -> str:
-    """A text for a status. GitHub, and MySQL behind other forges, refuse characters of four bytes, such as emoji."""
+    """Truncate a string for a commit status, and replace four-byte characters such as emoji with "?".
+
+    GitHub rejects those characters, and so do other providers that run on MySQL.
+    """
     return beginning_of("".join(char if char <= "\uffff" else "?" for char in text), chars_max)

@@ -1,4 +1,4 @@
-"""Gitea, and Forgejo, which has the same API."""
+"""API client for the Git providers Gitea and Forgejo, which share the same API."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _STATES: Final = {
     StatusState.FAILURE: "failure",
     StatusState.CANCELLED: "error",
 }
-#: `pull_request` would stand for comments, labels and reviews, too.
+#: The broader `pull_request` event would include comments, labels and reviews.
 _EVENTS: Final = ("push", "delete", "pull_request_only", "pull_request_sync")
 
 
@@ -46,8 +46,8 @@ class _About(ForgeItem):
 
 
 class _Side(Model):
-    label: str = ""  # the branch; "" if there never was one
-    ref: str = ""  # the branch; `refs/pull/N/head` if there is none
+    label: str = ""  # the branch name; "" if there never was a branch
+    ref: str = ""  # the branch name; `refs/pull/N/head` if there is no branch
     sha: str = ""
     repo: ForgeItem | None = None
 
@@ -61,7 +61,11 @@ class _Pull(ForgeItem):
 
     @property
     def has_branch(self) -> bool:
-        """Whoever may read can push to `refs/for/main` (AGit). That head is in the same repository, on no branch."""
+        """Return whether the pull request comes from a real branch.
+
+        With AGit, any user with read access can push to `refs/for/main`. That creates a pull request in the same
+        repository, but without a branch.
+        """
         return bool(self.head.label) and not self.head.ref.startswith(PULL_REQUESTS)
 
 
@@ -78,19 +82,20 @@ class _Activity(ForgeItem):
     op_type: str
     ref_name: str = ""
     act_user: ForgeUser | None = None
-    content: str = ""  # of a push, JSON of `_Pushed`
+    content: str = ""  # for a push, the JSON of `_Pushed`
     created: datetime
 
 
 class GiteaApi:
-    """The `ForgeApi` of Gitea."""
+    """The `ForgeApi` implementation for Gitea and Forgejo."""
 
     def __init__(self, session: aiohttp.ClientSession, forge: Forge, credentials: ForgeCredentials) -> None:
         self._http = ForgeHttp(session, f"{forge.url}/api/v1", forge.authority)
         self._url, self._credentials = forge.url, credentials
 
     async def check(self) -> None:
-        await self._http.fetch(_Found, "/repos/search?limit=1", self._credentials.token)  # /user needs another scope
+        # /user would need another token scope.
+        await self._http.fetch(_Found, "/repos/search?limit=1", self._credentials.token)
 
     def repository(self, path: str) -> ForgeRepository:
         return _Repository(self._http, f"/repos/{path}", f"{self._url}/{path}", self._credentials)
@@ -154,7 +159,11 @@ class _Repository(RestRepository):
 
 
 def _pushes_in(feed: Sequence[_Activity]) -> Iterator[Push]:
-    """The creation of a branch is an item without content. The next one compares its commit with some other branch."""
+    """Yield the pushes and branch deletions in a Gitea activity feed.
+
+    A branch creation appears as an item without content. The next item compares its commit with some other branch, so
+    its "before" commit is ignored.
+    """
     creators: dict[str, ForgeUser] = {}
     for one in feed:
         if (user := one.act_user) is None:

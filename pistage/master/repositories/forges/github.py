@@ -1,4 +1,4 @@
-"""GitHub and GitHub Enterprise Server, with a token or as an App."""
+"""API client for GitHub and GitHub Enterprise Server, authenticated with a token or as a GitHub App."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _STATES: Final = {
     StatusState.FAILURE: "failure",
     StatusState.CANCELLED: "error",
 }
-_EVENTS: Final = ("push", "pull_request")  # `push` also tells of tags, and of what is deleted
+_EVENTS: Final = ("push", "pull_request")  # `push` also covers tags and deletions
 
 
 class _Permissions(Model):
@@ -69,13 +69,13 @@ class _Activity(Model):
 
 
 def api_url_of(url: str) -> str:
-    """Where the GitHub with this front page has its API."""
+    """Return the API base URL of the GitHub instance whose home page is `url`."""
     host = (urlsplit(url).hostname or "").removeprefix("www.")
     return f"https://api.{host}" if host == "github.com" or host.endswith(".ghe.com") else f"{url}/api/v3"
 
 
 class GitHubApi:
-    """The `ForgeApi` of GitHub."""
+    """The `ForgeApi` implementation for GitHub."""
 
     def __init__(self, session: aiohttp.ClientSession, forge: Forge, credentials: ForgeCredentials) -> None:
         self._http = ForgeHttp(session, api_url_of(forge.url), forge.authority)
@@ -94,7 +94,7 @@ class GitHubApi:
             await self._app.check()
 
     def repository(self, path: str) -> ForgeRepository:
-        # An App has a rate limit for each installation, and an account has one installation.
+        # A GitHub App has a separate rate limit per installation, and each account has one installation.
         http = self._http if self._app is None else self._by_owner[path.partition("/")[0].lower()]
         return _Repository(http, path, self._url, self._credentials, self._app)
 
@@ -111,16 +111,19 @@ class _Repository(RestRepository):
 
     async def fetch_access(self) -> ForgeAccess:
         if self._app is not None:
-            self._app.forget(self._name)  # it may have been installed anew, or given more rights
+            self._app.forget(self._name)  # the App may have been reinstalled or given more permissions
         about = await self._http.fetch(_About, self._path, await self._token())
-        if self._app is not None:  # `permissions` are those of a user
+        if self._app is not None:  # `permissions` applies only to user tokens
             return ForgeAccess(may_post=await self._app.may_post(self._name), can_test=True, id=str(about.id))
         return ForgeAccess(
             may_post=about.permissions is None or about.permissions.push, can_test=True, id=str(about.id)
         )
 
     async def fetch_pushes(self, pages: int) -> Sequence[Push]:
-        """Of branches alone. Further pages would need the cursor in a Link, and no address in an answer is followed."""
+        """Return recent pushes to branches, from the first page only.
+
+        Further pages would need the cursor from the Link header, and URLs in responses are never followed.
+        """
         return [one.push for one in await self._fetch_newest(_Activity, "/activity?", 1)]
 
     async def fetch_git_login(self) -> tuple[str, str]:

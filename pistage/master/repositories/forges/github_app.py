@@ -1,4 +1,4 @@
-"""The tokens of a GitHub App. Each is for one repository, and lasts an hour."""
+"""Installation access tokens of a GitHub App. Each token is limited to one repository and lasts an hour."""
 
 from __future__ import annotations
 
@@ -18,8 +18,9 @@ from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeR
 from pistage.validation import Model
 from pistage.value import Hidden, field
 
-_KEPT_S = 25 * 60.0  # so whoever gets a token has it for more than half an hour
-_DRIFT_S: Final = 60  # of clocks; GitHub takes no JWT from the future, and none that ends in over ten minutes
+_KEPT_S = 25 * 60.0  # cache time, so that a token handed out is valid for over half an hour
+# Allowance for clock drift. GitHub rejects a JWT that is issued in the future or expires in over ten minutes.
+_DRIFT_S: Final = 60
 _JWT_S: Final = 5 * 60
 _KEY_BITS_MIN: Final = 2048
 
@@ -30,7 +31,10 @@ class _Token(Model):
 
 
 class GitHubApp:
-    """PistageError `invalid` if `key` is no private key of an App."""
+    """Fetches and caches the installation tokens of a GitHub App.
+
+    The constructor raises PistageError `invalid` if `key` is not a valid private key for an App.
+    """
 
     def __init__(self, http: ForgeHttp, app_id: str, key: str) -> None:
         self._http, self._app_id, self._key = http, app_id, _key_in(key)
@@ -38,25 +42,26 @@ class GitHubApp:
         self._fetching: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def check(self) -> None:
-        """PistageError unless GitHub knows the App by this key."""
+        """Raise PistageError unless GitHub accepts the App's id and key."""
         await self._http.fetch(ForgeItem, "/app", self._jwt())
 
     async def fetch_token(self, path: str, *, is_for_git: bool = False) -> str:
-        """A token for a repository. That for Git can read its files, and do nothing else."""
+        """Return a token for a repository. With `is_for_git`, the token can only read the repository's contents."""
         return (await self._token(path, is_for_git=is_for_git)).token
 
     async def may_post(self, path: str) -> bool:
-        """Whether the App may set statuses in a repository."""
+        """Return whether the App may set commit statuses in a repository."""
         return (await self._token(path, is_for_git=False)).permissions.get("statuses") == "write"
 
     def forget(self, path: str) -> None:
-        """Use new tokens for a repository."""
+        """Discard the cached tokens for a repository."""
         for is_for_git in (False, True):
             self._tokens.pop((path, is_for_git), None)
 
     async def _token(self, path: str, *, is_for_git: bool) -> _Token:
         async with self._fetching[path]:
-            known, now = self._tokens.get((path, is_for_git)), time.time()  # a monotonic clock stops in a suspend
+            # Wall time, because a monotonic clock stops during suspend.
+            known, now = self._tokens.get((path, is_for_git)), time.time()
             if known is None or not 0 <= now - known[0] < _KEPT_S:
                 asked = {"repositories": [path.partition("/")[2]]}
                 body = asked | {"permissions": {"contents": "read"}} if is_for_git else asked

@@ -1,4 +1,4 @@
-"""GitLab, which calls repositories projects, and pull requests merge requests."""
+"""API client for GitLab, where a repository is called a project and a pull request a merge request."""
 
 from __future__ import annotations
 
@@ -26,13 +26,14 @@ _STATES: Final = {
     StatusState.CANCELLED: "canceled",
 }
 _EVENTS: Final = ("push_events", "tag_push_events", "merge_requests_events")
-_DEVELOPER: Final = 30  # the least access level that sets statuses
-_MAINTAINER: Final = 40  # the least one that may push to a protected branch by default, which its statuses need
+_DEVELOPER: Final = 30  # lowest access level that can set commit statuses
+# The lowest access level that may push to a protected branch by default, which setting its statuses requires.
+_MAINTAINER: Final = 40
 _OF_DEVELOPER: Final = (
     "the Git provider's token has the role Developer, so GitLab refuses statuses on protected "
     "branches that Developers may neither push nor merge to; give it the role Maintainer"
 )
-_CHARS_MAX: Final = 255  # of each text of a status
+_CHARS_MAX: Final = 255  # limit of each string field of a status
 
 
 class _Member(Model):
@@ -42,7 +43,8 @@ class _Member(Model):
 class _About(ForgeItem):
     empty_repo: bool = False
     merge_requests_access_level: str = "enabled"
-    permissions: dict[str, _Member | None] | None = None  # in the project and in its group; an administrator has none
+    # Membership in the project and its group; administrators have none.
+    permissions: dict[str, _Member | None] | None = None
 
 
 class _Pushed(Model):
@@ -86,7 +88,7 @@ class _Merge(ForgeItem):
 
 
 class GitLabApi:
-    """The `ForgeApi` of GitLab."""
+    """The `ForgeApi` implementation for GitLab."""
 
     def __init__(self, session: aiohttp.ClientSession, forge: Forge, credentials: ForgeCredentials) -> None:
         self._http = ForgeHttp(session, f"{forge.url}/api/v4", forge.authority)
@@ -140,7 +142,7 @@ class _Repository(RestRepository):
         try:
             await self._post(f"/statuses/{status.commit}", {key: value for key, value in body.items() if value})
         except ForgeRefusalError as refusal:
-            # Its answer to `pending` or `running` for a status that has come so far already.
+            # GitLab returns this error for `pending` or `running` if the status has already reached that state.
             if refusal.status != 400 or "Cannot transition status" not in refusal.said:
                 raise
 
@@ -155,7 +157,11 @@ class _Repository(RestRepository):
         return await self._http.fetch(_About, self._path, await self._token())
 
     async def _fetch_ref(self, ref: str) -> str:
-        """A status belongs to the pipeline of a ref. A merge request shows that of its branch, which a fork has not."""
+        """Return the GitLab ref whose pipeline a status belongs to.
+
+        A merge request shows the pipeline of its source branch. A fork's branch is not in this repository, so the merge
+        request's own ref is used instead.
+        """
         if not ref.startswith(PULL_REQUESTS):
             return ref.removeprefix(BRANCHES if ref.startswith(BRANCHES) else TAGS)
         path = f"{self._path}/merge_requests/{ref.removeprefix(PULL_REQUESTS)}"

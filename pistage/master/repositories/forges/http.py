@@ -1,6 +1,7 @@
-"""Requests to the API of one forge: deadlines, bounded answers, pages and rate limits.
+"""HTTP client for the API of one Git provider: timeouts, response size limits, pagination and rate limits.
 
-Every request goes to the address that an operator has named. No redirect is followed, and no address in an answer.
+Every request goes to the URL that a cluster administrator configured. Redirects and URLs in responses are never
+followed.
 """
 
 from __future__ import annotations
@@ -28,17 +29,17 @@ from pistage.master.repositories.forges.interface import RateLimitedError
 from pistage.validation import InvalidValueError, Model, validated_json
 from pistage.value import Frozen
 
-_ANSWER_S = 20.0  # with the wait for its turn
-_ANSWER_BYTES_MAX = 32 * limits.MIB  # a hundred pull requests with the longest descriptions
-REQUESTS_AT_ONCE: Final = 8  # to one forge; others wait, within their time
-_PAUSE_S: Final = 60.0  # of a rate limit whose end is not told
+_ANSWER_S = 20.0  # request timeout, including the wait for a free slot
+_ANSWER_BYTES_MAX = 32 * limits.MIB  # enough for a hundred pull requests with maximum-length descriptions
+REQUESTS_AT_ONCE: Final = 8  # per provider; further requests wait, within their timeout
+_PAUSE_S: Final = 60.0  # pause after a rate limit response without a reset time
 _PAUSE_MAX_S: Final = 3600.0
-_PAGES_KEPT: Final = 2 * limits.REPOSITORIES_MAX  # for conditional requests; the least recently used goes
+_PAGES_KEPT: Final = 2 * limits.REPOSITORIES_MAX  # size of the LRU cache of pages for conditional requests
 _SAID_CHARS_MAX: Final = 200
 
 
 class ForgeItem(Model):
-    """An item of a list. Models of answers name only what is used."""
+    """An object with an id in a provider's response. Response models declare only the fields that are used."""
 
     id: int
 
@@ -48,7 +49,7 @@ Item = TypeVar("Item", bound=ForgeItem)
 
 
 class ForgeRefusalError(PistageError):
-    """The forge has answered with an error. `said` is its own text."""
+    """The Git provider responded with an HTTP error. `said` is the provider's own error message."""
 
     def __init__(self, forge_url: str, what: str, status: int, said: str) -> None:
         code, hint = _meaning_of(status)
@@ -70,7 +71,10 @@ class _Page(Frozen, kw_only=False):
 
 
 def forge_session() -> aiohttp.ClientSession:
-    """A session for all forges. It has no bound of its own, so that a slow forge holds up no other."""
+    """Create the HTTP session for all Git providers.
+
+    It has no connection limit, so that a slow provider cannot block the others.
+    """
     return aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(limit=0),
         headers={"Accept": "application/json", "User-Agent": f"pistage/{__version__}"},
@@ -80,12 +84,18 @@ def forge_session() -> aiohttp.ClientSession:
 
 
 def trusting(authority: str) -> ssl.SSLContext | bool:
-    """TLS that trusts the certificates in a PEM text; without one, the system's. PistageError `invalid`."""
+    """Return an SSL context that trusts the PEM certificates in `authority`, or True for the system's CAs.
+
+    Raises PistageError `invalid` if the certificates cannot be parsed.
+    """
     return tls_trusting(authority, code=Code.INVALID) if authority else True
 
 
 class ForgeHttp:
-    """The API at `url`. Paths are quoted already, and may have a query. Errors are those of `ForgeRepository`."""
+    """An HTTP client for the Git provider API at `url`.
+
+    Paths must already be URL-encoded, and may include a query. Methods raise the errors described in `ForgeRepository`.
+    """
 
     def __init__(
         self,
@@ -101,21 +111,27 @@ class ForgeHttp:
         self._pages: OrderedDict[str, _Page] = OrderedDict()
 
     def with_own_limit(self) -> ForgeHttp:
-        """The same API, for credentials whose rate limit the forge counts apart. The turns are shared."""
+        """Return a copy for credentials that have a separate rate limit. The limit on concurrent requests is shared."""
         other = copy(self)
         other._paused_until = 0.0
         return other
 
     async def fetch(self, kind: type[T], path: str, token: str, body: object = None) -> T:
-        """GET, or with a `body` POST, for JSON of this kind."""
+        """Send a GET request, or a POST if there is a `body`, and parse the JSON response as `kind`."""
         return self._parsed(kind, path, await self._ask("GET" if body is None else "POST", path, token, body))
 
     async def send(self, method: str, path: str, token: str, body: object = None, *, pauses: bool = True) -> None:
-        """A request whose answer tells nothing more. A rate limit of this path alone `pauses` no other requests."""
+        """Send a request and ignore the response body.
+
+        Pass `pauses=False` for a path with its own rate limit, so that hitting it does not pause other requests.
+        """
         await self._ask(method, path, token, body, pauses=pauses)
 
     async def fetch_all(self, kind: type[Item], path: str, token: str, *, per_page: int, most: int) -> list[Item]:
-        """The items of all pages; `path` has a query that asks for `per_page`. PistageError `too_large` over `most`."""
+        """Return the items of all pages. `path` must include a query that requests `per_page` items.
+
+        Raises PistageError `too_large` if there are more than `most` items.
+        """
         pages: list[Sequence[Item]] = []
         count, has_next = 0, True
         while has_next:
@@ -125,7 +141,8 @@ class ForgeHttp:
             if count > most:
                 raise PistageError(Code.TOO_LARGE, f"{self._origin} lists more than {most} at {_named(path)}")
             has_next = bool(page.items) and (page.has_next or len(page.items) >= per_page or count < page.total)
-        # An item that left a page meanwhile has moved another one there from the next, and that one was not seen.
+        # Reread the earlier pages. If an item was removed from one in the meantime, an item from the next page moved up
+        # and was missed.
         for number, items in enumerate(pages[:-1], 1):
             again = await self._fetch_page(kind, f"{path}&page={number}", token)
             if [item.id for item in again.items] != [item.id for item in items]:
@@ -133,11 +150,14 @@ class ForgeHttp:
         return list({item.id: item for items in pages for item in items}.values())
 
     async def _fetch_page(self, kind: type[Item], path: str, token: str) -> _Page:
-        """GitHub counts no request against its rate limit that it answers with 304."""
+        """Fetch one page with a conditional request, because GitHub does not count 304 responses against its rate
+        limit.
+        """
         known = self._pages.get(path)
         answer = await self._ask("GET", path, token, None, etag=known.etag if known else "")
         if known is None or answer.status != 304:
-            listed: list[Item | None] = self._parsed(list[kind | None], path, answer)  # type: ignore[valid-type]  # a type at run time
+            # Built at run time.
+            listed: list[Item | None] = self._parsed(list[kind | None], path, answer)  # type: ignore[valid-type]
             known = _Page(
                 items=[item for item in listed if item is not None],
                 etag=answer.headers.get("ETag", ""),
@@ -200,7 +220,10 @@ class ForgeHttp:
         return RateLimitedError(f"the rate limit of {self._origin} is used up", wait_s)
 
     def _silence(self, error: Exception) -> PistageError:
-        """The text of the error itself may name a proxy, or quote the answer."""
+        """Convert a connection error to a PistageError.
+
+        Its own message is omitted: it may name a proxy or quote a response.
+        """
         reason, hint = "the connection broke, or what came was no HTTP", None
         if isinstance(error, aiohttp.ClientConnectorCertificateError):
             reason, hint = "its certificate is not trusted", "give its CA certificate: pistage forge add --ca-file FILE"
@@ -216,7 +239,10 @@ def _named(path: str) -> str:
 
 
 def _meaning_of(status: int) -> tuple[Code, str | None]:
-    """Never `unauthenticated` or `forbidden`: a client would take these to be about its own token."""
+    """Return the error code and hint for a provider's HTTP status.
+
+    The code is never `unauthenticated` or `forbidden`, because a client would blame its own token.
+    """
     if status < 400:
         return Code.CONFLICT, "redirects are not followed: has the Git provider or the repository moved?"
     if status == 401:
@@ -224,12 +250,15 @@ def _meaning_of(status: int) -> tuple[Code, str | None]:
     if status in {403, 404}:
         hint = "check that it exists, and that the Git provider's token has access to it"
         return Code.NOT_FOUND if status == 404 else Code.CONFLICT, hint
-    # GitLab answers 409 while another status of the commit is being set.
+    # GitLab responds with 409 while another status of the same commit is being set.
     return Code.UNAVAILABLE if status >= 500 or status in {408, 409} else Code.CONFLICT, None
 
 
 def _said_in(body: bytes, token: str) -> str:
-    """What a forge says in the JSON of an error, as a short line. Gitea repeats a token that it does not know."""
+    """Extract a short, single-line message from a provider's JSON error response.
+
+    The token is masked, because Gitea echoes tokens that it does not recognize.
+    """
     try:
         found = json.loads(body[: limits.MIB])
     except (ValueError, RecursionError):
@@ -242,12 +271,15 @@ def _said_in(body: bytes, token: str) -> str:
 
 
 def _pause_after(answer: _Answer, said: str) -> float:
-    """For how long no request may follow this answer. GitHub's headers begin with `X-`, and GitLab's do not."""
+    """Return how many seconds to pause requests after this response, according to its rate limit headers.
+
+    GitHub prefixes these headers with `X-`; GitLab does not.
+    """
     headers, is_refused = answer.headers, answer.status in {403, 429}
     pause_s = _number_in(headers, "Retry-After") if is_refused else None
     if pause_s is None and _number_in(headers, "X-RateLimit-Remaining", "RateLimit-Remaining") == 0:
         reset = _number_in(headers, "X-RateLimit-Reset", "RateLimit-Reset")
-        date = parsedate_tz(headers.get("Date", ""))  # the forge's clock need not agree with ours
+        date = parsedate_tz(headers.get("Date", ""))  # the provider's clock may differ from ours
         pause_s = _PAUSE_S if reset is None else reset - _seconds_of(date)
     if pause_s is None and (answer.status == 429 or (is_refused and "rate limit" in said.lower())):
         pause_s = _PAUSE_S

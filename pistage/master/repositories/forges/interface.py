@@ -1,4 +1,7 @@
-"""What the masters need of a repository at a forge. Commits and files are read with Git, not through this."""
+"""The interface that masters use for every Git provider ("forge" in identifiers).
+
+Commits and files are read with Git instead of through this interface.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from pistage.value import Frozen, Hidden
 
 
 class RateLimitedError(PistageError):
-    """The forge takes no requests for `wait_s`."""
+    """The Git provider's rate limit is exhausted for the next `wait_s` seconds."""
 
     def __init__(self, message: str, wait_s: float) -> None:
         super().__init__(Code.UNAVAILABLE, message)
@@ -21,7 +24,10 @@ class RateLimitedError(PistageError):
 
 
 class ForgeCredentials(Frozen):
-    """What is sealed of a forge: a `token`, or the private key of a GitHub App. Git gets the `clone_token`, if any."""
+    """A Git provider's credentials, which are stored encrypted: a `token`, or the private key of a GitHub App.
+
+    If `clone_token` is set, Git operations use it instead.
+    """
 
     token: Hidden[str] = ""
     app_key: Hidden[str] = ""
@@ -29,16 +35,16 @@ class ForgeCredentials(Frozen):
 
 
 class ForgeAccess(Frozen):
-    """What a forge says of a repository that the credentials can read."""
+    """What the configured credentials may do in a repository that they can read, as reported by the Git provider."""
 
-    may_post: bool  # False only if the forge says that they may not set statuses
-    can_test: bool  # it sends a test delivery, which some forges cannot do without a commit
-    warning: str = ""  # of statuses that they may not set, although they may set others
-    id: str = ""  # as `fetch_id` gives it
+    may_post: bool  # False only if the provider reports that statuses may not be set
+    can_test: bool  # a test delivery is possible; some providers need a commit for it
+    warning: str = ""  # set if only some statuses may be posted
+    id: str = ""  # as returned by `fetch_id`
 
 
 class OpenPullRequest(Frozen):
-    """A pull request with the commit of its head. `git_ref` is where the repository itself has that commit."""
+    """An open pull request with its latest commit. `git_ref` is the ref that has the commit in the target repository."""
 
     about: PullRequest
     commit: str
@@ -47,64 +53,67 @@ class OpenPullRequest(Frozen):
 
 
 class ForgeRepository(Protocol):
-    """A repository at a forge. Every call has a deadline.
+    """The API of one repository at a Git provider. Every call has a timeout.
 
-    Calls raise PistageError, whose text has no credential: `unavailable` if a later try may succeed, among them
-    RateLimitedError; another code if somebody must change something first.
+    Calls raise PistageError, whose message never contains a credential. The code is `unavailable` if a later retry may
+    succeed, which includes `RateLimitedError`. Any other code means that a user must fix something first.
     """
 
     @property
     def url(self) -> str:
-        """Its page."""
+        """Return the URL of the repository's web page."""
 
     def commit_url(self, commit: str) -> str:
-        """The page of a commit."""
+        """Return the URL of a commit's web page."""
 
     async def fetch_pull_requests(self) -> Sequence[OpenPullRequest]:
-        """All that are open. PistageError `too_large` for more than `limits.PULL_REQUESTS_MAX`."""
+        """Return all open pull requests. Raises PistageError `too_large` above `limits.PULL_REQUESTS_MAX`."""
 
     async def fetch_id(self) -> str:
-        """The id of the repository at its path. It outlasts a change of the path, and no other repository gets it."""
+        """Return the provider's id of the repository. The id survives renames and is never reused."""
 
     async def fetch_pushes(self, pages: int) -> Sequence[Push]:
-        """The pushes and deletions on the newest pages of its history, which may lag behind Git by seconds."""
+        """Return the pushes and deletions on the newest pages of the activity history, which may lag Git by seconds."""
 
     async def fetch_merges(self) -> Sequence[Push]:
-        """Who opened and who merged the pull requests that were merged last."""
+        """Return who opened and who merged the most recently merged pull requests."""
 
     async def post_status(self, status: CommitStatus) -> None:
-        """Set a status. To post it again is no error."""
+        """Set a commit status. Posting the same status again is not an error."""
 
     async def fetch_git_login(self) -> tuple[str, str]:
-        """User and password for Git, with the least rights that can be had. They last half an hour at least."""
+        """Return the least privileged user name and password available for Git, valid for at least half an hour."""
 
-    # --- for setting it up ---------------------------------------------------------------------------------------
+    # --- setup ---
 
     @property
     def delivery_hint(self) -> str:
-        """What to see to at this kind of forge if deliveries do not arrive."""
+        """Return provider-specific advice for when webhook deliveries do not arrive."""
 
     async def fetch_access(self) -> ForgeAccess:
-        """PistageError `not_found` if there is no such repository, or the credentials cannot see it."""
+        """Return what the credentials may do in the repository.
+
+        Raises PistageError `not_found` if it does not exist or the credentials cannot see it.
+        """
 
     async def fetch_hooks(self) -> Mapping[str, str]:
-        """The URLs of all its hooks, by their ids."""
+        """Return the URLs of the repository's webhooks, by webhook id."""
 
     async def add_hook(self, url: str, secret: str) -> str:
-        """Add a hook for the events that can move a head, and return its id."""
+        """Add a webhook for the events that can move a ref, and return its id."""
 
     async def remove_hook(self, hook_id: str) -> None:
-        """To remove it again is no error."""
+        """Remove a webhook. Removing it again is not an error."""
 
     async def send_test(self, hook_id: str) -> None:
-        """Have the forge send a delivery, now or soon."""
+        """Ask the provider to send a test delivery to a webhook. It may arrive after this call returns."""
 
 
 class ForgeApi(Protocol):
-    """A forge with its credentials. Calls raise as those of `ForgeRepository` do."""
+    """An authenticated API client for a Git provider. Calls raise the errors described in `ForgeRepository`."""
 
     async def check(self) -> None:
-        """PistageError unless this is such a forge, and it takes the credentials."""
+        """Raise PistageError unless the server is the expected kind of Git provider and accepts the credentials."""
 
     def repository(self, path: str) -> ForgeRepository:
-        """The repository at a path such as `shop/prices`; nothing is asked."""
+        """Return a client for the repository at a path such as `shop/prices`, without sending a request."""

@@ -1,4 +1,7 @@
-"""What the delivery of any kind of forge says about a push. The texts in commits prove nothing, and are not read."""
+"""Extracts push information from the webhook payloads of all Git providers.
+
+Names and messages inside commits can be forged, so they are not read.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +29,11 @@ class _Pull(ClosedPull):
 
 
 class ForgePayload(Model):
-    """The body of a delivery. `user_id`, `user_username` and `checkout_sha` are GitLab's."""
+    """The body of a Git provider's webhook delivery. `user_id`, `user_username` and `checkout_sha` are GitLab's fields."""
 
     action: str = ""
     ref: str = ""
-    ref_type: str = ""  # of the event `delete`, whose `ref` is a bare name
+    ref_type: str = ""  # set in `delete` events, where `ref` is a short name
     before: str = ""
     after: str = ""
     head_commit: _Named | None = None
@@ -46,17 +49,21 @@ class ForgePayload(Model):
         return (self.sender or ForgeUser(login=self.user_username, id=self.user_id)).account
 
     def is_about(self, forge_id: str) -> bool:
-        """False if it names another repository than the one with this id."""
+        """Return False if the payload names a repository other than the one with the id `forge_id`."""
         return not (forge_id and self.repository and self.repository.id) or str(self.repository.id) == forge_id
 
     def pushes_of(self, event: str) -> list[Push]:
-        """Empty unless a ref has moved. The `after` of an annotated tag is not its commit."""
+        """Return the pushes that a webhook event reports, or an empty list if no ref moved.
+
+        For an annotated tag, `after` is the tag object, so the commit is taken from other fields.
+        """
         if event == "delete" and self.ref_type == "branch":
             return [Push(ref=BRANCHES + self.ref.removeprefix(BRANCHES), after="", account=self.account)]
         if event == "pull_request" and (pull := self.pull_request):
             pushed = Push(ref=f"{PULL_REQUESTS}{pull.number}", after=pull.head.sha, account=self.account)
             return [pushed] if self.action.startswith("synchronize") else pull.pushes
-        if event not in PUSH_EVENTS or not self.after or self.before == self.after:  # Gitea's test moves nothing
+        # Gitea's test delivery moves no ref.
+        if event not in PUSH_EVENTS or not self.after or self.before == self.after:
             return []
         after = commit_in(self.after)
         if after and self.ref.startswith(TAGS):

@@ -1,51 +1,60 @@
-"""Consensus over opaque bytes: a pure core, and how to drive it.
+"""A sans-I/O implementation of the Raft consensus algorithm for opaque payloads.
 
-`Node.step(event)` takes one thing that happened and returns what is to be done about it. The core has no clock, socket,
-disk, thread or chance of its own; given the same events it does the same. Sections in the comments are those of "In
-Search of an Understandable Consensus Algorithm" (the paper) and "Consensus: Bridging Theory and Practice" (Ongaro's
-dissertation).
+`Node.step(event)` takes one of the `events` and returns the `actions` to execute. The core is deterministic: it has no
+clock, socket, disk, thread or randomness of its own. `node` dispatches to `election`, `leader`, `replication`, `reads`,
+`membership`, `transfer` and `snapshots`, which all operate on `state`. `pistage.master.consensus` is the production
+driver. See docs/internals/decisions/0005-a-group-of-masters.md.
 
-**Writing a driver.** One loop owns the node; nothing else calls it. A turn of the loop is:
+Section numbers in comments refer to "In Search of an Understandable Consensus Algorithm" (the paper) and "Consensus:
+Bridging Theory and Practice" (Ongaro's dissertation).
 
-1. Take what has happened as events, and pass each to `step`. Drain what has arrived before passing a `Tick`: after a
-   stall the answers that lie in the inbox are news, and an election held before reading them is a mistake. Pass one
-   `Tick` however many were missed. Pass all proposals that wait as one `Propose`: one write, one message a follower.
-2. Carry out the actions in the order they came, `Persist` before anything else of its step:
+**Writing a driver.** One loop owns the node, and nothing else may call it. Each iteration has three stages.
 
-   `Persist`      Put it into the queue of the disk's thread. That thread takes all that waits, writes it in order in
-                  one transaction and syncs; then `Durable` of the newest is enough. A write that fails for want of
-                  space is tried again, as it is, with everything behind it waiting: tell `DiskFault(full)`. Any
-                  other failure: `DiskFault(failed)`; never write again in this process.
-   `Send`         With `after_seq`: hold it until that write is durable. Without: now, past the disk's queue. Messages
-                  may be lost, delayed, repeated and reordered on their way, but not changed.
-   `Apply`        Queue it for the state's thread; apply every entry, in order, exactly once, together with its index
-                  in one transaction. `config` and `noop` entries too: they count, and the membership is kept in the
-                  state so that a snapshot can say it. Then `Applied`, with the digest of the state after every entry
-                  (each of the digest before, the entry and what it did): masters that differ find out, and one stops.
-   `Reply`        The proposal is at (`index`, `term`): keep its caller until the entry at that index is applied, and
-                  answer with the outcome if the term is the same, with "lost, try again" if it is not. When
-                  `RoleChanged` says that this node leads no longer, callers may be told that the outcome is not known.
-   `ReadReady`    Wait until the state is at `index`, then read.
-   `InstallSnap`  Fetch a snapshot from that node (its newest will do), verify it, lay it beside the state, and read its
-                  `Base` from the file itself. Then `SnapInstalled`. It is taken iff the answer holds a `Persist` with
-                  `install`: the transaction that empties the log also makes the new state the current one. Finish or
-                  drop every earlier `Apply` before. If there is no such `Persist`, remove the files.
-   `RoleChanged`  Tell the parts of the program that wait for a leader, or run only on one.
-   `Fatal`        Write the reason down and end the process.
+**1. Pass events to `step`.** Drain the received messages before passing a `Tick`, because after a stall, unread
+responses could otherwise cause a needless election. Pass one `Tick` regardless of how many were missed. Pass all
+waiting proposals as one `Propose`, which costs one write and one message per follower.
 
-3. When the state is durable through some index (a checkpoint has completed), pass `Compact`, some entries short of it,
-   so that a follower that was away for a moment needs no snapshot.
+**2. Execute the actions in order.** A `Persist` always precedes the other actions of its step.
 
-**Starting.** Read the hard state, the base and the entries from the disk, the applied index and its digest from the
-state; `Node` refuses a state and a log that do not belong together. Nothing else is remembered: the commit index is
-learnt again. The core does not repair damage that the disk shows (a broken chain of checksums, a log that ends before
-what was known durable): the node must be removed and come back under a new name as a learner, because a voter that
-has forgotten its vote may vote twice. The same holds for a node that ended with a `Fatal` whose `is_state_damaged` is
-set: never start it on that state again.
+- `Persist`: queue it for the disk thread. That thread writes everything that is queued, in order and in one
+  transaction, and syncs. One `Durable` for the latest write is then enough. If the disk is full, report
+  `DiskFault(full)` and retry the same write while later ones wait. For any other failure, report `DiskFault(failed)`
+  and never write again in this process.
+- `Send`: with `after_seq`, hold the message until that write is durable. Otherwise send it at once, bypassing the disk
+  queue. Messages may be lost, delayed, duplicated and reordered, but not altered.
+- `Apply`: queue it for the state machine's thread. Apply every entry in order and exactly once, in the same transaction
+  that stores its index. This includes `config` and `noop` entries: they advance the index, and the state must store the
+  membership so that snapshots contain it. Then report `Applied` with the state's digest after each entry, computed from
+  the previous digest, the entry and its effects. Masters whose states diverge detect this, and one of them stops.
+- `Reply`: the proposal is at (`index`, `term`). Keep its caller waiting until the entry at that index is applied.
+  Return the outcome if the term matches, and otherwise report that the proposal was lost and can be retried. When
+  `RoleChanged` shows that this node has lost leadership, callers may be told that the outcome is unknown.
+- `ReadReady`: wait until the state has reached `index`, then read.
+- `InstallSnap`: fetch a snapshot from that node (its latest is fine), verify it, store it alongside the state, and read
+  its `Base` from the file itself. Then report `SnapInstalled`. The snapshot is accepted if and only if the resulting
+  actions include a `Persist` with `install`. The transaction that empties the log must also make the new state current,
+  and every earlier `Apply` must be finished or dropped first. If there is no such `Persist`, remove the files.
+- `RoleChanged`: notify the components that wait for a leader or run only on the leader.
+- `Fatal`: record the reason and exit the process.
 
-**What is promised**, if writes are durable when `Durable` says so: at most one leader a term; a committed entry is
-never lost or replaced; `Apply` is the same sequence on every node; a `ReadReady` index is at or past every entry that
-was applied anywhere before the `Read`. Without a working majority nothing happens; nothing wrong happens either.
+**3. Compact the log.** When the state is durable through some index (after a checkpoint), pass `Compact` with a
+somewhat lower index, so that a follower that was briefly away needs no snapshot.
+
+**Starting.** Read the hard state, the base and the entries from the log, and the applied index and its digest from the
+state. `Node` rejects a state and a log that do not belong together. Nothing else is persisted, and the commit index is
+learned again. The core does not repair disk corruption, such as a broken checksum chain or a log that ends before a
+write known to be durable. Such a node must be removed and rejoin as a learner under a new id, because a voter that has
+lost its vote may vote twice. The same applies after a `Fatal` with `is_state_damaged`: never start the node on that
+state again.
+
+**Guarantees**, provided that writes are durable when `Durable` is reported:
+
+- There is at most one leader per term.
+- A committed entry is never lost or replaced.
+- `Apply` delivers the same sequence of entries on every node.
+- A `ReadReady` index is at or after every entry that was applied on any node before the `Read`.
+
+Without a working majority, the cluster makes no progress, but these guarantees still hold.
 """
 
 from pistage.raft.actions import (

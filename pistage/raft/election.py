@@ -1,4 +1,7 @@
-"""Elections: §5.2 and §5.4.1 of the paper; PreVote and leases are §9.6 and §6.4.1 (and 4.2.3) of the dissertation."""
+"""Leader election (§5.2 and §5.4.1 of the Raft paper).
+
+It includes PreVote (§9.6 of the dissertation) and leader leases (§6.4.1 and §4.2.3 of the dissertation).
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from pistage.raft.state import NodeState, restart_timer
 
 
 def tick(node: NodeState) -> None:
-    """No leader for too long: ask whether a campaign would be welcome."""
+    """Start a PreVote round if the election timeout has expired."""
     if node.now >= node.election_tick:
         restart_timer(node)
         if may_campaign(node):
@@ -17,10 +20,10 @@ def tick(node: NodeState) -> None:
 
 
 def may_campaign(node: NodeState) -> bool:
-    """Whether this node is a voter, and able to write its own vote.
+    """Return whether this node may start an election: it must be a voter and able to persist its vote.
 
-    One whose removal is not committed still campaigns: nobody else may have a log that is long enough (§4.2.2). It
-    counts the votes of the others only.
+    A node whose removal is not committed yet still campaigns, because it may have the only sufficiently up-to-date log
+    (§4.2.2). It does not count its own vote.
     """
     log = node.log
     is_voter = node.is_voter or (log.config_index > node.commit and node.id in log.config_before.voters)
@@ -28,7 +31,7 @@ def may_campaign(node: NodeState) -> bool:
 
 
 def _pre_campaign(node: NodeState) -> None:
-    """Ask before entering a new term: a node that cannot win must not depose a leader by trying (§9.6)."""
+    """Request pre-votes before entering a new term, so that a node that cannot win never deposes a leader (§9.6)."""
     node.become_follower(node.term, None)
     node.role = RoleName.PRE_CANDIDATE
     node.votes = {node.id}
@@ -41,7 +44,10 @@ def _pre_campaign(node: NodeState) -> None:
 
 
 def campaign(node: NodeState, *, is_transfer: bool = False) -> None:
-    """Enter a new term and vote for ourselves; both must be durable before any node counts the vote (§5.2)."""
+    """Start an election: enter a new term and vote for this node.
+
+    The term and the vote must be durable before any node counts the vote (§5.2).
+    """
     node.become_follower(node.term + 1, None)
     node.role = RoleName.CANDIDATE
     node.vote = node.id
@@ -62,20 +68,23 @@ def campaign(node: NodeState, *, is_transfer: bool = False) -> None:
 
 
 def count(node: NodeState, voter: str) -> None:
-    """Count a vote for us; a majority of the voters makes a leader. Counted by name: a repeated answer is one vote."""
+    """Count a vote for this node, and become leader on a majority. Duplicate votes from one voter count once."""
     node.votes.add(voter)
     if node.log.config.is_quorum(node.votes):
         leader.begin(node)
 
 
 def on_pre_vote(node: NodeState, message: m.PreVote) -> None:
-    """Would we vote for it? Nothing is promised, so nothing is written; nor does an answer put off our own election."""
+    """Respond to a PreVote request with whether this node would grant its vote.
+
+    A pre-vote is not binding, so it is not persisted, and granting it does not reset the election timer.
+    """
     if message.term > node.term and not _hears_a_leader(node):
         node.become_follower(message.term, None)
     is_granted = (
         message.term + 1 > node.term
         and not _hears_a_leader(node)
-        and node.is_disk_well  # our vote would be no answer: it could not be written
+        and node.is_disk_well  # a real vote could not be persisted
         and node.log.is_not_newer_than(message.last_index, message.last_term)
     )
     for_term = message.term + 1
@@ -83,7 +92,7 @@ def on_pre_vote(node: NodeState, message: m.PreVote) -> None:
 
 
 def on_pre_vote_resp(node: NodeState, message: m.PreVoteResp) -> None:
-    """Campaign once a majority would vote for us."""
+    """Count a granted pre-vote, and start the election once a majority has granted one."""
     if node.role is RoleName.PRE_CANDIDATE and message.is_granted and message.for_term == node.term + 1:
         node.votes.add(message.src)
         if node.log.config.is_quorum(node.votes):
@@ -91,8 +100,13 @@ def on_pre_vote_resp(node: NodeState, message: m.PreVoteResp) -> None:
 
 
 def on_vote(node: NodeState, message: m.Vote) -> None:
-    """One vote a term, first come, and only for a log that lacks nothing committed (§5.2, §5.4.1)."""
-    # A node that hears a leader ignores the newer term of a candidate, unless the leader itself sent it (§4.2.3).
+    """Respond to a vote request.
+
+    A node grants one vote per term, first come first served, and only to a candidate whose log is at least as up to
+    date as its own (§5.2, §5.4.1).
+    """
+    # A node with a current leader ignores a candidate's higher term, unless that leader requested the election
+    # (§4.2.3).
     if message.term > node.term and (message.is_transfer or not _hears_a_leader(node)):
         node.become_follower(message.term, None)
     is_granted = (
@@ -110,19 +124,19 @@ def on_vote(node: NodeState, message: m.Vote) -> None:
 
 
 def on_vote_resp(node: NodeState, message: m.VoteResp) -> None:
-    """Count a vote of this term. Refusals need no counting: without a majority there is no leader."""
+    """Count a vote granted in this term. Rejections are ignored, because only a majority of grants matters."""
     if node.role is RoleName.CANDIDATE and message.is_granted:
         count(node, message.src)
 
 
 def on_timeout_now(node: NodeState) -> None:
-    """The leader hands over: campaign at once, without asking first (§3.10)."""
+    """Start an election at once, skipping PreVote, because the leader is transferring leadership (§3.10)."""
     if may_campaign(node):
         campaign(node, is_transfer=True)
 
 
 def _hears_a_leader(node: NodeState) -> bool:
-    """A leader that answers to a majority leads, or led less than an election timeout ago (§6.4.1)."""
+    """Return whether this node is the leader, or heard from one within the last election timeout (§6.4.1)."""
     if node.leadership is not None:
         return True
     return node.leader is not None and node.now - node.heard_tick < node.settings.election_ticks

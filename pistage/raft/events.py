@@ -1,4 +1,7 @@
-"""The events that the driver passes to the core. `token` is its name for a request, repeated in the answer."""
+"""The events that the driver passes to the Raft core.
+
+A `token` is the driver's id for a request, and is repeated in the response.
+"""
 
 from __future__ import annotations
 
@@ -11,30 +14,30 @@ from pistage.value import Frozen
 
 
 class Tick(Frozen):
-    """One unit of time has passed. After a stall of the loop: one tick, not as many as were missed."""
+    """One unit of logical time has passed. After an event loop stall, pass one tick, not all the missed ones."""
 
 
 class Recv(Frozen):
-    """A message arrived; it may be late, repeated or out of order, but not altered."""
+    """A message has arrived from a peer. It may be delayed, duplicated or reordered, but not altered."""
 
     message: Message
 
 
 class Propose(Frozen):
-    """Append these; answered at once by `Reply` with the index of the first, or a refusal."""
+    """A request to append payloads to the log. The core replies at once with the first index or a rejection."""
 
     token: int
     payloads: tuple[bytes, ...]
 
 
 class Read(Frozen):
-    """How far must the state be applied for a read that begins now? Answered by `ReadReady` or a refusal."""
+    """A request for a linearizable read. The core responds with `ReadReady` and the read index, or rejects it."""
 
     token: int
 
 
 class Durable(Frozen):
-    """This `Persist` and all before it are synced; `term` and `last_index` are the ones it carried."""
+    """The `Persist` with this `seq` and all earlier ones are synced. `term` and `last_index` are copied from it."""
 
     seq: int
     term: int
@@ -42,9 +45,10 @@ class Durable(Frozen):
 
 
 class Applied(Frozen):
-    """The state is at `index`, and was what `digests` say: the last of them at `index`, the one before at `index - 1`.
+    """The state machine has applied all entries through `index`.
 
-    They are compared between masters at equal indexes; give one for every entry applied, or none at all.
+    `digests` holds the state's digest after each newly applied entry, ending with the one at `index`. Masters compare
+    digests at equal indexes, so provide one for every applied entry, or none at all.
     """
 
     index: int
@@ -52,45 +56,54 @@ class Applied(Frozen):
 
 
 class Compact(Frozen):
-    """The state is durable through `index` without the log: entries up to there need not be kept."""
+    """A request to discard log entries through `index`, because the state is durable up to there."""
 
     index: int
 
 
 class SnapInstalled(Frozen):
-    """A snapshot was fetched and verified, and lies beside the state; all of this was read from the file itself."""
+    """A snapshot was fetched, verified and stored alongside the current state.
+
+    `base` and `digest` must be read from the snapshot file itself.
+    """
 
     base: Base
     digest: bytes = b""
 
 
 class SnapFailed(Frozen):
-    """The fetch that `InstallSnap` asked for came to nothing; the leader will offer again."""
+    """The snapshot fetch that `InstallSnap` requested has failed. The leader will offer a snapshot again."""
 
 
 class Transfer(Frozen):
-    """Hand leadership to `target`; the answer says that it was begun, the roles say how it went."""
+    """A request to transfer leadership to `target`.
+
+    The reply only confirms that the transfer started. Later role changes show whether it succeeded.
+    """
 
     token: int
     target: str
 
 
 class Conf(Frozen):
-    """Change the membership by one step; done when the entry in the answer is committed."""
+    """A request for a single-server membership change. It completes when the entry in the reply is committed."""
 
     token: int
     change: Change
 
 
 class FaultKind(StrEnum):
-    """How a disk fails: `full` may pass, and the same write is tried again; after `failed` nothing it says is true."""
+    """The kind of disk failure.
+
+    `full` is temporary, and the same write is retried. After `failed`, the disk's contents cannot be trusted.
+    """
 
     FULL = "full"
     FAILED = "failed"
 
 
 class DiskFault(Frozen):
-    """A `Persist` did not go through. `full` ends with the next `Durable`; no write may be left out."""
+    """A `Persist` has failed. A `full` fault ends with the next `Durable`, and no write may be skipped."""
 
     fault: FaultKind
 

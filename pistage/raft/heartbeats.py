@@ -1,4 +1,4 @@
-"""A leader's heartbeats, and whether a majority answers them."""
+"""Sends the leader's heartbeats, and checks whether a quorum responds to them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pistage.raft.state import Leadership, NodeState
 
 
 def beat(node: NodeState, leadership: Leadership) -> None:
-    """A heartbeat to every member; it also carries the round of reads that waits for a majority."""
+    """Send a heartbeat to every follower. It also carries the ReadIndex round that awaits a quorum."""
     digest = node.digests.at(node.applied)
     same = {peer: progress.same_at for peer, progress in leadership.followers.items()}
     same_at = node.log.config.agreed(same | {node.id: node.applied})
@@ -28,7 +28,7 @@ def beat(node: NodeState, leadership: Leadership) -> None:
 
 
 def is_followed(node: NodeState, leadership: Leadership, config: Membership) -> bool:
-    """Whether a majority of that membership was heard of in the last election timeout."""
+    """Return whether a quorum of `config` has responded within the last election timeout."""
     since = node.now - node.settings.election_ticks
     heard = {peer for peer, progress in leadership.followers.items() if progress.heard_tick > since}
     return config.is_quorum(heard | {node.id})

@@ -1,4 +1,4 @@
-"""The leader's part: how it begins, what it does with answers, and when it must step down."""
+"""The Raft leader role: taking office, handling followers' responses, and stepping down."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from pistage.raft.state import Leadership, NodeState
 
 
 def begin(node: NodeState) -> None:
-    """Won: say so with an entry of our own term, the only kind that can be committed by counting (§5.4.2, §8)."""
+    """Become leader after winning an election, and append a no-op entry.
+
+    Only an entry from the current term can be committed by counting replicas (§5.4.2, §8).
+    """
     leadership = Leadership(node.log.last_index + 1, node.now)
     node.role, node.leader, node.leadership = RoleName.LEADER, node.id, leadership
     tail = node.log.entries(node.commit + 1, node.log.last_index)
@@ -24,9 +27,9 @@ def begin(node: NodeState) -> None:
 
 
 def tick(node: NodeState, leadership: Leadership) -> None:
-    """Heartbeats; and a leader that cannot lead steps down by itself."""
+    """Send heartbeats when they are due, and step down if the leader's disk or quorum is lost."""
     if _must_resign(node):
-        # Heartbeats go past the disk: without this a leader whose disk hangs would lead for ever, to nowhere.
+        # Heartbeats bypass the disk, so a leader with a hung disk would otherwise lead forever without making progress.
         node.become_follower(node.term, None)
         return
     is_due = (node.now - leadership.since_tick) % node.settings.election_ticks == 0
@@ -42,7 +45,7 @@ def tick(node: NodeState, leadership: Leadership) -> None:
 def receive(
     node: NodeState, leadership: Leadership, message: m.AppendResp | m.AppendReject | m.HeartbeatResp | m.ReadIndex
 ) -> None:
-    """Handle an answer of this term; one from outside the membership is ignored."""
+    """Handle a follower's message from the current term. Responses from non-members are ignored."""
     if isinstance(message, m.ReadIndex):
         reads.on_read_index(node, leadership, message)
         return
@@ -62,9 +65,9 @@ def receive(
 
 
 def _must_resign(node: NodeState) -> bool:
-    """Return whether the leader steps down because of its disk.
+    """Return whether the leader must step down because its disk is full or stalled.
 
-    The only voter has no successor, so it waits for a slow disk: resigning would only reject requests meanwhile.
+    The only voter has no successor, so it waits for a slow disk. Stepping down would only reject requests meanwhile.
     """
     is_only_voter = node.log.config.voters == (node.id,)
     return not node.is_disk_well and (node.writes.is_disk_full or not is_only_voter)
@@ -82,12 +85,15 @@ def _on_heartbeat_resp(
     if progress.feed is FeedMode.SNAPSHOT:
         snapshots.offer_again(node, progress, message.src)
     elif progress.match < node.log.last_index:
-        # What is in flight may be lost: an append, if only an empty one, shows whether it is.
+        # In-flight appends may have been lost. Another append, even an empty one, reveals that.
         replication.feed(node, progress, message.src, even_if_empty=True)
 
 
 def _on_difference(node: NodeState, leadership: Leadership) -> None:
-    """A follower's state differs from ours. Halt unless a majority may still have ours: then the follower halts."""
+    """Handle a follower whose state digest differs from the leader's.
+
+    The leader halts unless a majority may still share its state, in which case the follower halts.
+    """
     others = {peer for peer, other in leadership.followers.items() if other.differs}
     rest = {node.id, *leadership.followers} - others
     if node.log.config.is_quorum(others):

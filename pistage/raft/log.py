@@ -1,4 +1,4 @@
-"""The log as the core sees it: the entries that are not yet compacted, and the memberships in them."""
+"""The in-memory Raft log: the entries that are not yet compacted, and the membership configurations in them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _term = attrgetter("term")
 
 
 class Base(Frozen):
-    """A place of the log that is covered by a state: its index and term, and the membership as of there (§7)."""
+    """The last log position that a snapshot covers: its index and term, and the membership at that point (§7)."""
 
     index: int = 0
     term: int = 0
@@ -22,7 +22,7 @@ class Base(Frozen):
 
 
 class Log:
-    """Entries from `base.index + 1` through `last_index`, without a gap and with terms that never fall."""
+    """The Raft log entries from `base.index + 1` through `last_index`, with no gaps and non-decreasing terms."""
 
     __slots__ = ("_configs", "_entries", "base")
 
@@ -42,43 +42,43 @@ class Log:
 
     @property
     def config(self) -> Membership:
-        """The membership in force: the newest in the log, committed or not (§4.1 of the dissertation)."""
+        """Return the membership in effect: the latest in the log, committed or not (§4.1 of the dissertation)."""
         return self._configs[-1][1]
 
     @property
     def config_index(self) -> int:
-        """Where the membership in force was appended."""
+        """Return the log index of the membership that is in effect."""
         return self._configs[-1][0]
 
     @property
     def config_before(self) -> Membership:
-        """The membership that would be in force again if the newest one were truncated."""
+        """Return the membership that would take effect again if the latest one were truncated."""
         return self._configs[-2 if len(self._configs) > 1 else -1][1]
 
     def term_of(self, index: int) -> int | None:
-        """The term of the entry at `index`; None where the log does not reach, before or after."""
+        """Return the term of the entry at `index`, or None if it is before the base or beyond the log's end."""
         at = index - self.base.index
         if 0 < at <= len(self._entries):
             return self._entries[at - 1].term
         return self.base.term if at == 0 else None
 
     def term_at(self, index: int) -> int:
-        """`term_of` an index that must be in the log."""
+        """Return the term of the entry at `index`. Raise `ValueError` if the log does not cover it."""
         term = self.term_of(index)
         if term is None:
             raise ValueError(f"{index} is not in {self.base.index}..{self.last_index}")
         return term
 
     def has(self, index: int, term: int) -> bool:
-        """Whether this very entry is in the log, or is where it begins."""
+        """Return whether the log, including its base, has an entry with this index and term."""
         return self.term_of(index) == term
 
     def is_not_newer_than(self, last_index: int, last_term: int) -> bool:
-        """Whether a log that ends so is as up to date as this one, or more (§5.4.1)."""
+        """Return whether a log that ends at this index and term is at least as up to date as this one (§5.4.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def entries(self, first: int, last: int, bytes_max: int | None = None) -> tuple[Entry, ...]:
-        """The entries `first..last`, as many as fit in `bytes_max` and at least one."""
+        """Return the entries `first` through `last`, limited to `bytes_max` but always including the first."""
         found = tuple(self._entries[first - self.base.index - 1 : last - self.base.index])
         if bytes_max is None:
             return found
@@ -90,12 +90,12 @@ class Log:
         return found
 
     def newest_at_most(self, term: int, up_to: int) -> int:
-        """The last index, not above `up_to`, whose term is not above `term`; where the log begins if none is."""
+        """Return the last index up to `up_to` whose term is at most `term`, or the base index if there is none."""
         within = min(max(up_to - self.base.index, 0), len(self._entries))
         return self.base.index + bisect_right(self._entries, term, 0, within, key=_term)
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Add entries to the end; a membership among them is in force at once."""
+        """Append entries to the log. A membership entry among them takes effect at once."""
         for entry in entries:
             if entry.index != self.last_index + 1 or entry.term < self.last_term:
                 raise ValueError(f"{entry.index}/{entry.term} does not follow {self.last_index}/{self.last_term}")
@@ -104,7 +104,7 @@ class Log:
                 self._configs.append((entry.index, Membership.decode(entry.payload)))
 
     def truncate_from(self, index: int) -> None:
-        """Forget `index` and all after it; a membership that goes gives its place back to the one before."""
+        """Remove the entry at `index` and all later ones. Removing a membership entry restores the previous one."""
         if index <= self.base.index:
             raise ValueError(f"{index} is covered by the state: the log begins after {self.base.index}")
         del self._entries[index - self.base.index - 1 :]
@@ -112,7 +112,7 @@ class Log:
             self._configs.pop()
 
     def compact(self, index: int) -> Base:
-        """Forget the entries through `index`, which must be in the log; returns where it begins now."""
+        """Discard the entries through `index`, which must be in the log, and return the new base."""
         term = self.term_at(index)
         del self._entries[: index - self.base.index]
         while len(self._configs) > 1 and self._configs[1][0] <= index:
@@ -121,7 +121,7 @@ class Log:
         return self.base
 
     def restart_at(self, base: Base) -> None:
-        """Forget everything: the state is now what `base` covers."""
+        """Discard all entries and restart the log at `base`, after a snapshot was installed."""
         self.base = base
         self._entries.clear()
         self._configs = [(base.index, base.config)]

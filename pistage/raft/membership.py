@@ -1,4 +1,4 @@
-"""Changes of the membership, one member and one step at a time: chapter 4 of the dissertation."""
+"""Single-server membership changes, as described in chapter 4 of the Raft dissertation."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from pistage.raft.state import Leadership, NodeState
 
 
 def change(node: NodeState, event: e.Conf) -> None:
-    """Append a new membership; it is in force here at once, and on each member when it arrives there (§4.1)."""
+    """Append a membership change, or reject it.
+
+    The new membership takes effect on each node as soon as it is appended there (§4.1).
+    """
     leadership = node.leadership
     if leadership is None:
         node.refuse(event.token, Refusal.NOT_LEADER)
@@ -29,7 +32,7 @@ def change(node: NodeState, event: e.Conf) -> None:
 
 
 def _refusal(node: NodeState, leadership: Leadership, event: e.Conf, after: Membership) -> Refusal | None:
-    # Without a commit of its own term a leader may not know of a newer membership that is committed already
+    # Until it commits an entry in its own term, a leader may be unaware of a newer membership that is already committed
     # (Ongaro, raft-dev, 2015: "bug in single-server membership changes").
     if node.commit < leadership.first_index:
         return Refusal.NOT_READY
@@ -38,9 +41,9 @@ def _refusal(node: NodeState, leadership: Leadership, event: e.Conf, after: Memb
     if leadership.transfer is not None:
         return Refusal.TRANSFERRING
     if event.change.kind is ChangeKind.PROMOTE and not leadership.is_near(node, event.change.node_id):
-        return Refusal.BEHIND  # §4.2.1: a voter that is far behind could stop the group from committing
+        return Refusal.BEHIND  # §4.2.1: a voter that is far behind could block commits
     if not heartbeats.is_followed(node, leadership, after):
-        # It would be in force at once, could not be committed, and so could not be taken back: of three, one of them
-        # dead, the living one is not to be removed (etcd's strict reconfiguration check).
+        # The change would take effect at once but could be neither committed nor reverted. For example, if one of three
+        # voters is dead, a live one must not be removed (etcd's strict reconfiguration check).
         return Refusal.NO_MAJORITY
     return None

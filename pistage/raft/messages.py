@@ -1,6 +1,7 @@
-"""The messages between the nodes of a group, and the entries of the log.
+"""The messages that Raft nodes exchange, and the log entries that they carry.
 
-Every message names its sender, its receiver and the sender's term; there is no other way to learn of a newer term.
+Every message has its sender, its receiver and the sender's term. This is the only way in which a node learns of a newer
+term.
 """
 
 from __future__ import annotations
@@ -15,15 +16,15 @@ _ENTRY_BYTES: Final = 128
 
 
 class EntryKind(StrEnum):
-    """What an entry is to the core; only a `config` is read here, the rest is opaque."""
+    """The type of a log entry. The core interprets only `config` entries, and other payloads are opaque to it."""
 
     NORMAL = "normal"
-    NOOP = "noop"  # the first entry of each term (§8: a leader must commit one to know what is committed)
-    CONFIG = "config"  # a new membership, in force from the moment it is appended (§4.1 of the dissertation)
+    NOOP = "noop"  # the first entry of each term (§8: a leader must commit one to learn the commit index)
+    CONFIG = "config"  # a new membership, in effect as soon as it is appended (§4.1 of the dissertation)
 
 
 class Entry(Frozen):
-    """One place of the log. Two entries with the same index and term are the same entry (§5.3)."""
+    """A Raft log entry. Two entries with the same index and term are identical (§5.3)."""
 
     index: int
     term: int
@@ -32,32 +33,38 @@ class Entry(Frozen):
 
 
 def weight_of(payloads: Iterable[bytes]) -> int:
-    """About how many bytes entries with these payloads take in memory; an empty one is not free."""
+    """Estimate the memory, in bytes, of entries with these payloads, including a fixed overhead per entry."""
     return sum(len(payload) + _ENTRY_BYTES for payload in payloads)
 
 
 class _Message(Frozen):
     src: str
     dst: str
-    term: int  # the sender's, when it was sent
+    term: int  # the sender's term at the time of sending
 
 
 class PreVote(_Message):
-    """Would you vote for me in term + 1? Asking changes nobody's term (§9.6 of the dissertation)."""
+    """Asks whether the receiver would vote for the sender in `term + 1` (§9.6 of the dissertation).
+
+    No node enters that term because of this request.
+    """
 
     last_index: int
     last_term: int
 
 
 class PreVoteResp(_Message):
-    """`for_term` is the term that was asked for, so that an answer to an older question is known as such."""
+    """The response to `PreVote`. `for_term` is the proposed term, so that stale responses can be recognized."""
 
     for_term: int
     is_granted: bool
 
 
 class Vote(_Message):
-    """Vote for me in this term (§5.2). `is_transfer` says that the leader asked for it: its lease is no obstacle."""
+    """A candidate's RequestVote message (§5.2).
+
+    `is_transfer` means that the leader requested this election, so voters ignore its lease.
+    """
 
     last_index: int
     last_term: int
@@ -65,13 +72,16 @@ class Vote(_Message):
 
 
 class VoteResp(_Message):
-    """A grant is a promise: it leaves only after the vote is durable."""
+    """The response to `Vote`. A granted vote is binding, so it is sent only after it is durable."""
 
     is_granted: bool
 
 
 class Append(_Message):
-    """Entries that follow (`prev_index`, `prev_term`); none of them is a probe, or news of `commit` (§5.3)."""
+    """The AppendEntries message, with the entries that follow (`prev_index`, `prev_term`) (§5.3).
+
+    A message without entries serves as a probe or as an update of `commit`.
+    """
 
     prev_index: int
     prev_term: int
@@ -80,15 +90,19 @@ class Append(_Message):
 
 
 class AppendResp(_Message):
-    """`match_index`: I hold the leader's log through here, durably. A promise, like a vote."""
+    """A follower's acknowledgment that it durably stores the leader's log through `match_index`.
+
+    Like a vote, it is binding.
+    """
 
     match_index: int
 
 
 class AppendReject(_Message):
-    """I do not hold (`prev_index`, its term). No entry of mine at or below `hint_index` has a term above `hint_term`.
+    """A follower's rejection of an `Append`, because its log has no matching entry at `prev_index`.
 
-    Sent also with a newer term to a leader that was deposed without noticing.
+    As a hint, none of its entries at or below `hint_index` has a term above `hint_term`. This message also informs a
+    deposed leader of the newer term.
     """
 
     prev_index: int
@@ -97,44 +111,50 @@ class AppendReject(_Message):
 
 
 class Heartbeat(_Message):
-    """The leader is here. `round` is the newest round of reads; `digest` is of the leader's state at `applied`."""
+    """The leader's periodic liveness message.
+
+    `round` is the latest ReadIndex round, and `digest` is the digest of the leader's state at index `applied`.
+    """
 
     commit: int  # never beyond what the receiver has acknowledged
     round: int
     applied: int = 0
     digest: bytes = b""
-    same_at: int = 0  # the newest index at which a majority was found to have this leader's state
+    same_at: int = 0  # the highest index at which a majority is known to share the leader's state
 
 
 class HeartbeatResp(_Message):
-    """Sent past the disk's queue: it says that the sender is in this term, not that its disk works."""
+    """The response to `Heartbeat`. It bypasses the disk queue, so it confirms the sender's term but no writes."""
 
     round: int
     applied: int
     is_disk_well: bool
-    same_at: int = 0  # the newest index at which the sender's state was found to be this leader's
-    differs: bool = False  # and whether it was ever found not to be
+    same_at: int = 0  # the highest index at which the sender's state matched this leader's
+    differs: bool = False  # whether its state was ever found to differ from this leader's
 
 
 class TimeoutNow(_Message):
-    """Campaign at once; I hand over (§3.10 of the dissertation)."""
+    """The leader's request to start an election at once, to transfer leadership (§3.10 of the dissertation)."""
 
 
 class ReadIndex(_Message):
-    """A follower asks how far it must have applied before it may answer a read. `ticket` is never used twice."""
+    """A follower's request for the index that it must apply before serving a read. `ticket` is never reused."""
 
     ticket: int
 
 
 class ReadIndexResp(_Message):
-    """The answer to `ticket`: apply through `index`, then read."""
+    """The response to `ReadIndex`: the read for `ticket` may be served once `index` is applied."""
 
     ticket: int
     index: int
 
 
 class SnapOffer(_Message):
-    """My log begins after `index` and you are behind that: fetch a snapshot at `index` or later (§7)."""
+    """The leader's request to a lagging follower to fetch a snapshot at `index` or later (§7).
+
+    It is sent when the follower needs entries that were compacted, up to `index`.
+    """
 
     index: int
 
@@ -155,5 +175,5 @@ Message = (
     | SnapOffer
 )
 
-#: Every kind of message. A codec may use the position in this tuple: add new kinds at the end, and remove none.
+#: All message types. A codec may use the position in this tuple, so only append new types and never remove one.
 MESSAGE_KINDS: Final[tuple[type[Message], ...]] = get_args(Message)

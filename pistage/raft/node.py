@@ -1,4 +1,4 @@
-"""One member of the group: where each event goes."""
+"""The Raft node, which dispatches each event to the module that handles it."""
 
 from __future__ import annotations
 
@@ -13,17 +13,18 @@ from pistage.raft.state import NodeState, restart_timer
 
 
 class Node(NodeState):
-    """`step(event)` is the only way in; what it returns is to be carried out in order before anything else happens.
+    """A Raft node. `step(event)` is its only input, and the returned actions must be executed in order first.
 
-    Made at the start of a process from what the disk holds: `hard_state`, the `base` where the log begins, the
-    `entries` after it, and `applied`, the index that the state has reached, with the `digest` it has there. A node that
-    founds a group has a base of index 0 whose config names all founders, the same on each; one that joins has an empty
-    config.
-    `rng` spreads the elections and numbers forwarded reads: seed it differently on every node and at every start.
+    Create it at process start from the data on disk: `hard_state`, the log's `base`, the `entries` after it, and the
+    state machine's `applied` index and `digest`. A node that bootstraps a cluster has a base at index 0 whose config
+    lists all initial voters, identical on each of them. A node that joins has an empty config.
+
+    `rng` randomizes election timeouts and generates tickets for forwarded reads. Seed it differently on every node and
+    at every start.
     """
 
     def step(self, event: e.Event) -> list[a.Action]:  # noqa: PLR0912 - one arm an event
-        """Take one event. After a `Fatal` the node answers nothing any more."""
+        """Process one event and return the resulting actions. After a `Fatal`, all events are ignored."""
         if self._fatal is not None:
             return []
         match event:  # the frequent ones first
@@ -66,7 +67,7 @@ class Node(NodeState):
             election.tick(self)
 
     def _durable(self, event: e.Durable) -> None:
-        # Of an older term: the entries it speaks of may have been replaced since (§10.2.1 of the dissertation).
+        # A write from an older term may cover entries that have since been replaced (§10.2.1 of the dissertation).
         is_of_this_term = event.term == self.term
         self.writes.settle(event.seq, is_of_this_term=is_of_this_term)
         if self.role is RoleName.CANDIDATE and event.seq >= self.campaign_seq:
@@ -81,7 +82,8 @@ class Node(NodeState):
     def _disk_fault(self, fault: e.FaultKind) -> None:
         match fault:
             case e.FaultKind.FAILED:
-                # The kernel may have dropped what it could not write: the log in memory and the disk differ.
+                # The kernel may have dropped data that it could not write, so the log in memory may differ from the
+                # disk.
                 self.halt("the disk failed: what it holds is unknown")
             case e.FaultKind.FULL:
                 self.writes.is_disk_full = True
@@ -94,7 +96,7 @@ class Node(NodeState):
 
     def _receive(self, message: m.Message) -> None:
         match message:
-            # Questions of candidates may come from a newer term and yet change nothing: election.py decides.
+            # Vote requests with a newer term do not always advance this node's term, so election.py handles them.
             case m.PreVote():
                 election.on_pre_vote(self, message)
             case m.Vote():
@@ -107,7 +109,7 @@ class Node(NodeState):
                 self._receive_in_term(message)
 
     def _answer_deposed(self, message: m.Message) -> None:
-        """Tell a leader of an older term that there is a newer one; ignore all other messages of older terms."""
+        """Inform a leader from an older term of the current term. Other stale messages are ignored."""
         if isinstance(message, m.Append | m.Heartbeat | m.SnapOffer | m.TimeoutNow):
             self.send(m.AppendReject(src=self.id, dst=message.src, term=self.term, prev_index=0, **replication.NO_HINT))
 

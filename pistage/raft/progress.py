@@ -1,4 +1,4 @@
-"""How far another member's log is, as its leader knows it, and what may be sent to it now."""
+"""The leader's view of each follower's log, and flow control for replicating to it (Progress in etcd)."""
 
 from __future__ import annotations
 
@@ -7,7 +7,11 @@ from enum import StrEnum
 
 
 class FeedMode(StrEnum):
-    """`probe`: one append at a time until the logs are known to meet; `stream`: many in flight; `snapshot`: waiting."""
+    """How the leader replicates its log to a follower.
+
+    `probe` sends one append at a time until the logs match. `stream` pipelines many appends. `snapshot` sends none
+    while the follower fetches a snapshot.
+    """
 
     PROBE = "probe"
     STREAM = "stream"
@@ -15,7 +19,11 @@ class FeedMode(StrEnum):
 
 
 class FollowerProgress:
-    """`match`: durable there, as it said in this term. `next`: what it is sent next; always above `match`."""
+    """The leader's replication state for one follower.
+
+    `match` is the highest index that the follower has acknowledged as durable in this term. `next` is the next index to
+    send, and is always above `match`.
+    """
 
     __slots__ = (
         "_in_flight",
@@ -35,17 +43,17 @@ class FollowerProgress:
         self.feed = FeedMode.PROBE
         self.match = 0
         self.next = next_index
-        self.is_paused = False  # a probe is on its way
-        self._in_flight: deque[tuple[int, int]] = deque()  # of each append on its way: its last index, its bytes
+        self.is_paused = False  # whether a probe is in flight
+        self._in_flight: deque[tuple[int, int]] = deque()  # (last index, bytes) of each in-flight append
         self.in_flight_bytes = 0
         self.heard_tick = tick
         self.offered_tick = 0
-        self.same_at = 0  # where its state was found to be ours, as it said
-        self.differs = False  # or not to be
-        self.round = 0  # the newest round of reads that it has answered
+        self.same_at = 0  # the highest index at which the follower reported a matching state
+        self.differs = False  # whether it reported a differing state
+        self.round = 0  # the latest ReadIndex round that it has acknowledged
 
     def has_room(self, appends_max: int, bytes_max: int) -> bool:
-        """Whether another append may be sent now; with so much on its way a slow follower only gets slower."""
+        """Return whether another append may be sent. The limits avoid overloading a slow follower."""
         match self.feed:
             case FeedMode.PROBE:
                 return not self.is_paused
@@ -55,7 +63,7 @@ class FollowerProgress:
                 return False
 
     def sent(self, last_index: int, size: int) -> None:
-        """An append with entries through `last_index`, of so many bytes, left."""
+        """Record that an append of `size` bytes with entries through `last_index` was sent."""
         if self.feed is FeedMode.STREAM:
             self.next = last_index + 1
             self._in_flight.append((last_index, size))
@@ -64,7 +72,7 @@ class FollowerProgress:
             self.is_paused = True
 
     def acknowledged(self, index: int, first_index: int) -> None:
-        """It holds the log through `index`; `first_index` is where ours begins."""
+        """Record that the follower stores the log through `index`. The leader's log starts at `first_index`."""
         self.is_paused = False
         self.match = max(self.match, index)
         self.next = max(self.next, self.match + 1)
@@ -75,14 +83,14 @@ class FollowerProgress:
             self.next = self.match + 1
 
     def probe_from(self, index: int) -> None:
-        """The logs do not meet where we thought: try there, never below what is known to match."""
+        """Switch to probing at `index` after a log mismatch, but never at or below `match`."""
         self.feed = FeedMode.PROBE
         self.is_paused = False
         self._forget_in_flight()
         self.next = max(self.match + 1, index)
 
     def wait_for_snapshot(self, tick: int) -> None:
-        """It was offered a snapshot; nothing else helps it."""
+        """Pause replication after offering a snapshot, because appends cannot help the follower."""
         self.feed = FeedMode.SNAPSHOT
         self._forget_in_flight()
         self.offered_tick = tick

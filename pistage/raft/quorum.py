@@ -1,4 +1,4 @@
-"""The members of the group, and what a majority of them is."""
+"""Raft membership configurations, changes to them, and quorum calculation."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from pistage.value import Frozen, replace
 
 
 class Membership(Frozen):
-    """A membership. Learners receive the log and decide nothing. Both are kept sorted: equal sets are equal values."""
+    """The voters and learners of a Raft cluster. Learners receive the log but do not vote.
+
+    Both tuples are sorted, so that equal sets compare as equal.
+    """
 
     voters: tuple[str, ...] = ()
     learners: tuple[str, ...] = ()
@@ -26,34 +29,34 @@ class Membership(Frozen):
 
     @property
     def members(self) -> tuple[str, ...]:
-        """Voters, then learners."""
+        """Return the voters, followed by the learners."""
         return self.voters + self.learners
 
     def is_quorum(self, ids: Collection[str]) -> bool:
-        """Whether these, however often named, hold a majority of the voters."""
+        """Return whether `ids` include a majority of the voters. Duplicates count once."""
         return sum(voter in ids for voter in self.voters) > len(self.voters) // 2
 
     def agreed(self, match: Mapping[str, int]) -> int:
-        """The highest index that a majority of the voters has reached; a voter that is not named has reached 0."""
+        """Return the highest index that a majority of the voters has reached. Voters not in `match` count as 0."""
         reached = sorted((match.get(voter, 0) for voter in self.voters), reverse=True)
         return reached[len(reached) // 2] if reached else 0
 
     def encode(self) -> bytes:
-        """As the payload of an entry."""
+        """Serialize the membership as the payload of a `config` entry."""
         return json.dumps({"voters": self.voters, "learners": self.learners}, separators=(",", ":")).encode()
 
     @classmethod
     def decode(cls, payload: bytes) -> Membership:
-        """The inverse of `encode`."""
+        """Deserialize a membership from the payload of a `config` entry."""
         fields = json.loads(payload)
         return cls(voters=tuple(fields["voters"]), learners=tuple(fields["learners"]))
 
 
-EMPTY: Final = Membership()  # of a node that has not joined yet
+EMPTY: Final = Membership()  # the membership of a node that has not joined yet
 
 
 class ChangeKind(StrEnum):
-    """The steps a member takes: in as a learner, up to a voter, out."""
+    """The types of membership change: add a learner, promote it to voter, or remove a member."""
 
     ADD_LEARNER = "add_learner"
     PROMOTE = "promote"
@@ -61,13 +64,13 @@ class ChangeKind(StrEnum):
 
 
 class Change(Frozen):
-    """One member, one step. Any two majorities before and after one step share a member (§4.1)."""
+    """A membership change that affects one node, so that any old and new majority overlap (§4.1)."""
 
     kind: ChangeKind
     node_id: str
 
     def of(self, config: Membership) -> Membership | None:
-        """The membership after this step; None if it makes no sense there."""
+        """Return `config` with this change applied, or None if the change is invalid for it."""
         is_voter, is_learner = self.node_id in config.voters, self.node_id in config.learners
         without = tuple(learner for learner in config.learners if learner != self.node_id)
         match self.kind:

@@ -1,7 +1,7 @@
-"""Reads without a write: ReadIndex, §6.4 of the dissertation.
+"""Linearizable reads without a log write, using ReadIndex (§6.4 of the Raft dissertation).
 
-A read is served from a state that holds every write answered before the read began. The leader notes its commit index,
-then makes sure, by a round of heartbeats that begins after the read did, that nobody else leads.
+A read must see every write that was acknowledged before the read started. The leader records its commit index, then
+confirms that it is still the leader with a round of heartbeats that starts after the read arrived.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pistage.raft.state import Leadership, NodeState, WaitingRead
 
 
 def ask(node: NodeState, token: int) -> None:
-    """A read begins here."""
+    """Start a read on this node. A follower forwards it to the leader."""
     if node.leadership is not None:
         _enter(node, node.leadership, WaitingRead(None, token))
     elif node.leader is None:
@@ -22,38 +22,38 @@ def ask(node: NodeState, token: int) -> None:
     elif len(node.forwarded.tokens) >= node.settings.reads_waiting_max:
         node.refuse(token, Refusal.OVERLOADED)
     else:
-        ticket = node.rng.getrandbits(63)  # a number that no earlier life of this node has used
+        ticket = node.rng.getrandbits(63)  # random, so that it differs from the tickets used before a restart
         node.forwarded.add(ticket, token, node.now + node.settings.election_ticks)
         node.send(m.ReadIndex(src=node.id, dst=node.leader, term=node.term, ticket=ticket))
 
 
 def on_read_index(node: NodeState, leadership: Leadership, message: m.ReadIndex) -> None:
-    """A follower forwards one of its reads."""
+    """Queue a read that a follower has forwarded to the leader."""
     _enter(node, leadership, WaitingRead(message.src, message.ticket))
 
 
 def on_read_index_resp(node: NodeState, message: m.ReadIndexResp) -> None:
-    """The leader's answer to a forwarded read; ignored if the ticket has expired."""
+    """Complete a forwarded read with the leader's read index, unless its ticket has expired."""
     token = node.forwarded.tokens.pop(message.ticket, None)
     if token is not None:
         node.emit(ReadReady(token=token, index=message.index))
 
 
 def on_commit(node: NodeState, leadership: Leadership) -> None:
-    """Begin a round for the reads that waited for the first commit of this term."""
+    """Start a heartbeat round for the reads that were waiting for the first commit of this term."""
     if leadership.reads.waiting and not leadership.reads.confirming:
         _begin_round(node, leadership)
 
 
 def on_round(node: NodeState, leadership: Leadership, progress: FollowerProgress, number: int) -> None:
-    """A member answered round `number`: it still followed us after that round began."""
+    """Record that a follower acknowledged round `number`, and so still followed this leader after it started."""
     progress.round = max(progress.round, number)
     if leadership.reads.confirming:
         _end_round(node, leadership)
 
 
 def expire(node: NodeState) -> None:
-    """An answer that has not come by now was lost."""
+    """Reject the forwarded reads to which the leader has not responded in time."""
     for token in node.forwarded.expired(node.now):
         node.refuse(token, Refusal.TIMED_OUT)
 
@@ -64,7 +64,7 @@ def _enter(node: NodeState, leadership: Leadership, reader: WaitingRead) -> None
             node.refuse(reader.token, Refusal.OVERLOADED)
         return
     leadership.reads.waiting.append(reader)
-    # Until an entry of this term is committed a leader does not know what is (§6.4, first step).
+    # A leader does not know the commit index until an entry of its own term is committed (§6.4, first step).
     if not leadership.reads.confirming and node.commit >= leadership.first_index:
         _begin_round(node, leadership)
 

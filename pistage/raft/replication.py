@@ -1,4 +1,4 @@
-"""The log, from a leader to its followers, and what of it is committed: §5.3, §5.4 and figure 2 of the paper."""
+"""Log replication from the leader to its followers, and commitment (§5.3, §5.4 and figure 2 of the Raft paper)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NO_HINT: Final[_Hint] = {"hint_index": 0, "hint_term": 0}
 
 
 def propose(node: NodeState, event: e.Propose) -> None:
-    """Append what clients want; many at once cost one write and one message a follower."""
+    """Append proposed payloads to the log, or reject them. A batch costs one write and one message per follower."""
     if not event.payloads:
         raise ValueError("a proposal of nothing")
     leadership = node.leadership
@@ -44,7 +44,10 @@ def propose(node: NodeState, event: e.Propose) -> None:
 
 
 def append_own(node: NodeState, leadership: Leadership, entries: list[Entry]) -> None:
-    """Into our own log, and to the followers beside our own write (§10.2.1 of the dissertation)."""
+    """Append entries to the leader's log, and replicate them in parallel with its own write.
+
+    See §10.2.1 of the dissertation.
+    """
     leadership.uncommitted_bytes += m.weight_of(entry.payload for entry in entries)
     node.append(entries)
     if entries[-1].kind is EntryKind.CONFIG:
@@ -53,13 +56,13 @@ def append_own(node: NodeState, leadership: Leadership, entries: list[Entry]) ->
 
 
 def feed_all(node: NodeState, leadership: Leadership, *, even_if_empty: bool = False) -> None:
-    """Send every member what it lacks, as far as there is room."""
+    """Send each follower the entries that it lacks, as far as flow control allows."""
     for peer, progress in leadership.followers.items():
         feed(node, progress, peer, even_if_empty=even_if_empty)
 
 
 def feed(node: NodeState, progress: FollowerProgress, peer: str, *, even_if_empty: bool = False) -> None:
-    """Send a member what it lacks; `even_if_empty` sends an append without entries when that is nothing."""
+    """Send a follower the entries that it lacks. With `even_if_empty`, send an empty append if none can be sent."""
     settings, log = node.settings, node.log
     if progress.feed is not FeedMode.SNAPSHOT and progress.next <= log.base.index:
         snapshots.offer(node, progress, peer)
@@ -90,9 +93,9 @@ def _send_append(node: NodeState, progress: FollowerProgress, peer: str, entries
 
 
 def on_append_resp(node: NodeState, leadership: Leadership, progress: FollowerProgress, message: m.AppendResp) -> None:
-    """It holds our log through `match_index`, durably."""
+    """Handle a follower's acknowledgment that it durably stores the log through `match_index`."""
     if message.match_index > node.log.last_index:
-        return  # a snapshot of a later leader's: nothing of ours
+        return  # it installed a later leader's snapshot, which proves nothing about this log
     progress.acknowledged(message.match_index, node.log.base.index + 1)
     if not advance_commit(node, leadership):
         feed(node, progress, message.src)
@@ -100,7 +103,10 @@ def on_append_resp(node: NodeState, leadership: Leadership, progress: FollowerPr
 
 
 def on_append_reject(node: NodeState, progress: FollowerProgress, message: m.AppendReject) -> None:
-    """The logs do not meet there. Skip what its hint rules out: one answer a term, not one an entry (§5.3)."""
+    """Probe an earlier index after a log mismatch.
+
+    The follower's hint skips entries, so that this takes one round trip per term instead of one per entry (§5.3).
+    """
     is_current = message.prev_index == progress.next - 1 if progress.feed is FeedMode.PROBE else True
     if not is_current or message.prev_index <= progress.match or progress.feed is FeedMode.SNAPSHOT:
         return
@@ -110,11 +116,14 @@ def on_append_reject(node: NodeState, progress: FollowerProgress, message: m.App
 
 
 def advance_commit(node: NodeState, leadership: Leadership) -> bool:
-    """Commit what a majority holds durably, if it is of this term (§5.3, §5.4.2); returns whether that was more."""
+    """Advance the commit index to what a majority stores durably, and return whether it moved.
+
+    Only an entry from the current term is committed this way (§5.3, §5.4.2).
+    """
     match = {peer: progress.match for peer, progress in leadership.followers.items()}
-    match[node.id] = node.writes.stable_index  # a leader counts itself no sooner than anybody else
+    match[node.id] = node.writes.stable_index  # like a follower, the leader counts only its durable entries
     agreed = node.log.config.agreed(match)
-    # §5.4.2: only entries of the current term commit by counting; figure 8 shows what happens otherwise.
+    # §5.4.2: only entries from the current term are committed by counting replicas. Figure 8 shows why.
     if agreed <= node.commit or node.log.term_of(agreed) != node.term:
         return False
     committed = node.log.entries(node.commit + 1, agreed)
@@ -127,7 +136,7 @@ def advance_commit(node: NodeState, leadership: Leadership) -> bool:
 
 
 def follow(node: NodeState, leadership: Leadership) -> None:
-    """Make the followers those of the membership in force; a new one is tried with the newest entry first."""
+    """Update the leader's followers to match the current membership. A new one is probed at the last entry."""
     known = leadership.followers
     next_index = max(node.log.last_index, node.log.base.index + 1)
     leadership.followers = {
@@ -138,7 +147,7 @@ def follow(node: NodeState, leadership: Leadership) -> None:
 
 
 def step_down_if_removed(node: NodeState) -> None:
-    """A leader that is no longer a voter manages the group until that is committed, and not longer (§4.2.2)."""
+    """Step down once the leader's own removal is committed. Until then, it keeps leading (§4.2.2)."""
     if not node.is_voter and node.log.config_index <= node.commit:
         assert node.leadership is not None
         transfer.to_the_furthest(node, node.leadership)
@@ -149,11 +158,15 @@ def step_down_if_removed(node: NodeState) -> None:
 
 
 def on_append(node: NodeState, message: m.Append) -> None:
-    """Take what follows; an older message may tell of less than we have, and takes nothing away (figure 2)."""
+    """Handle an AppendEntries message on a follower.
+
+    A delayed message may contain fewer entries than the log already has, and must not truncate matching ones (figure
+    2).
+    """
     prev_index, prev_term, entries = message.prev_index, message.prev_term, message.entries
     last_new = prev_index + len(entries)
     if prev_index < node.commit:
-        # What is committed is the same everywhere; it may be compacted here, and is not to be looked for.
+        # Committed entries are identical on all nodes and may already be compacted here, so skip them.
         entries = entries[node.commit - prev_index :]
         prev_index, prev_term = node.commit, node.log.term_at(node.commit)
         last_new = max(last_new, prev_index)
@@ -165,13 +178,13 @@ def on_append(node: NodeState, message: m.Append) -> None:
         node.truncate_from(new[0].index)
     if new:
         node.append(new)
-    # No further than what this message vouches for: beyond it may lie another leader's entries.
+    # Commit no further than this message has verified, because later entries may be from another leader.
     node.commit_to(max(node.commit, min(message.commit, last_new)))
     node.promise(m.AppendResp(src=node.id, dst=message.src, term=node.term, match_index=last_new))
 
 
 def _without_known(node: NodeState, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
-    """The entries from the first on that is not in our log."""
+    """Return `entries`, starting at the first one that is not already in the log."""
     for n, entry in enumerate(entries):
         if not node.log.has(entry.index, entry.term):
             return entries[n:]
@@ -193,7 +206,7 @@ def _reject(node: NodeState, message: m.Append) -> None:
 
 
 def on_heartbeat(node: NodeState, message: m.Heartbeat) -> None:
-    """Take over the leader's commit index, compare states, and answer."""
+    """Adopt the leader's commit index, compare state digests, and respond to the heartbeat."""
     node.digests.shown(message.applied, message.digest, node.applied, node.now)
     if node.digests.differs_at is not None:
         _on_difference(node, node.digests.differs_at, message.same_at)
@@ -213,9 +226,13 @@ def on_heartbeat(node: NodeState, message: m.Heartbeat) -> None:
 
 
 def _on_difference(node: NodeState, index: int, same_at: int) -> None:
-    """Our state at `index` is not this leader's, and a majority has the leader's at `same_at`."""
+    """Handle a state that differs from the leader's at `index`, by halting if it is corrupt or in doubt.
+
+    A majority is known to share the leader's state at index `same_at`.
+    """
     if same_at >= index:
         node.halt(f"the state at {index} differs from what most others have: it is damaged", is_state_damaged=True)
     elif node.now - node.digests.differs_tick >= node.settings.election_ticks:
-        # By the clock of heartbeats: a leader that stopped because of others does not take us with it.
+        # This is checked only on heartbeats, so a leader that halts because of other followers does not stop this node
+        # too.
         node.halt(f"the state at {index} differs from the leader's, and too few are here to tell which one is damaged")

@@ -1,4 +1,4 @@
-"""How long, how much, how many: what may differ between groups but not between the members of one."""
+"""Timeouts and limits of the Raft core. They must be the same on all members of a cluster."""
 
 from __future__ import annotations
 
@@ -6,18 +6,22 @@ from pistage.value import Frozen
 
 
 class RaftSettings(Frozen):
-    """Times are in ticks; an election begins after `election_ticks` to twice that without a leader."""
+    """Timeouts and limits of a Raft node, with times in ticks.
+
+    An election starts after one to two times `election_ticks` without a leader.
+    """
 
     heartbeat_ticks: int = 2
     election_ticks: int = 20
-    append_bytes_max: int = 1 << 20  # one append does not hold the link for long
+    append_bytes_max: int = 1 << 20  # so that one append does not block the connection for long
     append_entries_max: int = 1024
     appends_in_flight_max: int = 64
-    in_flight_bytes_max: int = 8 << 20  # of each follower, and one append more: it fills a link of 100 ms and 80 MB/s
-    uncommitted_bytes_max: int = 64 << 20  # in memory; then proposals are refused: the group cannot keep up
+    # Per follower, plus one more append. This saturates a connection with 100 ms of latency and 80 MB/s.
+    in_flight_bytes_max: int = 8 << 20
+    uncommitted_bytes_max: int = 64 << 20  # beyond this much memory, proposals are rejected as overload
     reads_waiting_max: int = 10_000
-    promote_lag_max: int = 1024  # entries that a learner may lack and still be promoted: seconds of work, not minutes
-    digests_kept: int = 4096  # how far a leader's state may be behind a follower's and still be compared
+    promote_lag_max: int = 1024  # entries that a learner may lack at promotion: seconds of work, not minutes
+    digests_kept: int = 4096  # how far the leader's state may lag a follower's and still be compared
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_ticks < self.election_ticks:

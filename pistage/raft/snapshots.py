@@ -1,6 +1,6 @@
-"""When the log no longer reaches back far enough: compaction and snapshots, §7 of the paper.
+"""Log compaction and snapshots (§7 of the Raft paper).
 
-The core decides which member needs a snapshot, and what it replaces. The driver transfers it.
+The core decides which member needs a snapshot and what the snapshot replaces. The driver transfers it.
 """
 
 from __future__ import annotations
@@ -13,29 +13,29 @@ from pistage.raft.state import NodeState
 
 
 def compact(node: NodeState, index: int) -> None:
-    """Drop the log's beginning, here and on the disk; never what is not applied yet."""
+    """Discard log entries through `index`, in memory and on disk, but never unapplied ones."""
     index = min(index, node.applied)
     if index > node.log.base.index:
         node.write(base=node.log.compact(index))
 
 
 def offer(node: NodeState, progress: FollowerProgress, peer: str) -> None:
-    """Offer a snapshot to a member that lacks entries which our log no longer has."""
+    """Offer a snapshot to a follower that needs entries which were already compacted."""
     progress.wait_for_snapshot(node.now)
     node.send(m.SnapOffer(src=node.id, dst=peer, term=node.term, index=node.log.base.index))
 
 
 def offer_again(node: NodeState, progress: FollowerProgress, peer: str) -> None:
-    """Offer again after a while, as offers and answers can be lost, and a fetch can fail."""
+    """Repeat a snapshot offer after an election timeout, because messages can be lost and fetches can fail."""
     if node.now - progress.offered_tick >= node.settings.election_ticks:
         offer(node, progress, peer)
 
 
 def on_offer(node: NodeState, message: m.SnapOffer) -> None:
-    """Fetch the snapshot, unless we are past it, or are fetching one already.
+    """Fetch an offered snapshot, unless this node is already past it or is fetching one.
 
-    An offer that is newer because the leader has compacted again is no reason to begin anew: under load a fetch would
-    never end. If the log that follows what we fetch is gone by then, there will be another offer.
+    A newer offer, after the leader has compacted again, does not restart the fetch, because under load it would never
+    finish. If the entries after the fetched snapshot are gone by then, the leader sends another offer.
     """
     if node.commit >= message.index:
         node.promise(m.AppendResp(src=node.id, dst=message.src, term=node.term, match_index=node.commit))
@@ -45,10 +45,11 @@ def on_offer(node: NodeState, message: m.SnapOffer) -> None:
 
 
 def installed(node: NodeState, event: e.SnapInstalled) -> None:
-    """A verified snapshot is at hand; take it if it is news. One write changes log and state together.
+    """Install a fetched snapshot if it is ahead of the commit index, replacing log and state in one write.
 
-    Only if the node that offered it still leads: the acknowledgement below tells the leader of this term that we share
-    its log up to there, and the state of another node may include entries that only a later term has committed.
+    This happens only if the node that offered it is still the leader. The acknowledgment claims that this node shares
+    the current leader's log up to the snapshot, and another node's state may include entries that only a later term
+    committed.
     """
     if node.fetching is None:
         return
@@ -57,7 +58,7 @@ def installed(node: NodeState, event: e.SnapInstalled) -> None:
     if base.index <= node.commit:
         return
     if node.log.has(base.index, base.term):
-        node.commit_to(base.index)  # we have the entries: applying them is cheaper than starting over
+        node.commit_to(base.index)  # the log has the entries, and applying them is cheaper than installing
     else:
         node.log.restart_at(base)
         node.writes.truncate_from(base.index + 1)

@@ -1,4 +1,4 @@
-"""What a member of the group knows, and the actions that it collects in a step. The rules are in the other modules."""
+"""The state of a Raft node, and the actions that it collects during a step. Other modules implement the rules."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class NodeState:
-    """The state of a `Node`, which says how it is made."""
+    """The mutable state of a Raft node. See `Node` for the constructor's arguments."""
 
     def __init__(
         self,
@@ -47,20 +47,21 @@ class NodeState:
         self.vote = (hard_state or HardState()).vote
         self.role = RoleName.FOLLOWER
         self.leader: str | None = None
-        #: Never read from disk: what is applied was committed, the rest is learnt from a leader.
+        #: The commit index is not persisted. Applied entries are known to be committed, and the leader reports the
+        #: rest.
         self.commit = applied
         self.applied = applied
-        self.applying = applied  # handed to the driver through here
+        self.applying = applied  # the last index passed to the driver for applying
         self.digests = Digests(self.settings.digests_kept)
         self.digests.restart_at(applied, digest)
         self.writes = Writes(self.log.last_index)
         self.now = 0  # ticks since the start
-        self.heard_tick = -self.settings.election_ticks  # when a leader was last heard
+        self.heard_tick = -self.settings.election_ticks  # the tick of the last message from a leader
         self.election_tick = 0
         self.votes: set[str] = set()
-        self.campaign_seq = 0  # the write that holds our own vote
+        self.campaign_seq = 0  # `seq` of the write that persists this node's own vote
         self.is_transfer_campaign = False
-        self.leadership: Leadership | None = None  # what only a leader knows
+        self.leadership: Leadership | None = None  # leader-only state
         self.forwarded = Forwarded()
         self.fetching: str | None = None  # the node from which a snapshot is being fetched
         self._fatal: a.Fatal | None = None
@@ -79,38 +80,38 @@ class NodeState:
 
     @property
     def is_disk_well(self) -> bool:
-        """Whether this node can keep the promises that an election or leadership asks of it."""
+        """Return whether the disk is neither full nor stalled, as elections and leadership require."""
         return not self.writes.is_disk_full and not self.writes.is_stalled(self.now, self.settings.election_ticks)
 
     def send(self, message: m.Message) -> None:
-        """Send a message at once: it promises nothing that a crash could take back."""
+        """Send a message at once. Use this only for messages that do not depend on durable state."""
         self._out.append(a.Send(message=message))
 
     def promise(self, message: m.Message) -> None:
-        """Send a message once everything written so far, with the writes of this step, is durable."""
+        """Send a message once all writes so far, including those of this step, are durable."""
         self._promises.append(message)
 
     def emit(self, action: a.Action) -> None:
-        """Ask the driver for something else."""
+        """Add an action for the driver to this step's output."""
         self._out.append(action)
 
     def refuse(self, token: int, refusal: Refusal) -> None:
-        """Answer a request that is not taken."""
+        """Reply to the request `token` with a rejection."""
         self._out.append(a.Reply(token=token, refusal=refusal, leader=self.leader))
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Put entries at the end of the log and, with this step's write, on the disk."""
+        """Append entries to the log, and include them in this step's write."""
         self.log.append(entries)
         self._new_entries.extend(entries)
 
     def truncate_from(self, index: int) -> None:
-        """Take back entries that another leader has replaced (§5.3); never a committed one."""
+        """Remove entries that conflict with the leader's log (§5.3). They must not be committed."""
         self.log.truncate_from(index)
         self.writes.truncate_from(index)
         self._truncate_from = index
 
     def write(self, *, install: Base | None = None, base: Base | None = None) -> int:
-        """Close this step's write: one `Persist` with all that has changed. Returns its number."""
+        """Emit one `Persist` with all changes of this step so far, and return its `seq`."""
         hard_state = HardState(term=self.term, vote=self.vote)
         changed = hard_state if hard_state != self._written else None
         seq = self.writes.issue(self.log.last_index, self.now)
@@ -131,14 +132,14 @@ class NodeState:
         return seq
 
     def commit_to(self, index: int) -> None:
-        """Everything through `index` is committed."""
+        """Advance the commit index to `index`. Halt if that is beyond the log, since entries were lost."""
         if index > self.log.last_index:
             self.halt(f"committed through {index}, but this log ends at {self.log.last_index}: its disk lost entries")
         elif index > self.commit:
             self.commit = index
 
     def become_follower(self, term: int, leader: str | None) -> None:
-        """Step down, or enter a newer term; a leader gives up what it had begun (§5.1)."""
+        """Become a follower in `term`. A leader that steps down abandons its pending reads and transfer (§5.1)."""
         if term > self.term:
             self.term, self.vote = term, None
         leadership, self.leadership = self.leadership, None
@@ -149,15 +150,15 @@ class NodeState:
         if leader_before != leader:
             leader_changed(self)
             self.digests.leader_changed()
-            self.fetching = None  # the next leader may count on other entries than that leader had committed
+            self.fetching = None  # the old leader's snapshot may not match the next leader's log
         restart_timer(self)
 
     def halt(self, reason: str, *, is_state_damaged: bool = False) -> None:
-        """Stop for good; nothing else of this step leaves."""
+        """Stop the node permanently. All other actions of this step are discarded."""
         self._fatal = self._fatal or a.Fatal(reason=reason, is_state_damaged=is_state_damaged)
 
     def _finish(self) -> list[a.Action]:
-        """Collect the actions: the write first, then messages that depend on it, entries to apply, and the role."""
+        """Return this step's actions: the write first, then dependent messages, entries to apply and the role."""
         if self._fatal is not None:
             return [self._fatal]
         if self._new_entries or self._truncate_from is not None or self._has_new_hard_state:
@@ -168,7 +169,7 @@ class NodeState:
             self._promises.clear()
         ready = min(self.commit, self.writes.stable_index)
         if ready > self.applying:
-            # Only what is durable here: a state that is ahead of its own log could not be explained after a crash.
+            # Apply only locally durable entries, or the state could be ahead of its own log after a crash.
             self._out.append(a.Apply(entries=self.log.entries(self.applying + 1, ready)))
             self.applying = ready
         reported = self._reported_role
@@ -185,52 +186,52 @@ class NodeState:
 
 
 class Leadership:
-    """Made when an election is won and thrown away with the role: nothing of it outlives the term."""
+    """The state that only a leader has. It is created on winning an election and discarded on stepping down."""
 
     __slots__ = ("first_index", "followers", "reads", "since_tick", "transfer", "uncommitted_bytes")
 
     def __init__(self, first_index: int, tick: int) -> None:
-        self.first_index = first_index  # of this term: the no-op
-        self.followers: dict[str, FollowerProgress] = {}  # every member but ourselves, voters first, by name
+        self.first_index = first_index  # index of this term's no-op entry
+        self.followers: dict[str, FollowerProgress] = {}  # all other members by id, voters first
         self.reads = Rounds()
         self.transfer: Handover | None = None
         self.uncommitted_bytes = 0
         self.since_tick = tick
 
     def is_near(self, node: NodeState, peer: str) -> bool:
-        """Whether this member has answered in this term and lacks only what takes seconds."""
+        """Return whether a follower has acknowledged entries in this term and is nearly caught up."""
         progress = self.followers[peer]
         return progress.match > 0 and progress.match + node.settings.promote_lag_max >= node.log.last_index
 
 
 class Handover(Frozen, kw_only=False):
-    """The next leader, and until when we wait for it to take over; meanwhile proposals are refused."""
+    """A leadership transfer in progress, with its target and deadline. Proposals are rejected meanwhile."""
 
     target: str
     due_tick: int
 
 
 class WaitingRead(Frozen, kw_only=False):
-    """A read that waits at the leader."""
+    """A read that is waiting at the leader for its leadership to be confirmed."""
 
-    node_id: str | None  # None: here
+    node_id: str | None  # the follower that forwarded it, or None for a local read
     token: int
 
 
 class Rounds:
-    """The reads of a leader. At most one round is under way; reads that come meanwhile go with the next one."""
+    """The leader's ReadIndex rounds. At most one is in progress, and reads that arrive meanwhile join the next."""
 
     __slots__ = ("confirming", "index", "newest", "waiting")
 
     def __init__(self) -> None:
-        self.newest = 0  # counts up with each round: an answer to an older one proves nothing (etcd #20418)
+        self.newest = 0  # the current round; a response to an older one proves nothing (etcd #20418)
         self.index = 0
         self.confirming: list[WaitingRead] = []
         self.waiting: list[WaitingRead] = []
 
 
 class Forwarded:
-    """A follower's reads that the leader was asked about, by ticket, oldest first."""
+    """The reads that a follower has forwarded to the leader, by ticket, oldest first."""
 
     __slots__ = ("_due", "tokens")
 
@@ -239,12 +240,12 @@ class Forwarded:
         self._due: deque[tuple[int, int]] = deque()
 
     def add(self, ticket: int, token: int, due_tick: int) -> None:
-        """Wait for the answer to `ticket` until then."""
+        """Track a forwarded read until the response to `ticket` arrives or `due_tick` passes."""
         self.tokens[ticket] = token
         self._due.append((due_tick, ticket))
 
     def expired(self, tick: int) -> list[int]:
-        """The tokens whose time has come, no longer waited for."""
+        """Remove the reads whose deadline has passed, and return their tokens."""
         found = []
         while self._due and self._due[0][0] <= tick:
             _, ticket = self._due.popleft()
@@ -253,7 +254,7 @@ class Forwarded:
         return found
 
     def clear(self) -> list[int]:
-        """All tokens, no longer waited for."""
+        """Remove all reads and return their tokens."""
         found = list(self.tokens.values())
         self.tokens.clear()
         self._due.clear()
@@ -261,19 +262,19 @@ class Forwarded:
 
 
 def restart_timer(node: NodeState) -> None:
-    """Wait anew; a different time each time, so that votes are not split for ever (§5.2)."""
+    """Reset the election timer with a random timeout, so that split votes do not repeat forever (§5.2)."""
     least = node.settings.election_ticks
     node.election_tick = node.now + least + int(node.rng.random() * least)
 
 
 def leader_changed(node: NodeState) -> None:
-    """Refuse the forwarded reads: the leader that was asked leads no longer."""
+    """Reject all forwarded reads, because the leader to which they were sent has changed."""
     for token in node.forwarded.clear():
         node.refuse(token, Refusal.NOT_LEADER)
 
 
 def give_up(node: NodeState, rounds: Rounds) -> None:
-    """This node leads no longer: refuse its own reads. Other nodes notice the change, and refuse theirs."""
+    """Reject a deposed leader's local reads. Followers reject their own when they notice the change."""
     for reader in (*rounds.confirming, *rounds.waiting):
         if reader.node_id is None:
             node.refuse(reader.token, Refusal.NOT_LEADER)

@@ -1,4 +1,4 @@
-"""Handing leadership over: §3.10 of the dissertation."""
+"""Leadership transfer (§3.10 of the Raft dissertation)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from pistage.raft.state import Handover, Leadership, NodeState
 
 
 def begin(node: NodeState, event: e.Transfer) -> None:
-    """Stop taking proposals and let the target catch up; it then wins because it is asked first."""
+    """Start a leadership transfer: stop accepting proposals and let the target catch up.
+
+    The target then wins the election, because it campaigns before any other node.
+    """
     leadership = node.leadership
     if leadership is None:
         node.refuse(event.token, Refusal.NOT_LEADER)
@@ -18,7 +21,7 @@ def begin(node: NodeState, event: e.Transfer) -> None:
     elif event.target not in node.log.config.voters or event.target == node.id:
         node.refuse(event.token, Refusal.UNKNOWN)
     elif not _could_lead_soon(node, leadership, event.target):
-        node.refuse(event.token, Refusal.BEHIND)  # nothing would be proposed until it had caught up, or was given up
+        node.refuse(event.token, Refusal.BEHIND)  # proposals would be blocked until it caught up or timed out
     else:
         node.emit(Reply(token=event.token, index=node.log.last_index, term=node.term))
         leadership.transfer = Handover(event.target, node.now + node.settings.election_ticks)
@@ -31,14 +34,14 @@ def _could_lead_soon(node: NodeState, leadership: Leadership, target: str) -> bo
 
 
 def to_the_furthest(node: NodeState, leadership: Leadership) -> None:
-    """Tell the voter with the longest log to campaign, so that the group need not wait for a timeout."""
+    """Send `TimeoutNow` to the most up-to-date voter, so that the cluster need not wait for an election timeout."""
     reached = [(leadership.followers[voter].match, voter) for voter in node.log.config.voters]
     _, target = max(reached)
     node.send(m.TimeoutNow(src=node.id, dst=target, term=node.term))
 
 
 def proceed(node: NodeState, leadership: Leadership) -> None:
-    """Once the target has everything, tell it not to wait."""
+    """Send `TimeoutNow` to the transfer's target once it has the whole log."""
     handover = leadership.transfer
     if handover is None:
         return
@@ -48,6 +51,6 @@ def proceed(node: NodeState, leadership: Leadership) -> None:
 
 
 def tick(node: NodeState, leadership: Leadership) -> None:
-    """A target that has not taken over in an election timeout will not: go on leading."""
+    """Abort a leadership transfer that has not completed within an election timeout."""
     if leadership.transfer is not None and node.now >= leadership.transfer.due_tick:
         leadership.transfer = None

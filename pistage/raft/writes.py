@@ -1,4 +1,4 @@
-"""The writes that were given to the disk, and how far the log is durable."""
+"""Tracks in-flight disk writes, and how much of the Raft log is durable."""
 
 from __future__ import annotations
 
@@ -9,12 +9,15 @@ from pistage.value import Mutable
 
 class _Write(Mutable, kw_only=False):
     seq: int
-    last_index: int  # how much of the log, as it is now, is durable with this write
+    last_index: int  # the last index of the current log that this write makes durable
     tick: int
 
 
 class Writes:
-    """Writes are durable in the order of their `seq`; `stable_index` is how far the log is."""
+    """The queue of in-flight writes, which become durable in `seq` order.
+
+    `stable_index` is the last log index that is durable.
+    """
 
     __slots__ = ("_in_flight", "is_disk_full", "last_seq", "stable_index")
 
@@ -26,23 +29,26 @@ class Writes:
 
     @property
     def newest_in_flight(self) -> int | None:
-        """The write that a promise made now must wait for; None if everything is durable."""
+        """Return the `seq` of the latest in-flight write, or None if everything is durable."""
         return self._in_flight[-1].seq if self._in_flight else None
 
     def issue(self, last_index: int, tick: int) -> int:
-        """A new write, after which the log is durable through `last_index`."""
+        """Register a write that makes the log durable through `last_index`, and return its `seq`."""
         self.last_seq += 1
         self._in_flight.append(_Write(self.last_seq, last_index, tick))
         return self.last_seq
 
     def truncate_from(self, index: int) -> None:
-        """Count entries from `index` on as not durable, even if others take their place (the ABA problem in etcd)."""
+        """Mark entries from `index` on as not durable, even if others replace them (the ABA problem in etcd)."""
         self.stable_index = min(self.stable_index, index - 1)
         for write in self._in_flight:
             write.last_index = min(write.last_index, index - 1)
 
     def settle(self, seq: int, *, is_of_this_term: bool) -> None:
-        """`seq` and all before it are durable. Of an older term it says nothing of the log: a newer write follows."""
+        """Mark the write `seq` and all earlier ones as durable.
+
+        A write from an older term does not advance `stable_index`, because a newer write follows it.
+        """
         self.is_disk_full = False
         while self._in_flight and self._in_flight[0].seq <= seq:
             write = self._in_flight.popleft()
@@ -50,5 +56,5 @@ class Writes:
                 self.stable_index = max(self.stable_index, write.last_index)
 
     def is_stalled(self, tick: int, ticks_max: int) -> bool:
-        """Whether the oldest write has been in flight for longer than this."""
+        """Return whether the oldest write has been in flight for more than `ticks_max` ticks."""
         return bool(self._in_flight) and tick - self._in_flight[0].tick > ticks_max

@@ -1,7 +1,9 @@
-"""All values that leave a process: messages between agents and masters, between masters, and commands in the Raft log.
+"""The wire formats: messages between agents and masters, messages between masters, and commands in the Raft log.
 
-`session` has the protocol of agents, `peers` and `copies` those between masters, `entries` the commands. Only what
-agents need is imported here. Field order, names and tags are fixed: other versions of the program read them.
+`session` defines the agent protocol, `peers` and `log_replication` the protocols between masters, and `entries` the
+encoding of commands. The other modules define smaller requests and shared formats. Only what agents need is imported
+here. Field order, names and tags are fixed, because other versions of Pistage read them. See
+docs/internals/decisions/0008-leases-and-the-agents-journal.md and docs/internals/decisions/0005-a-group-of-masters.md.
 """
 
 from pistage.wire.clock import now_ms

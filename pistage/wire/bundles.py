@@ -1,8 +1,9 @@
-"""Bundles: how files of a task are stored, as an index and blocks that are named by their SHA-256.
+"""The bundle format for artifacts and caches: an index plus content-addressed blocks, named by their SHA-256.
 
-The contents of all files follow each other in the order of the entries, and are cut into blocks. A file that fills a
-block begins one, so a large file that did not change has the same blocks again. Entries are packed into blocks, too.
-The root lists both; its digest names the bundle. No block has more than `BLOCK_BYTES_MAX` bytes.
+The contents of all files are concatenated in entry order and split into blocks. A file that is large enough to fill a
+block starts a new one, so an unchanged large file produces the same blocks again. The entries are also packed into
+blocks. The root lists both kinds of blocks, and its digest identifies the bundle. No block exceeds `BLOCK_BYTES_MAX`
+bytes.
 """
 
 from __future__ import annotations
@@ -20,12 +21,12 @@ from pistage.wire.packing import pack_value, unpack_value
 
 BLOCK_BYTES_MAX: Final = limits.BLOCK_BYTES_MAX
 _VERSION: Final = 1
-_ENTRIES_AT_ONCE: Final = 10_000  # of at most 4,096 + 4,096 bytes; most have a hundred
-_TIME_MAX_NS: Final = 1 << 63  # in the year 2262; some file systems know later ones
+_ENTRIES_AT_ONCE: Final = 10_000  # an entry has at most 4,096 + 4,096 bytes, but typically about a hundred
+_TIME_MAX_NS: Final = 1 << 63  # the year 2262; some file systems allow later times
 
 
 class FileKind(IntEnum):
-    """What an entry of a bundle is."""
+    """The file type of a bundle entry."""
 
     FILE = 0
     DIRECTORY = 1
@@ -33,7 +34,7 @@ class FileKind(IntEnum):
 
 
 class Inode(Frozen, kw_only=False):
-    """What Git compares, beside size and modification time, to tell that a file is unchanged."""
+    """The inode fields that Git compares, in addition to size and mtime, to detect that a file is unchanged."""
 
     number: int
     user: int
@@ -43,34 +44,35 @@ class Inode(Frozen, kw_only=False):
 
 
 class BundleEntry(Frozen, not_compared="inode"):
-    """A file, directory or symbolic link. Its `path` is relative; bytes that are no UTF-8 are surrogates in it."""
+    """A file, directory or symlink in a bundle. `path` is relative, with non-UTF-8 bytes as surrogate escapes."""
 
     path: str
     kind: FileKind = FileKind.FILE
     mode: int = 0o644
     mtime_ns: int = 0
     size: int = 0
-    target: str = ""  # of a link
-    is_growing: bool = False  # for who reads the file: its first `size` bytes are enough. It is not stored
-    inode: Inode | None = None  # of a file that was found in a file tree. It is not stored
+    target: str = ""  # the target of a symlink
+    is_growing: bool = False  # only the first `size` bytes need to be read; not stored
+    inode: Inode | None = None  # set for files found in a file tree; not stored
 
 
 class FileBlock(Frozen, kw_only=False):
-    """A block by its SHA-256, and its length in bytes."""
+    """A reference to a stored block: its SHA-256 digest and its length in bytes."""
 
     digest: bytes
     length: int
 
     @property
     def name(self) -> str:
-        """The digest in hex, as requests and files have it."""
+        """Return the digest in hex, as used in requests and file names."""
         return self.digest.hex()
 
 
 class BundleRoot(Frozen):
-    """The content of a bundle: the blocks of its files, and those of its entries. `size` is that of all files.
+    """The root of a bundle, which lists the blocks of its file contents and of its entries.
 
-    `top` is the directory below the workspace that all of them were in, and that their paths begin at.
+    `size` is the total size of all files. `top` is the workspace subdirectory that contained all of them, to which
+    their paths are relative.
     """
 
     contents: tuple[FileBlock, ...]
@@ -80,7 +82,7 @@ class BundleRoot(Frozen):
     top: str = ""
 
     def pack(self) -> bytes:
-        """The root as a block of its own."""
+        """Serialize the root as a single block."""
         lists = [[[one.digest, one.length] for one in blocks] for blocks in (self.contents, self.entries)]
         packed = pack_value([_VERSION, *lists, self.files, self.size, *([_bytes(self.top)] if self.top else [])])
         if len(packed) > BLOCK_BYTES_MAX:
@@ -89,12 +91,12 @@ class BundleRoot(Frozen):
 
 
 def block_of(data: bytes | bytearray | memoryview) -> FileBlock:
-    """The block with this content."""
+    """Return the digest and length of a block with this content."""
     return FileBlock(sha256(data).digest(), len(data))
 
 
 def unpack_root(packed: bytes) -> BundleRoot:
-    """Read a root; PistageError `invalid` for anything else."""
+    """Deserialize a bundle's root. Raise `PistageError` (`invalid`) if it is malformed."""
     match _value(packed):
         case [int(version), list(contents), list(entries), int(files), int(size), *rest] if version == _VERSION:
             top = _text(rest[0]) if rest and isinstance(rest[0], bytes) else ""
@@ -106,7 +108,7 @@ def unpack_root(packed: bytes) -> BundleRoot:
 
 
 def pack_entries(entries: Sequence[BundleEntry]) -> Iterator[bytes]:
-    """The entries in blocks."""
+    """Serialize a bundle's entries, and yield them as blocks."""
     for begin in range(0, len(entries), _ENTRIES_AT_ONCE):
         yield from _packed([_row(entry) for entry in entries[begin : begin + _ENTRIES_AT_ONCE]])
 
@@ -122,9 +124,10 @@ def _packed(rows: list[list[Any]]) -> Iterator[bytes]:
 
 
 def unpack_entries(blocks: Iterable[bytes]) -> list[BundleEntry]:
-    """Read the entries of all blocks. PistageError `invalid` unless each can be written below a directory.
+    """Deserialize the entries in `blocks`, and check that each is safe to extract into a directory.
 
-    A path is relative and clean, is there once, and leads through no link.
+    Every path must be relative, normalized and unique, and must not pass through a symlink. Raise `PistageError`
+    (`invalid`) otherwise.
     """
     found: dict[str, BundleEntry] = {}
     for packed in blocks:

@@ -1,7 +1,7 @@
-"""The time of this process: that of its machine's clock, until a better one is set here.
+"""The current time for this process: the machine's clock, corrected by the time that the cluster agrees on.
 
-Masters and agents compare their machines' clocks (`core.clocks`) and set the result here. So timestamps in the log, in
-output and in the API agree, even if a machine's clock is wrong or is being set.
+Masters and agents compare their machines' clocks (`core.clocks`) and set the result here. Timestamps in the Raft log,
+in step logs and in the API are therefore consistent, even if a machine's clock is wrong or is being set.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from pistage.core import limits
 
 _NS_PER_MS: Final = 1_000_000
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
-_agreed_base_ms: int | None = None  # when the machine started, by the time that the masters agree on
-_followed_ms: int | None = None  # the same, as an agent has heard it from a master
+_agreed_base_ms: int | None = None  # the machine's boot time, as agreed by the masters
+_followed_ms: int | None = None  # the machine's boot time, as an agent derived it from a master
 
 
 def now_ms() -> int:
-    """The time for all timestamps, milliseconds UTC."""
+    """Return the current time in UTC milliseconds. Use this for all timestamps."""
     shown_ms = machine_ms()
     base_ms = _followed_ms if _agreed_base_ms is None else _agreed_base_ms
     if base_ms is None:
@@ -30,18 +30,18 @@ def now_ms() -> int:
 
 
 def machine_ms() -> int:
-    """The clock of this machine, right or wrong, milliseconds UTC."""
+    """Return this machine's uncorrected clock in UTC milliseconds."""
     return time.time_ns() // _NS_PER_MS
 
 
 def boottime_ms() -> int:
-    """Milliseconds since the machine started, including suspended time."""
+    """Return the milliseconds since the machine booted, including time spent suspended."""
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // _NS_PER_MS
 
 
 @cache
 def boot_id() -> str:
-    """The id of this start of the machine, "" if unknown."""
+    """Return the id of the machine's current boot, or "" if it is unknown."""
     try:
         return _BOOT_ID.read_text(encoding="ascii").strip()
     except OSError:
@@ -49,17 +49,17 @@ def boot_id() -> str:
 
 
 def own_base_ms() -> int:
-    """When the machine started, according to its own clock."""
+    """Return the machine's boot time according to its own clock."""
     return machine_ms() - boottime_ms()
 
 
 def go_by(base_ms: int | None) -> None:
-    """Set when the machine started, as the masters agree; None to use the machine's own clock."""
+    """Set the machine's boot time as agreed by the masters, or None to use the machine's own clock."""
     global _agreed_base_ms  # noqa: PLW0603 - all code in a process shares one time
     _agreed_base_ms = base_ms
 
 
 def follow(base_ms: int | None) -> None:
-    """Set the same for an agent. A master in the same process has priority."""
+    """Set the machine's boot time as an agent learned it. A master in the same process takes precedence."""
     global _followed_ms  # noqa: PLW0603
     _followed_ms = base_ms

@@ -1,4 +1,4 @@
-"""Compression of output, on the wire and on disk."""
+"""Compression of step logs, on the wire and on disk."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _INSTALL_HINT = "pip install 'pistage[zstd]'"
 
 
 class Codec(IntEnum):
-    """How bytes are compressed. The number is stored with them, on the wire and on disk."""
+    """A compression format. Its number is stored with the data, on the wire and on disk."""
 
     RAW = 0
     ZLIB = 1
@@ -30,12 +30,12 @@ class Codec(IntEnum):
 
 
 def available() -> tuple[Codec, ...]:
-    """The codecs that are installed here, the best one last."""
+    """Return the installed codecs, with the best one last."""
     return (Codec.RAW, Codec.ZLIB) if _module() is None else (Codec.RAW, Codec.ZLIB, Codec.ZSTD)
 
 
 def named(text: str) -> Codec:
-    """The codec with this lower-case name. PistageError `usage` if it is unknown or not installed."""
+    """Return the codec with this lowercase name. Raise `PistageError` (`usage`) if it is unknown or not installed."""
     codec = next((codec for codec in Codec if codec.name.lower() == text), None)
     if codec is None:
         names = ", ".join(codec.name.lower() for codec in Codec)
@@ -46,9 +46,9 @@ def named(text: str) -> Codec:
 
 
 def compress(codec: Codec, data: bytes | memoryview) -> bytes:
-    """Compress `data` for `decompress`. Thread-safe, and releases the GIL.
+    """Compress `data`. This is thread-safe and releases the GIL.
 
-    PistageError `usage` for zstd if it is not installed.
+    Raise `PistageError` (`usage`) if zstd is requested but not installed.
     """
     match codec:
         case Codec.RAW:
@@ -62,10 +62,10 @@ def compress(codec: Codec, data: bytes | memoryview) -> bytes:
 
 
 def decompress(codec: int, raw: bytes | memoryview, bytes_max: int) -> bytes:
-    """The data that `compress` was given. Uses no more memory than `bytes_max` allows.
+    """Decompress `raw`, producing at most `bytes_max` bytes so that memory use is bounded.
 
-    PistageError `invalid` if it is longer, if `raw` is damaged (RAW cannot detect that), or if the codec is unknown or
-    not installed.
+    Raise `PistageError` (`invalid`) if the data is longer, if `raw` is corrupt (which RAW cannot detect), or if the
+    codec is unknown or not installed.
     """
     match codec:
         case Codec.RAW:
@@ -83,7 +83,8 @@ def decompress(codec: int, raw: bytes | memoryview, bytes_max: int) -> bytes:
 def _inflate(raw: bytes | memoryview, bytes_max: int) -> bytes:
     stream = zlib.decompressobj()
     try:
-        data = stream.decompress(raw, bytes_max + 1)  # one more, to detect longer data, and because 0 means no limit
+        # One extra byte detects longer data, and avoids 0, which means no limit.
+        data = stream.decompress(raw, bytes_max + 1)
     except zlib.error as error:
         raise _damaged(str(error)) from None
     if len(data) > bytes_max:
@@ -99,7 +100,8 @@ def _unzstd(raw: bytes | memoryview, bytes_max: int) -> bytes:
         raise _missing(Code.INVALID)
     kept = _of_this_thread()
     try:
-        # zstd allocates as much as the header of a frame says. Ours all have a length there; -1 means none.
+        # zstd allocates the size that the frame header declares. Our frames always declare one, and -1 means that it is
+        # missing.
         length = zstd.frame_content_size(raw)
         if length > bytes_max:
             raise _too_long(bytes_max)
@@ -108,13 +110,13 @@ def _unzstd(raw: bytes | memoryview, bytes_max: int) -> bytes:
         data: bytes = kept.decompressor.decompress(raw, allow_extra_data=False)
     except zstd.ZstdError as error:
         raise _damaged(str(error)) from None
-    if not data and bytes(raw) != kept.nothing:  # the package does not check the rest of a frame of length 0
+    if not data and bytes(raw) != kept.nothing:  # zstandard does not check the rest of an empty frame
         raise _damaged("it ends elsewhere")
     return data
 
 
 class _Contexts(threading.local):
-    """The zstd contexts of a thread. Each has a megabyte of tables and cannot be shared between threads."""
+    """Per-thread zstd contexts. Each has a megabyte of tables and cannot be shared between threads."""
 
     def __init__(self) -> None:
         zstd = _module()

@@ -1,4 +1,4 @@
-"""Accepted deliveries of webhooks: the form in which a master stores them and forwards them to the leader."""
+"""The format in which a master stores accepted webhook deliveries and forwards them to the leader."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from pistage.value import Frozen, replace
 
 
 class AcceptedDelivery(Frozen):
-    """A delivery whose signature was correct.
+    """A webhook delivery with a valid signature.
 
-    `payload` is JSON with only the values that the webhook uses; without one, `refusal` says why. `proof` shows the
-    leader that the forwarding master checked it with the webhook's secret.
+    `payload` is JSON with only the values that the webhook uses. If there is no payload, `refusal` gives the reason.
+    `proof` shows the leader that the forwarding master verified the delivery with the webhook's secret.
     """
 
     id: str
@@ -26,29 +26,29 @@ class AcceptedDelivery(Frozen):
     payload: str = ""
     refusal: dict[str, Any] | None = None  # problem+json
     proof: str = ""
-    address: str = ""  # of its sender, for the audit trail
+    address: str = ""  # the sender's address, for the audit log
 
     def proven(self, secret: str) -> AcceptedDelivery:
-        """The same delivery with its proof."""
+        """Return a copy of the delivery with `proof` set to an HMAC under `secret`."""
         return replace(self, proof=self._proof(secret))
 
     def is_proven(self, secret: str) -> bool:
-        """Whether the proof was made with this secret."""
+        """Return whether the delivery's `proof` is a valid HMAC under `secret`."""
         return hmac.compare_digest(self.proof.encode(), self._proof(secret).encode())
 
     def _proof(self, secret: str) -> str:
         proven = codec.to_jsonable(AcceptedDelivery, replace(self, proof=""))
-        del proven["address"]  # masters of earlier releases do not know it
+        del proven["address"]  # masters of older releases do not have this field
         text = codec.canonical_json(proven)
         return hmac.new(secret.encode(), text.encode("utf-8", "surrogatepass"), hashlib.sha256).hexdigest()
 
 
 def pack_accepted(accepted: AcceptedDelivery) -> bytes:
-    """A delivery as JSON bytes."""
+    """Serialize a delivery as JSON."""
     return codec.to_json(AcceptedDelivery, accepted).encode()
 
 
 def unpack_accepted(raw: bytes) -> AcceptedDelivery:
-    """The delivery in the bytes of `pack_accepted`. PistageError `internal` for anything else."""
+    """Deserialize a delivery from JSON. Raise `PistageError` (`internal`) if it is malformed."""
     accepted: AcceptedDelivery = codec.from_json(AcceptedDelivery, raw)
     return accepted

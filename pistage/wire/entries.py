@@ -1,4 +1,4 @@
-"""Packs commands as the payloads of entries of the Raft log. Only masters import this module."""
+"""Serializes commands as the payloads of Raft log entries. Only masters import this module."""
 
 from __future__ import annotations
 
@@ -10,32 +10,33 @@ from pistage.core.commands import AuditEntry, Command
 from pistage.errors import Code, PistageError
 from pistage.wire.packing import pack_value, unpack_value
 
-#: The class of each kind. msgspec prepares a class when it is first read, and a master meets few of them.
+#: The class for each command kind. Decoding by class is faster at startup, because msgspec prepares a class on first
+#: use and a master uses few.
 _COMMANDS: Final[Mapping[str, type[Any]]] = {one.kind: one for one in get_args(Command)}
 _AUDITED: Final = "audited"  # no command has a field of this name
 
 
 def pack_command(command: Command, audited: AuditEntry | None = None) -> bytes:
-    """A command as the payload of a log entry, with its row of the audit trail if it has one.
+    """Serialize a command, and its audit log entry if any, as the payload of a Raft log entry.
 
-    PistageError `invalid` for values that msgpack cannot hold.
+    Raise `PistageError` (`invalid`) for values that msgpack cannot represent.
     """
     try:
         plain = codec.to_plain(Command, command)
         if audited is not None:
             plain[_AUDITED] = codec.to_plain(AuditEntry, audited)
         return pack_value(plain)
-    except (OverflowError, ValueError, RecursionError) as error:  # a number of more than 64 bits, or too deep nesting
+    except (OverflowError, ValueError, RecursionError) as error:  # an integer above 64 bits, or excessive nesting
         raise PistageError(Code.INVALID, f"it has a value that cannot be stored: {str(error)[:200]}") from None
 
 
 def unpack_command(payload: bytes) -> Command:
-    """The command in a log entry. PistageError `invalid` for one that this version does not know."""
+    """Deserialize the command in a log entry. Raise `PistageError` (`invalid`) if this version cannot read it."""
     return unpack_entry(payload)[0]
 
 
 def unpack_entry(payload: bytes) -> tuple[Command, AuditEntry | None]:
-    """The same, and its row of the audit trail if it has one."""
+    """Deserialize the command in a Raft log entry, together with its audit log entry if it has one."""
     plain = unpack_value(payload)
     kind = plain.get("kind") if isinstance(plain, dict) else None
     known = _COMMANDS.get(kind) if isinstance(kind, str) else None

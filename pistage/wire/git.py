@@ -1,4 +1,4 @@
-"""A Git server with the credentials for it, and how the program `git` is told of them."""
+"""Git remotes with their credentials, and the messages with which an agent requests access for a checkout."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ CHECKOUT_PATH = "/agent/v1/checkouts"
 
 
 class GitRemote(Frozen):
-    """A repository at an HTTP or HTTPS `url`. `authority` is the PEM of who vouches for it; "" for the system's."""
+    """A Git repository at an HTTP or HTTPS `url`, with its credentials.
+
+    `authority` is the CA certificate in PEM format, or "" to use the system's trust store.
+    """
 
     url: str
     username: str = ""
@@ -19,23 +22,26 @@ class GitRemote(Frozen):
 
     @property
     def authorization(self) -> str:
-        """The value of the header `Authorization`; "" without credentials."""
+        """Return the value of the `Authorization` header, or "" if there are no credentials."""
         return f"Basic {b64encode(f'{self.username}:{self.password}'.encode()).decode()}" if self.password else ""
 
 
 class CheckoutRequest(Frozen):
-    """The attempt that begins with a checkout, and the process of the agent that has it."""
+    """An agent's request for Git credentials, identifying the attempt and the agent process that runs it."""
 
     attempt_id: str
     fence: int
     incarnation: str
-    submodule: str = ""  # its address; "" for the repository of the run
+    submodule: str = ""  # the submodule's URL, or "" for the run's own repository
 
 
 class CheckoutAccess(Frozen):
-    """What an attempt fetches from. It shares mirrors only with those of the same `repository_id` and `stranger`."""
+    """The remote and credentials for an attempt's checkout.
+
+    Attempts share a Git mirror only if they have the same `repository_id` and `stranger`.
+    """
 
     remote: GitRemote
-    repository_id: str  # of the run
-    stranger: str = ""  # "" if the run is trusted
-    forge_url: str = ""  # the front page of the forge that has the run's repository
+    repository_id: str  # the run's repository
+    stranger: str = ""  # identifies the external contributor of an untrusted run; "" if trusted
+    forge_url: str = ""  # the base URL of the Git provider that hosts the run's repository

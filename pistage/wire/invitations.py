@@ -1,4 +1,7 @@
-"""The line with which new agents join: where the masters are, whom to trust there, and a secret."""
+"""Join tokens for new agents ("invitation" and "line" in identifiers).
+
+A token encodes the masters' URLs, the CA to trust, and a secret.
+"""
 
 from __future__ import annotations
 
@@ -12,42 +15,43 @@ from pistage.core.values.text import strip_invisible
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, Hidden
 
-#: Where an invitation is accepted.
+#: The endpoint at which an agent redeems a join token.
 JOIN_PATH: Final = "/agent/v1/join"
-#: The header in which an agent proves that it has its id, by the secret that it showed so far. It is no field of the
-#: body, since the first masters that accept invitations refuse fields that they do not know.
+#: The header in which an agent proves that it owns its id, using its previous secret. It is not a body field, because
+#: the first release with join tokens rejects unknown fields.
 PROOF: Final = "Pistage-Agent-Proof"
 _PREFIX: Final = "pistage-agent-"
 
 
 class Invitation(Frozen):
-    """What `pistage agent token` prints, and `pistage serve --role agent --join` takes."""
+    """A join token, as printed by `pistage agent token` and accepted by `pistage serve --role agent --join`."""
 
     masters: tuple[str, ...]
-    authority: str = ""  # as `tls_ca` of agents has it
+    authority: str = ""  # in the format of the agent's `tls_ca` setting
     secret: Hidden[str]
 
     def line(self) -> str:
-        """The invitation as one word."""
+        """Encode the join token as a single string without whitespace."""
         text = json.dumps([self.masters, self.authority, self.secret], separators=(",", ":"))
         return _PREFIX + base64.urlsafe_b64encode(text.encode()).decode().rstrip("=")
 
 
 def digest_of(secret: str) -> str:
-    """The digest by which masters know the secret of an invitation, or that of an agent."""
+    """Return the digest under which masters store the secret of a join token or of an agent."""
     return hashlib.sha256(b"pistage agent " + secret.encode("utf-8", "surrogateescape")).hexdigest()
 
 
 def proof_of(digest: str, invitation: str) -> str:
-    """What shows to whoever knows the digest of a secret, and to nobody else, that an agent has that secret.
+    """Return an HMAC that proves possession of an agent's secret, verifiable only with that secret's `digest`.
 
-    It is good for the `invitation` with this secret alone, which may be that of another cluster.
+    The proof is valid only for the join token whose secret is `invitation`, since that token may belong to another
+    cluster.
     """
     return hmac.new(digest.encode(), b"pistage agent joins " + invitation.encode(), hashlib.sha256).hexdigest()
 
 
 def invitation_in(line: str) -> Invitation:
-    """The invitation in a line. PistageError `usage` for anything else."""
+    """Parse a join token. Raise `PistageError` (`usage`) if it is malformed."""
     text = strip_invisible("".join(line.split())).strip("'\"").removeprefix(_PREFIX)
     try:
         match json.loads(base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))):

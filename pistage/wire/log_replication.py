@@ -1,8 +1,8 @@
-"""Replication of output between masters: the leader's questions and their answers. Output is not in the Raft log.
+"""The protocol for replicating step logs between masters, which happens outside the Raft log.
 
-A question is one msgpack list, `[kind, group id, ...its fields in order]`, an answer `[...its fields]`. Records of the
-index have the same bytes as on disk. `term` is that of the leader: a master that has answered it refuses lower terms
-from then on.
+The leader sends requests ("questions" in identifiers) as one msgpack list, `[kind, group id, ...fields in order]`, and
+a response is `[...fields]`. Index records have the same bytes as on disk. `term` is the leader's term. A master that
+has responded to a term rejects lower terms from then on.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pistage.wire.packing import pack_value, unpack_value
 
 
 class Extent(Frozen, kw_only=False):
-    """How much output of a run a master has: the number of records in its index, and the term of the last one."""
+    """How much of a run's logs a master has: the number of index records, and the term of the last one."""
 
     run_id: str
     count: int
@@ -24,14 +24,18 @@ class Extent(Frozen, kw_only=False):
 
     @property
     def rank(self) -> tuple[int, int]:
-        """The master with the higher rank has all acknowledged output of the two, as with Raft logs (§5.4.1)."""
+        """Return a sort key for copies of a run's logs.
+
+        As with Raft logs (§5.4.1), the copy with the higher rank has all output that was acknowledged in either.
+        """
         return (self.term, self.count)
 
 
 class RecordBatch(Frozen, kw_only=False):
-    """Records of a run from number `start` on, with their bytes. `before` is the record before them, b"" if none.
+    """A run's index records from number `start` on, with their log data.
 
-    `stubs` are pairs of attempt and stub, and replace the bytes of attempts that only the archive has.
+    `before` is the preceding record, or b"" if there is none. `stubs` are pairs of attempt id and stub, which replace
+    the data of attempts that exist only in the archive.
     """
 
     run_id: str
@@ -43,26 +47,32 @@ class RecordBatch(Frozen, kw_only=False):
 
 
 class Fit(Frozen, kw_only=False):
-    """Whether a batch follows what the master has. `count` is the length of its copy then, else where to try next."""
+    """Whether a batch of log records continues a master's copy.
+
+    If it does, `count` is the new length of the copy. Otherwise it is the position to try next.
+    """
 
     is_taken: bool
     count: int
 
 
 class Extents(Frozen, kw_only=False):
-    """The answer to Survey and Inventory."""
+    """The response to `Survey` and `Inventory`, with how much of each run's logs the master has."""
 
     extents: tuple[Extent, ...]
 
 
 class Copied(Frozen, kw_only=False):
-    """The answer to Copy: a Fit for each batch."""
+    """The response to `Copy`, with one `Fit` for each batch."""
 
     fits: tuple[Fit, ...]
 
 
 class Fetched(Frozen, kw_only=False):
-    """The answer to Fetch: the next records with their bytes; if the records before differ, only `fit` counts."""
+    """The response to `Fetch`, with the next records and their data.
+
+    If the preceding records differ, only `fit` is meaningful.
+    """
 
     fit: Fit
     records: bytes
@@ -71,14 +81,17 @@ class Fetched(Frozen, kw_only=False):
 
 
 class Survey(Frozen, kw_only=False):
-    """Asks how much output of these runs there is."""
+    """The leader's request for how much of these runs' logs a master has."""
 
     term: int
     run_ids: tuple[str, ...]
 
 
 class Inventory(Frozen, kw_only=False):
-    """Asks for all runs with output, the newest first: at most `limit` before run `before`, "" for the newest."""
+    """The leader's request for a page of the runs for which a master has logs, newest first.
+
+    The page has at most `limit` runs that are older than run `before`, or starts at the newest if that is "".
+    """
 
     term: int
     before: str
@@ -86,14 +99,14 @@ class Inventory(Frozen, kw_only=False):
 
 
 class Copy(Frozen, kw_only=False):
-    """Asks to store these batches."""
+    """The leader's request to a master to store these batches of log records."""
 
     term: int
     batches: tuple[RecordBatch, ...]
 
 
 class Fetch(Frozen, kw_only=False):
-    """Asks for the records from `start` on. `before` is the record before them in the leader's copy."""
+    """The leader's request for a run's log records from `start` on. `before` is the preceding record in its copy."""
 
     term: int
     run_id: str
@@ -110,7 +123,7 @@ _VALUES: Final = {kind: attrgetter(*kind.__struct_fields__) for kind in _RECORDS
 
 
 def pack_copy_question(group_id: str, question: CopyQuestion) -> bytes:
-    """A question as the body of a request."""
+    """Serialize a log replication request as an HTTP body."""
     values = list(_VALUES[type(question)](question))
     if isinstance(question, Copy):
         values[1] = [_VALUES[RecordBatch](batch) for batch in question.batches]
@@ -118,7 +131,7 @@ def pack_copy_question(group_id: str, question: CopyQuestion) -> bytes:
 
 
 def unpack_copy_question(raw: bytes) -> tuple[str, CopyQuestion]:
-    """The group id and the question in a body. PistageError `invalid` for anything else."""
+    """Return the group id and the request in an HTTP body. Raise `PistageError` (`invalid`) if it is malformed."""
     match unpack_value(raw):
         case [0, str(group_id), int(term), [*run_ids]] if all(isinstance(run_id, str) for run_id in run_ids):
             return group_id, Survey(term, tuple(run_ids))
@@ -132,7 +145,7 @@ def unpack_copy_question(raw: bytes) -> tuple[str, CopyQuestion]:
 
 
 def pack_copy_answer(answer: CopyAnswer) -> bytes:
-    """An answer as the body of a response."""
+    """Serialize a log replication response as an HTTP body."""
     match answer:
         case Extents(extents=extents):
             return pack_value([_VALUES[Extent](extent) for extent in extents])
@@ -143,7 +156,7 @@ def pack_copy_answer(answer: CopyAnswer) -> bytes:
 
 
 def unpack_copy_answer(question: CopyQuestion, raw: bytes) -> CopyAnswer:
-    """The answer to `question` in a body. PistageError `invalid` for anything else."""
+    """Deserialize the response to `question`. Raise `PistageError` (`invalid`) if it is malformed."""
     match question, unpack_value(raw):
         case Survey() | Inventory(), [*extents]:
             return Extents(tuple(_extent(extent) for extent in extents))

@@ -1,6 +1,6 @@
-"""Writes metrics in the text format of Prometheus, with a bound on the series of each.
+"""Renders metrics in the Prometheus text format, with a limit on the number of series per metric.
 
-prometheus_client has no such bound, and its registry of live values does not help where a scrape reads the state.
+prometheus_client has no such limit, and its registry of live values does not help when a scrape reads the state.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pistage.value import Frozen
 
 #: Send this as the header `Content-Type`.
 METRICS_CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
-#: The label sets of one metric. Further ones are summed in one more, whose labels are all `OTHER`.
+#: The maximum number of label sets per metric. Further ones are summed into one series whose labels are all `OTHER`.
 LABEL_SETS_MAX: Final = 200
 OTHER: Final = "(other)"
 _VALUE_CHARS_MAX: Final = 200
@@ -35,16 +35,16 @@ class Metric(Frozen, kw_only=False):
 
 
 class Histogram:
-    """The observations of one metric. When it is full, a label set that was idle for an hour gives way to a new one."""
+    """The observations of one histogram metric. At the series limit, a label set idle for an hour is evicted."""
 
     def __init__(self, metric: Metric) -> None:
         self._metric = metric
         self._counts: dict[LabelValues, list[int]] = {}
         self._sums: dict[LabelValues, float] = {}
-        self._seen_s: dict[LabelValues, float] = {}  # the least recent first
+        self._seen_s: dict[LabelValues, float] = {}  # last observation time, least recent first
 
     def observe(self, labels: LabelValues, value: float, *, now_s: float = 0) -> None:
-        """Count one value. `now_s` is monotonic."""
+        """Record one observation. `now_s` is a monotonic time."""
         key, buckets = tuple(map(_shortened, labels)), self._metric.buckets
         if _bounded(key, self._seen_s) != key:
             oldest, seen_s = next(iter(self._seen_s.items()))
@@ -58,7 +58,7 @@ class Histogram:
         self._sums[key] = self._sums.get(key, 0) + value
 
     def lines(self, name: str) -> Iterator[str]:
-        """The samples of all label sets."""
+        """Yield the histogram's sample lines for all label sets."""
         bounds = [*(repr(float(bound)) for bound in self._metric.buckets), "+Inf"]
         for key, counts in self._counts.items():
             pairs = _pairs(self._metric, key)
@@ -68,19 +68,23 @@ class Histogram:
             yield _line(f"{name}_count", pairs, sum(counts))
 
 
-#: A number without labels, or pairs of labels and a number. Equal labels are summed, and the first get a series.
+#: An unlabeled number, pairs of labels and a number, or a histogram. Pairs with equal labels are summed, and the
+#: earliest ones get their own series.
 Samples: TypeAlias = float | Iterable[tuple[LabelValues, float]] | Histogram
 
 
 def metric_type(name: str, metric: Metric) -> str:
-    """The Prometheus type of a metric; by convention, only the names of counters end in `_total`."""
+    """Return a metric's Prometheus type. By convention, only the names of counters end in `_total`."""
     if metric.buckets:
         return "histogram"
     return "counter" if name.endswith("_total") else "gauge"
 
 
 def metrics_text(declared: Mapping[str, Metric], values: Mapping[str, Samples]) -> str:
-    """The answer to a scrape. A metric that `values` lacks has no samples. Label values may be any text."""
+    """Return the response body for a scrape.
+
+    A metric that is missing from `values` has no samples. Label values may be arbitrary strings.
+    """
     assert values.keys() <= declared.keys()
     lines = []
     for name, metric in declared.items():
@@ -105,7 +109,7 @@ def _bounded(labels: LabelValues, known: Collection[LabelValues]) -> LabelValues
 
 
 def _shortened(value: str) -> str:
-    """Printable text of bounded length. A checksum keeps values apart that had to be changed."""
+    """Return a label value as a printable string of bounded length. A checksum keeps altered values distinct."""
     if len(value) <= _VALUE_CHARS_MAX and value.isprintable():
         return value
     checksum = f"~{zlib.crc32(value.encode(errors='surrogatepass')):08x}"

@@ -1,4 +1,4 @@
-"""How an agent asks which containers, networks and volumes of other agents on its machine are orphans."""
+"""The request with which an agent finds orphaned containers, networks and volumes of other agents on its machine."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ OWNERS_MAX: Final = 500
 
 
 class WorkOwner(Frozen):
-    """For whom something was created. `attempt_id` is "" if it belongs to the whole run."""
+    """The owner of a container, network or volume. `attempt_id` is "" if the object belongs to the whole run."""
 
     cluster_id: str
     agent_id: str
@@ -22,6 +22,6 @@ class WorkOwner(Frozen):
 
 
 class WorkOwners(Frozen):
-    """The request. The answer has those whose objects can be removed."""
+    """A list of owners to check for orphans. The response lists those whose objects can be removed."""
 
     owners: Annotated[tuple[WorkOwner, ...], Meta(max_length=OWNERS_MAX)]

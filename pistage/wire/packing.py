@@ -1,4 +1,4 @@
-"""Packs plain values as msgpack, and makes ids."""
+"""Serializes plain values as msgpack, and generates ids."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ _last_id = ""
 
 
 def new_id() -> str:
-    """A new id: unique, unguessable, and greater than the previous one of this process; see `ids.next_id`.
+    """Return a unique, unguessable id that is greater than this process's previous one (see `ids.next_id`).
 
-    Runs start and are listed in the order of their ids, so draw those in the order that the runs should have.
+    Runs start and are listed in id order, so generate their ids in the order that they should have.
     """
     global _last_id  # noqa: PLW0603 - all code in a process shares one sequence
     with _id_lock:
@@ -29,27 +29,30 @@ def new_id() -> str:
 
 
 def continue_ids_after(last: str) -> None:
-    """Make new ids greater than `last`, which another process made by its own clock."""
+    """Ensure that new ids are greater than `last`, which another process generated with its own clock."""
     global _last_id  # noqa: PLW0603
     with _id_lock:
         _last_id = max(_last_id, last)
 
 
 def pack_value(value: Any) -> bytes:
-    """Plain values (see `codec.to_plain`) as msgpack."""
+    """Serialize plain values (see `codec.to_plain`) as msgpack."""
     packed: bytes = msgpack.packb(value, use_bin_type=True)
     return packed
 
 
 def pack_with_bytes(values: Sequence[Any], data: bytes) -> bytes:
-    """`pack_value([*values, data])` for at most 14 values. Copies `data` once, where msgpack copies it four times."""
+    """Return the equivalent of `pack_value([*values, data])` for at most 14 values.
+
+    This copies `data` once, whereas msgpack copies it four times.
+    """
     head = pack_value(list(values))
-    count = bytes([head[0] + 1])  # an array of up to 15 begins with 0x90 and its length
+    count = bytes([head[0] + 1])  # an array of up to 15 items starts with 0x90 plus its length
     return b"".join((count, memoryview(head)[1:], b"\xc6", len(data).to_bytes(4, "big"), data))
 
 
 def unpack_value(raw: bytes) -> Any:
-    """The value in the bytes of `pack_value`. PistageError `invalid` for anything else."""
+    """Deserialize a msgpack value. Raise `PistageError` (`invalid`) if it is malformed."""
     try:
         return msgpack.unpackb(raw, raw=False)
     except (ValueError, msgpack.UnpackException) as error:

@@ -1,6 +1,6 @@
-"""The protocol of links between masters: a hello, then Raft messages and questions about clocks.
+"""The wire protocol between masters: a hello, followed by Raft messages and clock queries.
 
-A Raft message is the msgpack list `[kind, src, dst, term, ...its other fields in order]`, an entry in it `[index, term,
+A Raft message is the msgpack list `[kind, src, dst, term, ...other fields in order]`. An entry in it is `[index, term,
 kind, payload]`.
 """
 
@@ -23,10 +23,10 @@ PEER_PROTOCOL: Final = 1
 
 
 class PeerHello(Frozen):
-    """How a master introduces itself. `group_id` is "" while it belongs to no group.
+    """The handshake message with which a master introduces itself. `group_id` is "" before it has a cluster.
 
-    `founders` are the node ids and URLs that the group began with: a founder that missed the start learns them here.
-    `members` are the current node ids, empty without a leader: a removed master learns from them that it was removed.
+    `founders` holds the node ids and URLs of the initial masters, for a founder that missed the bootstrap. `members`
+    holds the current node ids, so that a removed master learns of its removal. It is empty while there is no leader.
     """
 
     protocol: int = PEER_PROTOCOL
@@ -37,20 +37,20 @@ class PeerHello(Frozen):
     command_version: int
     founders: dict[str, str]
     members: tuple[str, ...] = ()
-    peers: tuple[str, ...] = ()  # the URLs it was configured with: founders must agree on them
-    clock_ms: Instant | None = None  # its machine's clock; None if it does not answer questions about that
-    incarnation: str = ""  # the id of the process: two at the same time with one node id are copies
-    cluster_keys: tuple[str, ...] = ()  # fingerprints of those that it has
-    taken_by: str = ""  # in an answer: the URL of another process with the node id of the caller
+    peers: tuple[str, ...] = ()  # its configured peer URLs, on which all founders must agree
+    clock_ms: Instant | None = None  # its machine's clock, or None if it does not support clock queries
+    incarnation: str = ""  # the process's id; two live ones with one node id mean a copied directory
+    cluster_keys: tuple[str, ...] = ()  # fingerprints of its cluster keys
+    taken_by: str = ""  # in a response: the URL of another process with the caller's node id
 
 
 def pack_hello(hello: PeerHello) -> bytes:
-    """A hello, the first message of a link."""
+    """Serialize a hello, the first message on a connection between masters."""
     return pack_value(codec.to_plain(PeerHello, hello))
 
 
 def unpack_hello(raw: bytes) -> PeerHello:
-    """The hello in `raw`. PistageError `invalid` for anything else."""
+    """Deserialize a hello. Raise `PistageError` (`invalid`) if it is malformed."""
     hello: PeerHello = codec.from_plain(PeerHello, unpack_value(raw))
     return hello
 
@@ -60,17 +60,20 @@ _CLOCK_PREFIX: Final = (pack_value([_CLOCK, 0])[:-1])[1:]
 
 
 def pack_clock_question(sent_ms: int) -> bytes:
-    """Ask the other master for its clock. The answer repeats `sent_ms`."""
+    """Serialize a query for another master's clock. The response repeats `sent_ms`."""
     return pack_value([_CLOCK, sent_ms])
 
 
 def pack_clock_answer(question: bytes, heard_ms: int, answered_ms: int) -> bytes | None:
-    """The answer to a question about the clock; None if `question` is another message."""
+    """Return the response to a clock query, or None if `question` is another kind of message."""
     return pack_value([*unpack_value(question), heard_ms, answered_ms]) if _is_clock_message(question) else None
 
 
 def unpack_clock_answer(raw: bytes) -> tuple[int, int, int] | None:
-    """`sent_ms`, and when the question arrived and was answered by the other clock. None for another message."""
+    """Parse the response to a clock query, or return None for another kind of message.
+
+    The result is `sent_ms`, followed by the peer's clock when it received the query and when it responded.
+    """
     if not _is_clock_message(raw):
         return None
     match unpack_value(raw):
@@ -81,21 +84,21 @@ def unpack_clock_answer(raw: bytes) -> tuple[int, int, int] | None:
 
 
 def _is_clock_message(raw: bytes) -> bool:
-    return raw[1 : 1 + len(_CLOCK_PREFIX)] == _CLOCK_PREFIX  # consensus messages begin with a number
+    return raw[1 : 1 + len(_CLOCK_PREFIX)] == _CLOCK_PREFIX  # Raft messages start with a number
 
 
-#: The position of a message class here is its kind on the wire: append new ones.
+#: A message class's position in this tuple is its wire code, so only append new ones.
 _KINDS: Final[tuple[type[Any], ...]] = get_args(Message)
 _CODE: Final[Mapping[type[Any], int]] = {kind: n for n, kind in enumerate(_KINDS)}
 _NAMES_OF: Final = [kind.__struct_fields__ for kind in _KINDS]
 _VALUES_OF: Final = [attrgetter(*names) for names in _NAMES_OF]
-_NUMBER_MAX: Final = 1 << 63  # what SQLite holds
+_NUMBER_MAX: Final = 1 << 63  # the limit of SQLite's integers
 _APPEND: Final = _CODE[Append]
 _ENTRIES_AT: Final = _NAMES_OF[_APPEND].index("entries")
 
 
 def pack_peer_message(message: Message) -> bytes:
-    """A Raft message as one WebSocket message."""
+    """Serialize a Raft message as one WebSocket message."""
     code = _CODE[type(message)]
     values = list(_VALUES_OF[code](message))
     if isinstance(message, Append):
@@ -104,7 +107,7 @@ def pack_peer_message(message: Message) -> bytes:
 
 
 def unpack_peer_message(raw: bytes) -> Message:
-    """The Raft message in `raw`. PistageError `invalid` for anything else."""
+    """Deserialize and validate a Raft message. Raise `PistageError` (`invalid`) if it is malformed."""
     try:
         code, *values = unpack_value(raw)
         if code == _APPEND:
@@ -120,7 +123,7 @@ def unpack_peer_message(raw: bytes) -> Message:
 
 @cache
 def _types_of(code: int) -> tuple[type[Any], ...]:
-    """The type of each field: they are checked here, and the Raft core relies on that."""
+    """Return the field types of a message kind. The Raft core relies on this module to validate them."""
     hints = get_type_hints(_KINDS[code])
     return tuple(get_origin(hints[name]) or hints[name] for name in _NAMES_OF[code])
 

@@ -1,3 +1,3 @@
-"""How an agent asks whether the masters' state is restored and not confirmed: an empty answer means no."""
+"""The endpoint at which an agent checks for an unconfirmed restore from backup. An empty response means none."""
 
 RESTORE_PATH = "/agent/v1/restore"

@@ -1,4 +1,7 @@
-"""How an agent asks for secrets of an attempt. They are in these answers alone: an assignment is written to disk."""
+"""The messages with which an agent fetches an attempt's secrets and registry credentials.
+
+Secret values are sent only in these responses, never in an assignment, because assignments are written to disk.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ REGISTRY_LOGIN_PATH = "/agent/v1/registries"
 
 
 class SecretsRequest(Frozen):
-    """The attempt that is about to begin, and the process of the agent that has it."""
+    """A request for the secrets of an attempt that is about to start, from the agent process that runs it."""
 
     attempt_id: str
     fence: int
@@ -20,26 +23,29 @@ class SecretsRequest(Frozen):
 
 
 class GivenSecrets(Frozen):
-    """The values of all secrets that the steps of the attempt name."""
+    """The response to `SecretsRequest`, with the values of all secrets that the attempt's steps reference."""
 
     values: Hidden[Mapping[str, str]]
 
 
 class ManySecretsRequest(Frozen):
-    """Attempts that begin at one time, with their fences, and the process of the agent that has them."""
+    """A batched request for the secrets of attempts that start together. `attempts` maps each id to its fence."""
 
     attempts: Mapping[str, int]
     incarnation: str
 
 
 class ManyGivenSecrets(Frozen):
-    """The values by attempt and name. For an attempt that is not in it the agent asks alone: it is told the reason."""
+    """The response to `ManySecretsRequest`, with secret values by attempt id and name.
+
+    For a missing attempt, the agent sends a single request to learn the reason.
+    """
 
     values: Hidden[Mapping[str, Mapping[str, str]]]
 
 
 class RegistryLoginRequest(Frozen):
-    """The attempt for which an image is pulled from a registry, and the process of the agent that has it."""
+    """A request for the credentials with which an attempt pulls from a registry, from the agent that runs it."""
 
     attempt_id: str
     fence: int
@@ -48,7 +54,7 @@ class RegistryLoginRequest(Frozen):
 
 
 class RegistryLogin(Frozen):
-    """The login of a registry."""
+    """The credentials for a container registry."""
 
     username: str
     password: Hidden[str]

@@ -1,8 +1,8 @@
 """The session protocol between an agent and the leader.
 
-A message is a frozen value with a `kind`. On the session's socket each WebSocket message is one msgpack list:
-`[kind, fields]`, but an `OutputFrame` is `["log", attempt, step, stream, offset, at, codec, data]`, so that its bytes
-are copied once. `PROTOCOL` is raised when a meaning changes; both ends refuse what they do not speak.
+A message is a frozen value with a `kind`. Each WebSocket message is one msgpack list, `[kind, fields]`. The exception
+is `OutputFrame`, which is `["log", attempt, step, stream, offset, at, codec, data]` so that its data is copied only
+once. `PROTOCOL` is incremented when a meaning changes, and both ends reject versions that they do not support.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from pistage.wire.packing import pack_value, pack_with_bytes, unpack_value
 from pistage.wire.secrets import RegistryLogin
 
 PROTOCOL: Final = 2
-#: The refusal of an agent whose runtime is not open yet, and has reported no fault.
+#: The reason that an agent gives for declining work while its runtime is opening without errors.
 STARTING: Final = "the agent is starting"
-#: The refusal of an agent that is about to exit. After any other, it comes back.
+#: The reason that an agent gives for declining work when it is about to exit. Any other reason is temporary.
 STOPPING: Final = "the agent is stopping"
 
 
@@ -37,7 +37,7 @@ STOPPING: Final = "the agent is stopping"
 
 
 class HeldAttempt(Frozen):
-    """An attempt in the agent's journal whose end is not acknowledged yet."""
+    """An attempt in the agent's journal whose completion the masters have not acknowledged yet."""
 
     attempt_id: str
     run_id: str
@@ -45,41 +45,47 @@ class HeldAttempt(Frozen):
 
 
 class Hello(Tagged, tag="hello"):
-    """The agent's first message: who it is and what it still holds."""
+    """The agent's first message, with its identity and the attempts that it still has."""
 
     protocol: int = PROTOCOL
     info: AgentInfo
     held: tuple[HeldAttempt, ...] = ()
-    is_leaving: bool = False  # it finishes its work and accepts no more
-    refusal: str = ""  # and why
+    is_leaving: bool = False  # whether it is draining: it finishes its work and accepts no more
+    refusal: str = ""  # why it accepts no work
 
 
 class AgentHeartbeat(Tagged, tag="heartbeat"):
-    """Sent every `heartbeat_s` of the Welcome. An answer renews the lease from the time when the heartbeat was sent."""
+    """The agent's heartbeat, sent every `Welcome.heartbeat_s`.
+
+    An acknowledgment renews the agent's lease, measured from the time at which the heartbeat was sent.
+    """
 
     number: int
-    clock_offset_ms: int | None = None  # how far its machine's clock is ahead of the masters' time, once it knows
-    is_idle: bool = False  # for its `exit_when_idle`: it asks to be retired
+    clock_offset_ms: int | None = None  # how far the agent's clock is ahead of the masters' time, if known
+    is_idle: bool = False  # whether it asks to be retired because of `exit_when_idle`
 
 
 class Leaving(Tagged, tag="leaving"):
-    """The agent accepts no more work, until it says hello again. It may stop when its work is done."""
+    """The agent's announcement that it accepts no more work until its next `Hello`. It may exit once it is idle."""
 
     reason: str = ""
 
 
 class EventReport(Tagged, tag="report"):
-    """Events in order; `number` rises by one with each report of a session and comes back in `Reported`."""
+    """An ordered batch of attempt events from an agent.
+
+    `number` increases by one with each report in a session, and is echoed in `Reported`.
+    """
 
     number: int
     events: Annotated[tuple[AttemptEvent, ...], Meta(max_length=limits.REPORT_BATCH_MAX)]
 
 
 class OutputFrame(Frozen):
-    """Bytes of one stream (1 stdout, 2 stderr) of one step, starting at byte `offset` of that stream.
+    """A chunk of one step's log output, starting at byte `offset` of `stream` (1 is stdout, 2 is stderr).
 
-    `at` is when the agent read them, milliseconds UTC. At most `limits.FRAME_BYTES_MAX` bytes; on the way they may be
-    compressed, by a codec of the Welcome.
+    `at` is when the agent read it, in UTC milliseconds. It has at most `limits.FRAME_BYTES_MAX` bytes, which may be
+    compressed in transit with a codec that `Welcome` lists.
     """
 
     attempt_id: str
@@ -91,17 +97,18 @@ class OutputFrame(Frozen):
 
 
 class GapReason(StrEnum):
-    """Why output is missing."""
+    """The reason why part of a step's log is missing."""
 
-    LIMIT = "limit"  # more was printed than is kept
-    ENGINE = "engine"  # the agent or its engine was away, or had no room, while the command ran
-    LOST = "lost"  # the masters that had it are gone
+    LIMIT = "limit"  # the step exceeded the log size limit
+    ENGINE = "engine"  # the agent or its engine was down or out of space while the command ran
+    LOST = "lost"  # the masters that stored it are gone
 
 
 class OutputGap(Tagged, tag="log_gap"):
-    """`length` bytes of a stream from byte `offset` on are missing for good; 0 if the agent does not know how many.
+    """A report that `length` bytes of a log stream from `offset` on are permanently missing.
 
-    A gap is part of the stream like a frame: the next frame begins at `offset + length`.
+    `length` is 0 if the agent does not know it. A gap is part of the stream like a frame, so the next frame starts at
+    `offset + length`.
     """
 
     attempt_id: str
@@ -114,7 +121,7 @@ class OutputGap(Tagged, tag="log_gap"):
 
     @property
     def data(self) -> bytes:
-        """No bytes: for code that handles frames and gaps alike."""
+        """Return empty bytes, so that frames and gaps can be handled alike."""
         return b""
 
 
@@ -122,7 +129,7 @@ class OutputGap(Tagged, tag="log_gap"):
 
 
 class HeldVerdict(Frozen):
-    """What to do with a held attempt: continue, or stop it and remove its objects."""
+    """The leader's decision on an attempt that an agent still has: continue it, or stop it and clean up."""
 
     attempt_id: str
     is_kept: bool
@@ -130,41 +137,45 @@ class HeldVerdict(Frozen):
 
 
 class Welcome(Tagged, tag="welcome"):
-    """The master's answer to Hello. `live_runs` are the runs whose networks and volumes this agent must keep."""
+    """The master's response to `Hello`. `live_runs` are the runs whose networks and volumes the agent must keep."""
 
     protocol: int = PROTOCOL
     cluster_id: str
     epoch: int
     heartbeat_s: float
     lease_s: float
-    codecs: tuple[int, ...] = (0,)  # that the agent may use for frames, see `wire.codecs`
+    codecs: tuple[int, ...] = (0,)  # the codecs that the agent may use for frames; see `wire.codecs`
     verdicts: tuple[HeldVerdict, ...] = ()
     live_runs: tuple[str, ...] = ()
-    heard_at: Instant | None = None  # when the hello arrived and when this was sent, by the masters' time
+    heard_at: Instant | None = None  # when the hello arrived and when this was sent, in the masters' time
     answered_at: Instant | None = None
-    name: str = ""  # by which the masters know the agent
-    note: str = ""  # for the agent's log: what it has claimed and is not granted
+    name: str = ""  # the name under which the masters know the agent
+    note: str = ""  # a message for the agent's log about claims that were not granted
 
 
 class HeartbeatAck(Tagged, tag="heartbeat_ack"):
-    """The answer to heartbeat `number`, sent only while a quorum follows this master."""
+    """The response to heartbeat `number`, sent only while a quorum follows this master."""
 
     number: int
-    heard_at: Instant | None = None  # by the masters' time
+    heard_at: Instant | None = None  # in the masters' time
     answered_at: Instant | None = None
 
 
 class StoredFiles(Frozen):
-    """Files on the masters' disks, and their directory below the workspace; with "" they go where they came from."""
+    """A bundle of files on the masters, and the workspace subdirectory to extract it to.
+
+    If `directory` is "", the files go to their original location.
+    """
 
     directory: str
     bundle: str
 
 
 class Assign(Tagged, tag="assign"):
-    """Execute `task` as attempt `attempt_id`. A repeat for an attempt the agent has is answered with its events.
+    """The leader's request to run `task` as attempt `attempt_id`.
 
-    An agent refuses it if a field that it does not know, at any depth, is not empty. So new fields default to empty.
+    If the agent already has the attempt, it responds with the attempt's events. An agent rejects an assignment that has
+    a non-empty unknown field at any depth, so new fields must default to empty.
     """
 
     attempt_id: str
@@ -178,21 +189,21 @@ class Assign(Tagged, tag="assign"):
     networks: tuple[Network, ...] = ()
     volumes: tuple[Volume, ...] = ()
     scheduled_at: Instant | None = None  # the nominal time of a scheduled run, milliseconds UTC
-    matrix: Mapping[str, str] = field(default_factory=dict)  # the values of a leg, by name
-    masks: tuple[str, ...] = ()  # secrets to mask in the output, in all their usual encodings
-    files: tuple[StoredFiles, ...] = ()  # to put into the workspace before the first step, in this order
-    registries: tuple[str, ...] = ()  # those of its images for which the masters keep a login
-    git: GitFacts | None = None  # of a run of a commit
-    run_url: str = ""  # the page of the run
+    matrix: Mapping[str, str] = field(default_factory=dict)  # the values of a matrix job, by name
+    masks: tuple[str, ...] = ()  # secrets to mask in the logs, in all their common encodings
+    files: tuple[StoredFiles, ...] = ()  # extracted into the workspace, in order, before the first step
+    registries: tuple[str, ...] = ()  # the task's registries for which the masters have credentials
+    git: GitFacts | None = None  # the Git context, if the run has one
+    run_url: str = ""  # the URL of the run's page
     scheduled: ScheduledTime | None = None
-    keeps_service_logs: bool = False  # all masters take output under the ids of services
-    shows_pulls: bool = False  # all masters take `AttemptWaits.is_pull`
-    records_images: bool = False  # all masters take `ImageResolved`
-    is_traced: bool = False  # the leader exports the spans of its steps
+    keeps_service_logs: bool = False  # whether all masters accept logs of services
+    shows_pulls: bool = False  # whether all masters accept `AttemptWaits.is_pull`
+    records_images: bool = False  # whether all masters accept `ImageResolved`
+    is_traced: bool = False  # whether the leader exports spans for the steps
 
 
 class UnknownAssign(Tagged, tag="assign"):
-    """What is read of an `Assign` with a `part` that this version does not know."""
+    """A placeholder for an `Assign` that this version cannot fully decode. `part` names the unsupported field."""
 
     attempt_id: str
     fence: int
@@ -200,9 +211,10 @@ class UnknownAssign(Tagged, tag="assign"):
 
 
 class Cancel(Tagged, tag="cancel"):
-    """Stop the attempt: stop signal, grace period, kill. A `Finished` follows once its processes are certainly gone.
+    """The leader's request to stop an attempt, with a stop signal, a grace period and then a kill.
 
-    Its cleanup steps may take `cleanup_s` from then on. If several messages come, the shortest time counts.
+    The agent reports `Finished` once the processes are certainly gone. Cleanup steps may take `cleanup_s` from then on.
+    If several requests arrive, the shortest time applies.
     """
 
     attempt_id: str
@@ -211,20 +223,26 @@ class Cancel(Tagged, tag="cancel"):
 
 
 class Evict(Tagged, tag="evict"):
-    """Stop the attempt like `Cancel`, but report it as lost, so that it is retried on another agent."""
+    """The leader's request to stop an attempt like `Cancel`, but report it as lost so that it is retried elsewhere."""
 
     attempt_id: str
     reason: str
 
 
 class Recall(Tagged, tag="recall"):
-    """Give the attempt back if it still has no place. Only for an agent with `Feature.RECALLS`."""
+    """The leader's request to return an attempt that is still waiting to be placed, such as a pending pod.
+
+    It is only sent to agents with `Feature.RECALLS`.
+    """
 
     attempt_id: str
 
 
 class EndHold(Tagged, tag="end_hold"):
-    """End the hold `number` of a failed step like this, for the person `by`. A `HoldEnded` follows."""
+    """The leader's request to end pause `number` of a failed step with `outcome`, on behalf of user `by`.
+
+    The agent confirms with `HoldEnded`.
+    """
 
     attempt_id: str
     number: int
@@ -233,7 +251,7 @@ class EndHold(Tagged, tag="end_hold"):
 
 
 class ShellTerminal(Frozen):
-    """The terminal of a shell: its size at first, and its value of TERM."""
+    """The terminal of a debug shell: its initial size, and its `TERM` value in `name`."""
 
     rows: int
     columns: int
@@ -241,7 +259,10 @@ class ShellTerminal(Frozen):
 
 
 class OpenShell(Tagged, tag="open_shell"):
-    """Run `command`, else a shell, beside a step. The agent connects to this master once more, for its frames alone."""
+    """A master's request to run `command`, or else a shell, in a step's environment.
+
+    The agent opens a separate connection to this master for the shell's frames.
+    """
 
     shell_id: str
     attempt_id: str
@@ -252,19 +273,22 @@ class OpenShell(Tagged, tag="open_shell"):
 
 
 class Reported(Tagged, tag="reported"):
-    """The events of report `number` are committed. `refused` attempts have a stale fence: stop and remove them."""
+    """The acknowledgment that the events of report `number` are committed.
+
+    The attempts in `refused` have a stale fence, and the agent must stop and remove them.
+    """
 
     number: int
     refused: tuple[str, ...] = ()
-    digests: tuple[tuple[str, str, str], ...] = ()  # attempt, name and digest for each shared `ImageResolved`
+    digests: tuple[tuple[str, str, str], ...] = ()  # (attempt, name, digest) for each shared `ImageResolved`
 
 
 class OutputAck(Tagged, tag="log_ack"):
-    """The stream is durable up to byte `length`, except for the `missing` bytes of its gaps.
+    """The acknowledgment that a log stream is durable up to byte `length`, except for `missing` bytes in gaps.
 
-    `is_gap`: the last frame began beyond `length`, so send again from there. `is_full`: the limit is reached, and only
-    the end of the stream is still kept: send an OutputGap with reason `limit`, then at most `limits.LOG_TAIL_BYTES_MAX`
-    bytes.
+    `is_gap` means that the last frame started beyond `length`, so the agent must resend from there. `is_full` means
+    that the size limit is reached and only the tail will be stored. The agent must then send an `OutputGap` with reason
+    `limit`, followed by at most `limits.LOG_TAIL_BYTES_MAX` bytes.
     """
 
     attempt_id: str
@@ -277,9 +301,9 @@ class OutputAck(Tagged, tag="log_ack"):
 
 
 class OutputRefused(Tagged, tag="log_refused"):
-    """The master cannot store this stream now, for example because its disk is full. The agent waits and tries again.
+    """The master's report that it cannot store a log stream, for example on a full disk. The agent retries later.
 
-    With `is_final` it never will, because the attempt does not belong to the agent: the step ends with this reason.
+    `is_final` means that the attempt does not belong to the agent, so the step ends with this reason.
     """
 
     attempt_id: str
@@ -290,37 +314,44 @@ class OutputRefused(Tagged, tag="log_refused"):
 
 
 class Release(Tagged, tag="release"):
-    """The run has ended: remove its networks, volumes and other objects."""
+    """The leader's request to remove a finished run's networks, volumes and other objects."""
 
     run_id: str
 
 
 class AskImages(Tagged, tag="ask_images"):
-    """Which images do these names stand for? Only for an agent with `Feature.REUSE`, which answers with `ImageIds`."""
+    """The leader's request to resolve image names for result reuse. The agent responds with `ImageIds`.
+
+    It is only sent to agents with `Feature.REUSE`.
+    """
 
     question: str
     names: tuple[str, ...]
-    policies: Mapping[str, PullPolicy] = field(default_factory=dict)  # those that the task sets, by name
-    tags: tuple[str, ...] = ()  # the names that are known to be in a registry, even if the agent lacks them
-    logins: Hidden[Mapping[str, RegistryLogin]] = field(default_factory=dict)  # by name, for this question only
+    # The pull policies that the task sets, by image name.
+    policies: Mapping[str, PullPolicy] = field(default_factory=dict)
+    tags: tuple[str, ...] = ()  # names known to be in a registry, even if the agent lacks the image
+    logins: Hidden[Mapping[str, RegistryLogin]] = field(default_factory=dict)  # by image name, for this request only
 
 
 class ImageIds(Tagged, tag="image_ids"):
-    """The images that a task would get, by name, as in `ObservedInputs`; None if the runtime cannot be asked now."""
+    """The response to `AskImages`, with the image id that a task would get for each name, as in `ObservedInputs`.
+
+    `ids` is None if the runtime is currently unavailable.
+    """
 
     question: str
     runtime: str
     ids: Mapping[str, str] | None
-    problems: Mapping[str, str] = field(default_factory=dict)  # by name: why its registry gave no digest
+    problems: Mapping[str, str] = field(default_factory=dict)  # image name -> why its registry returned no digest
 
 
 class Goodbye(Tagged, tag="goodbye"):
-    """The sender ends the session and says why. The agent connects to `leader` next, if one is named."""
+    """A message from either side that ends the session with a reason. The agent reconnects to `leader` if it is set."""
 
     reason: str
     leader: str = ""  # the URL of the leader
-    is_taken: bool = False  # another process has the agent's id: this one needs another id
-    is_final: bool = False  # the agent is retired: it removes what it has, and exits
+    is_taken: bool = False  # another process has this agent's id, so it needs a new one
+    is_final: bool = False  # the agent is retired and must clean up and exit
 
 
 ToMaster = Hello | AgentHeartbeat | Leaving | EventReport | OutputFrame | OutputGap | ImageIds | Goodbye
@@ -366,7 +397,7 @@ _MESSAGES: Mapping[str, type[Any]] = {
 
 
 def pack_message(message: ToMaster | ToAgent, log_codec: Codec = Codec.RAW) -> bytes:
-    """A message as one WebSocket message. `log_codec` compresses the bytes of an OutputFrame."""
+    """Serialize a session message for the WebSocket. `log_codec` compresses the data of an `OutputFrame`."""
     if isinstance(message, OutputFrame):
         header = ("log", message.attempt_id, message.step, message.stream, message.offset, message.at, int(log_codec))
         return pack_with_bytes(header, compress(log_codec, message.data))
@@ -374,7 +405,7 @@ def pack_message(message: ToMaster | ToAgent, log_codec: Codec = Codec.RAW) -> b
 
 
 def unpack_message(raw: bytes) -> ToMaster | ToAgent:
-    """The message in `raw`. PistageError `invalid` for anything else."""
+    """Deserialize a session message. Raise `PistageError` (`invalid`) if it is malformed."""
     match unpack_value(raw):
         case ["log", str(attempt), str(step), 1 | 2 as stream, int(offset), int(at), int(packed_by), bytes(packed)]:
             data = decompress(packed_by, packed, limits.FRAME_BYTES_MAX)
@@ -392,13 +423,13 @@ def _assign_in(fields: dict[str, Any]) -> Assign | UnknownAssign:
     try:
         assign: Assign = codec.from_plain(Assign, fields)
         part = next(_left_out(fields, codec.to_plain(Assign, assign)), None)
-    except PistageError as error:  # such as a new value of a known field
+    except PistageError as error:  # for example, a new value in a known field
         part = error.message
     return assign if part is None else UnknownAssign(attempt_id=fields["attempt_id"], fence=fields["fence"], part=part)
 
 
 def _left_out(sent: Any, read: Any) -> Iterator[str]:
-    """The names of the fields that say something in what was sent, and were not read."""
+    """Yield the names of non-empty fields in `sent` that were dropped when it was decoded into `read`."""
     if isinstance(sent, dict):
         for name, value in sent.items():
             if name in read:
@@ -411,7 +442,8 @@ def _left_out(sent: Any, read: Any) -> Iterator[str]:
 
 
 def _checked(message: OutputFrame | OutputGap) -> OutputFrame | OutputGap:
-    # Only values that the index of output and the dates of readers can hold. `type`, since True would pass for 1.
+    # Accept only values that the log index and readers' date types can represent. `type` is used because True would
+    # pass as 1.
     step, numbers = message.step, (message.stream, message.offset, message.at)
     is_step = step.isascii() and step.isdigit() and step[0] != "0" and len(step) <= len(str(limits.PLAN_STEPS_MAX))
     is_step = is_step and int(step) <= limits.PLAN_STEPS_MAX + limits.SERVICES_MAX

@@ -1,8 +1,8 @@
-"""The frames of a shell, from a person's client to the supervisor beside a step (shell.c) and back.
+"""The frames of a debug shell, exchanged between a user's client and the step's supervisor (shell.c).
 
-A frame is a letter and the rest. On a WebSocket it is one binary message. The client sends a ping every
-`limits.SHELL_PING_S`, and no more than `WINDOW_BYTES` of input that is not taken. So orders never wait behind input,
-and each end notices when the other is gone. Output is slowed down by the sockets (back-pressure).
+A frame is one letter followed by its data, and is sent as one binary WebSocket message. The client sends a ping every
+`limits.SHELL_PING_S`, and has at most `WINDOW_BYTES` of unacknowledged input. Control frames therefore never wait
+behind input, and each end notices when the other is gone. Output is throttled by socket backpressure.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from typing import Final, NamedTuple
 
 from pistage.errors import Code, PistageError
 
-#: Where an agent connects for the shell that it was asked for, before the id of that.
+#: The path prefix, followed by the shell's id, to which an agent connects for a requested shell.
 AGENT_SHELLS_PATH: Final = "/agent/v1/shells/"
-#: Of a frame, without its letter.
+#: The maximum size of a frame's data, excluding its letter.
 DATA_BYTES_MAX: Final = 65_536
-#: What the sockets of a shell accept.
+#: The maximum message size that a shell's WebSockets accept.
 MESSAGE_BYTES_MAX: Final = 2 * DATA_BYTES_MAX
 WINDOW_BYTES: Final = 4 * DATA_BYTES_MAX
 
 
 class ShellOrder(StrEnum):
-    """What the client sends."""
+    """The types of frame that a debug shell's client sends."""
 
     INPUT = "I"
     END_OF_INPUT = "Z"
@@ -32,19 +32,19 @@ class ShellOrder(StrEnum):
 
 
 class ShellAnswer(StrEnum):
-    """What the client is sent: `BEGUN` first, and `EXIT` or `ERROR` last."""
+    """The types of frame that a debug shell's client receives: `BEGUN` first, and `EXIT` or `ERROR` last."""
 
     BEGUN = "B"
     STDOUT = "1"  # with a terminal, all output
     STDERR = "2"
-    TAKEN = "T"  # COUNT: so many more bytes of input are taken
+    TAKEN = "T"  # COUNT: this many more bytes of input were consumed
     PONG = "P"
     EXIT = "X"  # CODE
-    ERROR = "E"  # a problem in JSON, as the API has them; of the supervisor, a sentence
+    ERROR = "E"  # problem+json as in the API, or a plain message from the supervisor
 
 
 class ShellFrame(NamedTuple):
-    """An order or an answer."""
+    """One frame of the debug shell protocol, in either direction."""
 
     kind: ShellOrder | ShellAnswer
     data: bytes = b""
@@ -55,16 +55,16 @@ class ShellFrame(NamedTuple):
 
     @property
     def is_activity(self) -> bool:
-        """Whether a shell with such frames is not idle."""
+        """Return whether this frame is input or output, which keeps the shell from counting as idle."""
         return self.kind in {ShellOrder.INPUT, ShellAnswer.STDOUT, ShellAnswer.STDERR}
 
     def packed(self) -> bytes:
-        """As a message of a WebSocket."""
+        """Serialize the frame as a WebSocket message."""
         return self.kind.encode() + self.data
 
 
 def unpack_shell_frame(message: bytes, kinds: type[ShellOrder | ShellAnswer]) -> ShellFrame:
-    """The frame in a message. PistageError `invalid` unless it is one of these kinds, and well-formed."""
+    """Parse a shell frame. Raise `PistageError` (`invalid`) unless it is well-formed and one of `kinds`."""
     letter, data = message[:1].decode("latin-1"), message[1:]
     kind = next((one for one in kinds if one == letter), None)
     numbers = {ShellOrder.RESIZE: 2, ShellAnswer.TAKEN: 1, ShellAnswer.EXIT: 1}.get(kind, 0) if kind else 0
@@ -76,12 +76,12 @@ def unpack_shell_frame(message: bytes, kinds: type[ShellOrder | ShellAnswer]) ->
 
 
 def error_frame(error: PistageError) -> ShellFrame:
-    """The last frame of a shell that ends without an exit code."""
+    """Return the final frame for a shell that fails without an exit code."""
     return ShellFrame(ShellAnswer.ERROR, json.dumps(error.to_problem()).encode())
 
 
 def error_in(frame: ShellFrame) -> PistageError:
-    """What `error_frame` was given."""
+    """Return the `PistageError` that an `ERROR` frame carries."""
     try:
         return PistageError.from_problem(json.loads(frame.data))
     except (ValueError, AttributeError, RecursionError):

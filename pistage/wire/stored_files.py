@@ -1,4 +1,4 @@
-"""Requests of agents about stored files, besides the blocks themselves."""
+"""The messages with which agents upload artifacts and caches and find caches, apart from the blocks themselves."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 class UploadRequest(Frozen):
-    """An attempt is about to store files: an `artifact`, or a cache if that is ""."""
+    """An agent's announcement that an attempt will upload files: an `artifact`, or a cache if that is ""."""
 
     attempt_id: str
     fence: int
@@ -26,7 +26,7 @@ class UploadRequest(Frozen):
 
 
 class CacheRequest(Frozen):
-    """An attempt looks for a cache with `key`, best with the same hash of the files that it names."""
+    """An agent's request for a cache with `key`, preferably one whose key files have the hash `files_hash`."""
 
     attempt_id: str
     fence: int
@@ -35,24 +35,24 @@ class CacheRequest(Frozen):
 
 
 class FoundCache(Frozen):
-    """The best cache that there is. Unless `is_exact`, its files had another hash."""
+    """The best match for a `CacheRequest`. Unless `is_exact`, it was saved with a different hash of the key files."""
 
     bundle: str  # the digest of its root, in hex
     is_exact: bool
 
 
 def pack_fields(value: Any) -> bytes:
-    """One of the classes above as msgpack."""
+    """Serialize one of this module's messages as msgpack."""
     return pack_value(codec.to_plain(type(value), value))
 
 
 def unpack_fields(kind: type[T], raw: bytes) -> T:
-    """An instance of `kind`, one of the classes above. PistageError `invalid` for anything else."""
+    """Deserialize a message of class `kind`. Raise `PistageError` (`invalid`) if it is malformed."""
     value: T = codec.from_plain(kind, unpack_value(raw))
     return value
 
 
 def unpack_digests(raw: bytes) -> list[bytes]:
-    """A list of digests. PistageError `invalid` for anything else."""
+    """Deserialize a list of digests. Raise `PistageError` (`invalid`) if it is malformed."""
     digests: list[bytes] = codec.from_plain(list[Digest], unpack_value(raw))
     return digests

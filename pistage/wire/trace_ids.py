@@ -1,4 +1,7 @@
-"""The ids of traces and spans. Agents and masters of all versions derive them alike, so the rule must never change."""
+"""Derives OpenTelemetry trace and span ids.
+
+Agents and masters of all versions must derive the same ids, so the algorithm must never change.
+"""
 
 from __future__ import annotations
 
@@ -6,15 +9,18 @@ import hashlib
 
 
 def trace_id_of(run_id: str) -> str:
-    """The id of a run's trace: 16 bytes, in hex."""
+    """Return the 16-byte id of a run's trace, in hex."""
     return hashlib.sha256(run_id.encode()).hexdigest()[:32]
 
 
 def span_id_of(owner_id: str, part: str | int = "") -> str:
-    """The span id of a run or an attempt, or of a part of it: a task by position, a step by id. 8 bytes, in hex."""
+    """Return the 8-byte span id, in hex, of a run or an attempt, or of one `part` of it.
+
+    A part is a task's position in a run, or a step's id in an attempt.
+    """
     return hashlib.sha256(f"{owner_id}/{part}".encode()).hexdigest()[:16]
 
 
 def traceparent_of(run_id: str, attempt_id: str, step_id: str) -> str:
-    """The W3C Trace Context that makes other spans children of a step's span. It is always sampled."""
+    """Return the W3C `traceparent` that makes other spans children of a step's span. It is always sampled."""
     return f"00-{trace_id_of(run_id)}-{span_id_of(attempt_id, step_id)}-01"

@@ -135,7 +135,8 @@ class MasterClock:
 
         A forward jump of the clock only affects the result after an hour.
         """
-        # The base is the difference of two clocks that were each rounded down, so it may be a millisecond too late.
+        # The base is the difference of two clock readings that were each rounded down, so it may be one millisecond too
+        # high.
         return self._sure.base_ms + self._machine.boottime_ms() - 1
 
     # --- on the leader -------------------------------------------------------------------------------------------

@@ -1,9 +1,10 @@
-"""Names of released versions that have moved since: programs that were written against them still find them.
+"""Backward compatibility: keeps the module paths and names of released versions importable after they have moved.
 
-A line of `names.txt` has a module of a release that is gone or lacks some of its names, the modules that have its
-names today, and those that are called otherwise or stand elsewhere, as `Old=New`, `Old=module:New` or, for a module
-that it imported, `old=module:`. These modules may be former ones, too. `scripts/move` writes the lines of what it
-moves. The modules of this folder stand in for what was removed; nothing else imports them.
+Each line of `names.txt` starts with a released module that was removed or lost some names. It then lists the modules
+that hold its names today, and the names that were renamed or moved, as `Old=New`, `Old=module:New` or, for a module
+that it imported, `old=module:`. The listed modules may be former ones themselves. `scripts/move` writes these lines.
+The modules in this package are shims for removed code, and nothing else imports them. See
+docs/internals/architecture.md.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ if TYPE_CHECKING:
 
 
 def install() -> None:
-    """Make former names importable."""
+    """Install the import hook that makes former module paths and names importable."""
     if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
         sys.meta_path.insert(0, _Finder())
 
 
 @cache
 def _table() -> dict[str, list[str]]:
-    """The words after each former module."""
+    """Load `names.txt` as a mapping from each former module to the rest of the words on its lines."""
     table: dict[str, list[str]] = {}
     for line in Path(__file__).with_name("names.txt").read_text(encoding="ascii").splitlines():
         module, *words = line.split()
@@ -38,7 +39,7 @@ def _table() -> dict[str, list[str]]:
 
 
 class _Finder:
-    """Finds the modules of the table, also those that are gone."""
+    """An import finder for the modules in `names.txt`, including those whose files were removed."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         if not name.startswith("pistage.") or name not in _table():
@@ -50,13 +51,13 @@ class _Finder:
 
 
 class _Loader:
-    """Loads a module by its own loader, if it still exists, and gives it a `__getattr__` for its former names."""
+    """An import loader that runs the real module, if it still exists, and adds a `__getattr__` for its former names."""
 
     def __init__(self, own: Any) -> None:
         self._own = own
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._own, name)  # sources and resources
+        return getattr(self._own, name)  # delegates access to sources and resources
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None
@@ -68,7 +69,7 @@ class _Loader:
 
 
 def _find(module: ModuleType, own: Callable[[str], Any] | None, name: str) -> Any:
-    """The `__getattr__` of a module, after its `own`."""
+    """Resolve a former name of `module`. This is its `__getattr__`, and first tries the module's `own` one."""
     words = _table()[module.__name__]
     places = [word for word in words if "=" not in word]
     elsewhere = dict(word.split("=") for word in words if "=" in word)
@@ -80,7 +81,8 @@ def _find(module: ModuleType, own: Callable[[str], Any] | None, name: str) -> An
     if own is not None:
         with suppress(AttributeError):
             return own(name)
-    # Imports ask a module for `__path__`, and a package for a module of its own before they load that.
+    # The import system probes a module for `__path__`, and a package for a submodule before it loads that. These
+    # lookups must fail normally.
     is_asked_by_import = name.startswith("__") or PathFinder.find_spec(name, vars(module).get("__path__", []))
     if not is_asked_by_import:
         inner = f"{module.__name__}.{name}"

@@ -1,4 +1,6 @@
-"""Stands in for what the HTTP API had while its routes stood in a table and its handlers got a whole `ApiContext`."""
+"""Compatibility shims for the HTTP API of earlier releases, which had a route table and passed `ApiContext` to
+handlers.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ OPEN_ROUTES = frozenset({*_OPEN, *HOOK_PATHS, "/console/{file}", *PAGES}) - OPEN
 
 
 class Exchange(Frozen, kw_only=False):
-    """The types of the answers of a route, and of its body."""
+    """The response types and the request body type of an API route."""
 
     answers: Mapping[int, Any]
     body: Any = None
@@ -43,7 +45,7 @@ EXCHANGES = {
 
 
 def __getattr__(name: str) -> Callable[..., SimpleNamespace]:
-    """`RunRoutes(context)` and the like: the handlers of `RunHandlers`, with the parts of that context."""
+    """Provide the former route classes: `RunRoutes(context)` returns the handlers of `RunHandlers`, and so on."""
     route_class = vars(routes).get(name.removesuffix("Routes") + "Handlers")
     if route_class is None or not name.endswith("Routes"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
@@ -101,5 +103,5 @@ def names_in(summary: str) -> list[str]:
 
 @web.middleware
 async def refuse_query_slips(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Does nothing: each handler of `routes_of` checks its own query."""
+    """Pass the request on unchanged, since each handler of `routes_of` validates its own query."""
     return await handler(request)

@@ -1,4 +1,4 @@
-"""Stands in for the lists, readers and schemas of keys that `pistage.core.definition.keys.table` has replaced."""
+"""Compatibility shims for the key lists, readers and schemas that `pistage.core.definition.keys.table` replaced."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Queries of release 0.3.0 for the runs of a head, which `runs_of_head` has replaced."""
+"""Compatibility shims for the queries of release 0.3.0 about the runs of a ref, which `runs_of_head` replaced."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from pistage.master.state.queries.repositories.head_queries import runs_of_head
 
 
 async def newest_runs(snapshot: Snapshot, repository: Row, head: Row) -> dict[str, str]:
-    """By file, the id of its newest run of the head's commit, else of the head."""
+    """Map each pipeline file to the ID of its newest run for the ref's latest commit, or else for the ref."""
     return {run.file: run.id for run in await runs_of_head(snapshot, repository, head)}
 
 
 async def states_of(snapshot: Snapshot, run_ids: list[str]) -> list[Row]:
-    """The `state` of each of these runs, and its mark `debugged`."""
+    """Return the columns `state` and `debugged` for each of the given runs."""
     sql = "SELECT state, debugged FROM run WHERE id IN (SELECT value FROM json_each(?))"
     return await snapshot.rows(sql, (json.dumps(run_ids),))

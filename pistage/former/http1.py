@@ -1,4 +1,4 @@
-"""Stands in for `pistage.client.http1`; `http.client` reads the responses."""
+"""Compatibility shim for the former `pistage.client.http1`, implemented with `http.client`."""
 
 from collections.abc import Iterator
 from typing import BinaryIO
@@ -7,7 +7,7 @@ from pistage.client import responses
 
 
 class ResponseHead:
-    """The head of a response."""
+    """The status line and headers of an HTTP response."""
 
     def __init__(self, status: int, reason: str, fields: dict[str, str], *, can_persist: bool) -> None:
         self.status, self.reason, self.fields, self.is_reusable = status, reason, fields, can_persist
@@ -17,7 +17,7 @@ class ResponseHead:
 
 
 def read_head(stream: BinaryIO) -> ResponseHead:
-    """Read the next head."""
+    """Read the status line and headers of the next HTTP response."""
     response = responses.read_head(stream)
     fields = {name.lower(): response.getheader(name, "").strip() for name in response.headers}
     head = ResponseHead(response.status, response.reason, fields, can_persist=not response.will_close)
@@ -26,5 +26,5 @@ def read_head(stream: BinaryIO) -> ResponseHead:
 
 
 def read_body(stream: BinaryIO, head: ResponseHead) -> Iterator[bytes]:
-    """Yield the body after a head of `read_head`."""
+    """Return an iterator over the body of a response that `read_head` returned."""
     return head.body

@@ -1,4 +1,4 @@
-"""Stands in for `pistage.core.record`: a subclass of `Record` is a frozen dataclass."""
+"""Compatibility shim for the former `pistage.core.record`: a subclass of `Record` is a frozen dataclass."""
 
 from dataclasses import dataclass
 
@@ -6,7 +6,7 @@ from pistage.client.value_base import ClientValue
 
 
 class Record(ClientValue):
-    """A frozen value whose fields are the annotations of its class."""
+    """Base class of frozen values whose fields are declared by class annotations."""
 
     def __init_subclass__(cls, *, kw_only: bool = True) -> None:
         try:

@@ -1,4 +1,7 @@
-"""Stand-ins for what earlier releases did to start and load sooner. None of them changes Python or a library."""
+"""No-op compatibility shims for the startup optimizations of earlier releases.
+
+None of them patches Python or a library.
+"""
 
 from __future__ import annotations
 
@@ -15,34 +18,34 @@ Schema = dict[str, Any]
 
 
 class UnknownKindError(Exception):
-    """Never raised."""
+    """An exception of earlier releases that is never raised, and remains only so that it can be imported."""
 
 
 def unchanged() -> AbstractContextManager[None]:
-    """A block that runs as it would anyway."""
+    """Return a context manager that does nothing."""
     return nullcontext()
 
 
 def first_init(cls: type, *, is_keyword_only: bool, real: Callable[[], Callable[..., None]]) -> Callable[..., None]:
-    """The real `__init__`, for the first instances as for all."""
+    """Return the real `__init__`, without any special case for a class's first instances."""
     return real()
 
 
 def schema_of(kind: Any) -> Schema:
-    """The JSON Schema of `kind`."""
+    """Return the JSON Schema of `kind`."""
     return msgspec.json.schema(kind)
 
 
 def as_sent(name: str, content: bytes) -> bytes:
-    """A file of the console is sent as it is."""
+    """Return the content of a console file unchanged."""
     return content
 
 
 def one_script(first: str, modules: Mapping[str, bytes]) -> bytes:
-    """The module `first`, which imports the others itself."""
+    """Return the JavaScript module `first` unbundled; it imports the other modules itself."""
     return modules[first]
 
 
 def two_scripts(first: str, soon: str, rest: str, modules: Mapping[str, bytes]) -> tuple[bytes, bytes]:
-    """The module `first`, which imports the others itself, and an empty script."""
+    """Return the JavaScript module `first` unbundled, and an empty second script."""
     return modules[first], b""

@@ -1,4 +1,4 @@
-"""Reads the results of a schedule by the slots of its present expression, as release 0.4.0 did."""
+"""Compatibility shim that reads a schedule's results by the slots of its current cron expression, as 0.4.0 did."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ SELECT nominal, run_id, state FROM time_result WHERE schedule_id = ? AND nominal
 
 
 async def results_of(snapshot: Snapshot, schedule_id: str, slots: Sequence[Slot]) -> list[tuple[TimeState, str]]:
-    """The result of each of these consecutive times, with the id of the run that decides it, or ""."""
+    """Return the result of each consecutive time slot, with the ID of the run that determines it, or ""."""
     if not slots:
         return []
     forgotten = await snapshot.value("SELECT forgotten_until FROM schedule WHERE id = ?", (schedule_id,))
     found = [(TimeState.UNKNOWN if forgotten and one.since <= forgotten else TimeState.MISSING, "") for one in slots]
     for nominal, run_id, state in await snapshot.rows(_RESULTS, (schedule_id, slots[0].since, slots[-1].until)):
         at = bisect_right(slots, nominal, key=lambda slot: slot.since) - 1
-        # An unfinished run decides, since a backfill must wait for it; else the newest does.
+        # An unfinished run takes precedence, since a backfill must wait for it. Otherwise the newest run does.
         decides = (state == TimeState.RUNNING, run_id) > (found[at][0] is TimeState.RUNNING, found[at][1])
         if nominal < slots[at].until and decides:
             found[at] = (TimeState(state), run_id)

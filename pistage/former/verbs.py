@@ -1,4 +1,4 @@
-"""Stands in for `pistage.cli.arguments.verb` and `pistage.cli.click_commands`: what they declare is click's own."""
+"""Compatibility shims that map the former `pistage.cli.arguments.verb` and `pistage.cli.click_commands` to click."""
 
 from __future__ import annotations
 
@@ -45,11 +45,11 @@ option, argument = partial(_declare, click.option), partial(_declare, click.argu
 
 
 def made(declared: click.Command) -> click.Command:
-    """The click command of a verb, which is the verb itself."""
+    """Return `declared` unchanged, since a declared CLI command is already a click command."""
     return declared
 
 
 def explain_misuse(words: Sequence[str], message: str) -> int:
-    """Print a usage error; returns the exit code."""
+    """Print a usage error and return its exit code."""
     UsageError(message, click.Context(cli, info_name="pistage")).show()
     return UsageError.exit_code

@@ -1,1 +1,5 @@
-"""The program `git`, as masters, agents and the command line run it."""
+"""Wrappers around the `git` executable, shared by masters, agents and the CLI.
+
+`program` runs it in isolation, `user_git` runs it in a user's working tree, and `working_files` lists the files of such
+a tree. See docs/internals/decisions/0025-repositories.md.
+"""

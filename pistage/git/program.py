@@ -1,4 +1,6 @@
-"""Runs `git` apart from the machine's configuration, with a deadline, and with credentials in its environment alone."""
+"""Runs `git` as a subprocess: isolated from the machine's configuration, with a timeout, and with credentials only in
+its environment.
+"""
 
 from __future__ import annotations
 
@@ -40,16 +42,16 @@ _SETTINGS: Final = {
 
 
 class GitError(PistageError):
-    """`git` has failed. The message ends with its own last words."""
+    """Raised when `git` fails. The message ends with the last lines of its error output."""
 
 
 def has_git() -> bool:
-    """Whether the program is installed."""
+    """Return whether `git` is installed."""
     return shutil.which("git") is not None
 
 
 def as_variables(settings: Mapping[str, str], environment: Mapping[str, str]) -> dict[str, str]:
-    """The variables that give Git these settings, after those that `environment` gives it."""
+    """Return the GIT_CONFIG_* variables that add `settings` to those that `environment` already defines."""
     given = environment.get("GIT_CONFIG_COUNT", "")
     first = int(given) if re.fullmatch("[0-9]{1,4}", given) else 0
     variables = {"GIT_CONFIG_COUNT": str(first + len(settings))}
@@ -71,12 +73,14 @@ async def run_git(
     lock: int | None = None,
     personal: Mapping[str, str] | None = None,
 ) -> bytes:
-    """What `git WORDS` prints in `directory`. Once this returns or raises, the program and its children are gone.
+    """Run `git WORDS` in `directory` and return its standard output.
 
-    The credentials of `remote` go to its address alone. GitError `unavailable` if it fails or takes too long;
-    PistageError `too_large` if it prints too much, unless it `may_cut` that; `conflict` without the program. `lock` is
-    a descriptor that the program inherits: its `flock` lasts as long as the program, also if this process is killed.
-    With a `personal` environment, Git reads the configuration that it finds by that.
+    When this returns or raises, git and its children have exited. The credentials of `remote` are sent only to its URL.
+    `lock` is a file descriptor that git inherits, so that its `flock` lasts as long as git runs, even if this process
+    is killed. With a `personal` environment, git reads the configuration that this environment points to.
+
+    Raise `GitError` (`unavailable`) if git fails or times out. Raise `PistageError` with `too_large` if it prints too
+    much and `may_cut` is false, and with `conflict` if git is not installed.
     """
     with _settings_for(remote) as of_remote:
         environment = _environment(_SETTINGS | of_remote | dict(settings or {}), personal) | dict(variables or {})
@@ -113,8 +117,8 @@ def _settings_for(remote: GitRemote | None) -> Iterator[dict[str, str]]:
 
 def _environment(settings: Mapping[str, str], personal: Mapping[str, str] | None) -> dict[str, str]:
     if personal is None:
-        settings = {"http.followRedirects": "false", **settings}  # the header with the credentials would go along
-        if trusted := os.environ.get("SSL_CERT_FILE"):  # Python heeds it, and Git does not
+        settings = {"http.followRedirects": "false", **settings}  # a redirect would forward the Authorization header
+        if trusted := os.environ.get("SSL_CERT_FILE"):  # Python honors this variable, but Git does not
             settings = {"http.sslCAInfo": trusted, **settings}
         personal = {name: os.environ[name] for name in _INHERITED if name in os.environ} | _APART
     return {**personal, **_ENVIRONMENT, **as_variables(settings, personal)}
@@ -144,7 +148,7 @@ async def _start(
 
 
 async def _communicate(process: asyncio.subprocess.Process, stdin: bytes, bytes_max: int) -> tuple[bytes, bytes]:
-    """Its output, a little more than `bytes_max` at most, and the end of its errors."""
+    """Return the process's standard output, cut off soon after `bytes_max`, and the tail of its standard error."""
     assert process.stdin is not None and process.stdout is not None and process.stderr is not None
     process.stdin.write(stdin)
     process.stdin.close()
@@ -179,7 +183,7 @@ async def _end(process: asyncio.subprocess.Process) -> None:
 
 
 def _masked(errors: bytes, remote: GitRemote | None) -> bytes:
-    """Git prints the text of a server's refusal, which may repeat the credentials."""
+    """Mask the remote's credentials in Git's error output, which may quote a server response that repeats them."""
     if remote is None or not remote.password:
         return errors
     for secret in (remote.authorization.removeprefix("Basic "), remote.password):
@@ -190,6 +194,6 @@ def _masked(errors: bytes, remote: GitRemote | None) -> bytes:
 def _last_words(errors: bytes) -> str:
     lines = [line.strip() for line in errors.decode(errors="replace").splitlines() if line.strip()]
     cause = max((at for at, line in enumerate(lines) if line.startswith("fatal: ")), default=len(lines))
-    last = lines[max(0, min(cause, len(lines) - 2)) :]  # advice may follow the cause
+    last = lines[max(0, min(cause, len(lines) - 2)) :]  # Git may print advice after the cause
     said = "; ".join(line.removeprefix("fatal: ").removeprefix("error: ") for line in last)
     return "".join(char if char.isprintable() else " " for char in said)[:500] or "it said nothing"

@@ -1,4 +1,4 @@
-"""Runs `git` in a person's own working tree, with the configuration that their own `git` reads there."""
+"""Runs `git` in a user's own working tree, with the user's Git configuration."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from typing import Final
 
 from pistage.git.program import run_git
 
-#: Other values would run programs, write, or make files that the Git of an image cannot read.
+#: Overrides of the user's settings. Other values could run programs, write to the tree, or create files that the Git in
+#: an image cannot read.
 _SETTINGS: Final = {
     "core.fsmonitor": "",
     "core.ignoreStat": "false",
@@ -24,7 +25,8 @@ _SETTINGS: Final = {
     "pack.packSizeLimit": "0",
     "submodule.recurse": "false",
 }
-#: Git's variables that configure it. The others select a repository, as in a hook, or change what commands print.
+#: Prefixes of the GIT_ variables that are passed on because they configure Git. The others select a repository (as in a
+#: hook) or change the output of commands.
 _CONFIGURING: Final = (
     "GIT_CONFIG_",
     "GIT_ALLOW_PROTOCOL",
@@ -45,7 +47,10 @@ async def run_git_in_tree(
     variables: Mapping[str, str] | None = None,
     settings: Mapping[str, str] | None = None,
 ) -> bytes:
-    """As `run_git`, for commands that change nothing in the tree."""
+    """Run a Git command that does not modify the working tree at `top`, with the user's configuration.
+
+    See `run_git` for the result and the errors.
+    """
     own = {name: value for name, value in os.environ.items() if name[:4] != "GIT_" or name.startswith(_CONFIGURING)}
     every = _SETTINGS | dict(settings or {})
     return await run_git(

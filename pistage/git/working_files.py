@@ -1,4 +1,4 @@
-"""The files of a working tree that tasks get: those that are tracked, and the others that are not ignored."""
+"""Lists the files of a Git working tree that tasks receive: tracked files, and untracked files that are not ignored."""
 
 from __future__ import annotations
 
@@ -10,16 +10,17 @@ from typing import Final, NamedTuple
 
 from pistage.value import Frozen
 
-#: Modes, as Git writes them.
+#: File modes in Git's notation.
 REGULAR, EXECUTABLE, LINK, SUBMODULE = "100644", "100755", "120000", "160000"
 _BOOLEAN: Final = ("config", "--default=true", "--get", "--bool")
 
 
 class TreeListing(Frozen):
-    """The `modes` in the index by path, and the `others` and the `nested` repositories that are not ignored.
+    """Git's view of a working tree.
 
-    Git does not look at the files that are `sparse`, or `assumed` to be unchanged. Where the file system has no modes
-    or no links, as on a drive of Windows, Git takes them from the index.
+    `modes` maps each tracked path to its mode in the index. `others` holds the untracked files and `nested` the nested
+    repositories, excluding ignored ones. Git does not examine files that are `sparse` or `assumed` unchanged. On a file
+    system without modes or symbolic links, such as a Windows drive, Git takes them from the index.
     """
 
     modes: Mapping[str, str]
@@ -32,7 +33,7 @@ class TreeListing(Frozen):
 
 
 class WorkingFile(NamedTuple):
-    """A file, a link with its `target`, or the directory of a submodule."""
+    """An entry of a working tree: a file, a symbolic link with its `target`, or the directory of a submodule."""
 
     path: str
     mode: str
@@ -40,7 +41,7 @@ class WorkingFile(NamedTuple):
 
 
 async def list_tree(git: Callable[..., Awaitable[bytes]]) -> TreeListing:
-    """What Git says of the tree in which `git` runs it."""
+    """List the tracked and untracked files of a working tree. `git` runs a Git command in that tree."""
     rows = [row.split("\t", 1) for row in _rows(await git("ls-files", "-z", "-v", "--stage"))]
     others = _rows(await git("ls-files", "-z", "--others", "--exclude-standard"))
     return TreeListing(
@@ -55,7 +56,10 @@ async def list_tree(git: Callable[..., Awaitable[bytes]]) -> TreeListing:
 
 
 def working_files(top: Path, listed: TreeListing) -> Iterator[WorkingFile]:
-    """What is there of the listed paths, in order, and not behind a link. It blocks, and raises OSError."""
+    """Yield the listed paths that exist on disk and are not behind a symbolic link, in sorted order.
+
+    This does blocking I/O and may raise `OSError`.
+    """
     directories = {"": True}
 
     def is_directory(path: str) -> bool:

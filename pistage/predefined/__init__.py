@@ -1,4 +1,8 @@
-"""Predefined: the shipped actions, examples and systemd units, read from the wheel, or from the checkout's `conf/`."""
+"""The files that ship with Pistage: predefined actions, example pipelines and systemd units.
+
+They are read from the wheel, or from `conf/` in a source checkout. See
+docs/internals/decisions/0022-predefined-actions.md.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +16,12 @@ from pistage.errors import Code, PistageError, closest_match
 
 _SUFFIXES = (".yaml", ".json")
 _NAME = re.compile(r"^name: *(.+?) *$", re.MULTILINE)
-#: What an example begins with says what it shows: a comment, or in JSON the description.
+#: Matches an example's description: its leading comment, or the `description` key in JSON.
 _ABOUT = re.compile(r'\A(?:# (.+\n(?:# .+\n)*)|.*?"description": "(.+?)")', re.DOTALL)
 
 
 class Example:
-    """A definition to copy and change: the `name` by which it is asked for, its file's name, and what it shows."""
+    """An example pipeline file that users can copy, with its short name, file name, content and description."""
 
     __slots__ = ("about", "file", "name", "text")
 
@@ -31,12 +35,12 @@ class Example:
 
 @cache
 def predefined_actions() -> dict[str, str]:
-    """Name -> document of every action that can be used without being registered."""
+    """Return the source of every predefined action by name. These actions need not be registered."""
     return {_name_of(text): text for text in _texts("actions").values()}
 
 
 def example(name: str) -> Example:
-    """The example called `name`, or by its file's name; PistageError if there is none."""
+    """Return the example with the given name or file name. Raise a `not_found` error if there is none."""
     known = examples()
     for one in known:
         if name in (one.name, one.file):
@@ -48,17 +52,17 @@ def example(name: str) -> Example:
 
 @cache
 def examples() -> tuple[Example, ...]:
-    """All examples, by name."""
+    """Return all examples, sorted by file name."""
     return tuple(Example(file, text) for file, text in _texts("examples").items())
 
 
 def deployment_file(name: str) -> str:
-    """The text of a file of `conf/deploy` that pyproject.toml ships."""
+    """Return the content of a file from `conf/deploy`. pyproject.toml must include that file in the wheel."""
     return (_directory("deploy") / name).read_text(encoding="utf-8")
 
 
 def _texts(kind: str) -> dict[str, str]:
-    """By the names of the files."""
+    """Return the contents of the YAML and JSON files in the shipped directory `kind`, by file name."""
     found = sorted(_directory(kind).iterdir(), key=lambda file: file.name)
     return {file.name: file.read_text(encoding="utf-8") for file in found if file.name.endswith(_SUFFIXES)}
 
@@ -69,7 +73,7 @@ def _directory(kind: str) -> Traversable:
 
 
 def _name_of(text: str) -> str:
-    """Our own documents give their name plainly on a line of its own."""
+    """Return a predefined action's name without parsing YAML. Shipped actions have it unquoted on its own line."""
     found = _NAME.search(text)
     assert found is not None, "a predefined action has no name"
     return found[1]

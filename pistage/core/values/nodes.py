@@ -1,4 +1,4 @@
-"""A document as a tree of nodes with line, column and path, and the bounds that every document must keep."""
+"""The node tree of a parsed YAML or JSON document, with source positions, and the size limits for every document."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from pistage.value import Frozen, Mutable, field, replace
 
 
 class Path(Frozen, kw_only=False):
-    """A place in a document, as a chain of parts to the root. It is cheap to make; the text is made on demand."""
+    """The path of a node in a document, such as `tasks.build.steps[0]`, stored as a linked list up to the root.
+
+    A path is cheap to create, because its string form is built only on demand.
+    """
 
     parent: Path | None = None
     part: str | int = ""
@@ -39,13 +42,13 @@ def _spelled(part: str | int) -> str:
 
 
 def shortened(text: str, chars_max: int = 60) -> str:
-    """`text` on one line of at most `chars_max` characters, for a message."""
+    """Collapse `text` to one line of at most `chars_max` characters, for use in a message."""
     line = " ".join(text[: 4 * chars_max].split())
     return line if len(line) <= chars_max else line[: chars_max - 1] + "…"
 
 
 def describe_text(text: str) -> str:
-    """A text in words for a message, with a note of blanks around it and of invisible characters in it."""
+    """Describe a string for a message, pointing out surrounding spaces and invisible characters."""
     if not text:
         return "an empty string"
     shown = f"the string '{shortened(text, 40)}'"
@@ -57,22 +60,24 @@ def describe_text(text: str) -> str:
 
 
 class SourcePosition(Frozen, eq=False):
-    """A position in a document: line and column, from 1, and the path."""
+    """A position in a YAML or JSON document: its 1-based line and column, and its path."""
 
     line: int = 1
     column: int = 1
     path: Path = field(default_factory=Path)
 
 
-#: Of what was given beside the document, such as `--with NAME=VALUE`.
+#: The position of values that come from outside the document, such as `--with NAME=VALUE`.
 NOT_IN_THE_DOCUMENT: Final = SourcePosition(line=0, column=0)
 
 
 class ScalarNode(SourcePosition):
-    """A scalar: `text` is always as written, whatever it means. `is_unknown`: its template lacks a parameter.
+    """A scalar node. `text` is always the original spelling, whatever the scalar's type.
 
-    Without quotes in YAML, `rows` are the lines that were joined, if there are several; `has_comment`: one ended it.
-    `is_skipped`: it was rendered for something that does not run, so nothing is wrong with whatever it became.
+    - `is_unknown`: the value is unknown because its template lacks a parameter.
+    - `is_skipped`: it was rendered for a step or task that does not run, so its value is not validated.
+    - `rows`: for an unquoted YAML scalar that spans several lines, those lines.
+    - `has_comment`: a comment ended an unquoted YAML scalar.
     """
 
     text: str
@@ -84,24 +89,24 @@ class ScalarNode(SourcePosition):
 
 
 class ListNode(SourcePosition):
-    """A sequence."""
+    """A node for a YAML sequence or JSON array."""
 
     items: tuple[Node, ...]
 
 
 class MapNode(SourcePosition):
-    """A mapping in the order of the document; `keys` has the position of each key."""
+    """A mapping node, with its entries in document order. `keys` holds the source position of each key."""
 
     entries: dict[str, Node]
     keys: dict[str, ScalarNode]
 
     def get(self, key: str) -> Node | None:
-        """The value of `key`; None if it is absent or null, which means the same everywhere."""
+        """Return the value of `key`, or None if it is absent or null. Pistage treats the two alike everywhere."""
         node = self.entries.get(key)
         return None if node is None or is_null(node) else node
 
     def without(self, *keys: str) -> MapNode:
-        """The mapping without `keys`."""
+        """Return a copy of the mapping without `keys`."""
         return replace(self, entries={key: node for key, node in self.entries.items() if key not in keys})
 
 
@@ -109,17 +114,17 @@ Node = ScalarNode | ListNode | MapNode
 
 
 def is_null(node: Node) -> bool:
-    """Whether the node is a null."""
+    """Return whether `node` is a null scalar."""
     return isinstance(node, ScalarNode) and node.kind is ScalarKind.NULL
 
 
 def is_true(node: ScalarNode) -> bool:
-    """The value of a boolean scalar."""
+    """Return the value of a boolean scalar."""
     return node.text.lower() == "true"
 
 
 def below(root: Node) -> Iterator[Node]:
-    """`root` and every node under it, in the order of the document."""
+    """Yield `root` and all its descendants in document order."""
     pending: list[Node] = [root]
     while pending:
         node = pending.pop()
@@ -132,7 +137,10 @@ def below(root: Node) -> Iterator[Node]:
 
 
 def text_values(node: Node) -> Any:
-    """The value of a node with scalars as written, but booleans in lower case and null as None."""
+    """Convert a node to dicts, lists and strings.
+
+    Scalars keep their spelling, except that booleans are lowercased and null becomes None.
+    """
     match node:
         case ListNode():
             return [text_values(item) for item in node.items]
@@ -147,7 +155,7 @@ def text_values(node: Node) -> Any:
 
 
 class UnreadableError(Exception):
-    """The text cannot be read at all. The attributes become its only finding."""
+    """Raised if a YAML or JSON document cannot be parsed at all. Its attributes become the only diagnostic."""
 
     def __init__(self, code: str, message: str, hint: str | None, at: SourcePosition) -> None:
         super().__init__(message)
@@ -158,23 +166,23 @@ class UnreadableError(Exception):
 
 
 class DocumentBounds(Mutable, kw_only=False):
-    """Limits for every document, in YAML and JSON alike, which readers check as they read.
+    """Enforces the size and depth limits of a document while it is parsed, for both YAML and JSON.
 
-    Readers are recursive: the limit on depth keeps them from exhausting the stack.
+    The parsers are recursive, so the depth limit keeps them from exhausting the stack.
     """
 
     count: int = 0
-    may_merge: bool = False  # `<<` is a key of YAML alone
-    faults: list[UnreadableError] | None = None  # if it is a list, reading goes on where it can
+    may_merge: bool = False  # `<<` merge keys are allowed, which is only true for YAML
+    faults: list[UnreadableError] | None = None  # if set, recoverable errors are collected here and parsing continues
 
     def refuse(self, fault: UnreadableError) -> None:
-        """Raise a fault after which the rest could be read, or add it to `faults`."""
+        """Raise a recoverable error, or add it to `faults` if errors are being collected."""
         if self.faults is None:
             raise fault
         self.faults.append(fault)
 
     def node(self, line: int, column: int) -> None:
-        """Count a key or value."""
+        """Count one key or value, and raise `UnreadableError` if the document has too many."""
         self.count += 1
         if self.count > limits.DOCUMENT_NODES_MAX:
             raise UnreadableError(
@@ -185,13 +193,13 @@ class DocumentBounds(Mutable, kw_only=False):
             )
 
     def depth(self, depth: int, place: SourcePosition) -> None:
-        """Check a mapping or a list inside `depth` others."""
+        """Raise `UnreadableError` if a mapping or list at nesting level `depth` is too deep."""
         if depth >= limits.DOCUMENT_DEPTH_MAX:
             message = f"the document is nested deeper than {limits.DOCUMENT_DEPTH_MAX} levels"
             raise UnreadableError("too-deep", message, "take it apart into actions", place)
 
     def key(self, key: ScalarNode, keys: dict[str, ScalarNode]) -> None:
-        """Check a key, and add it to the `keys` of its mapping."""
+        """Reject a duplicate, empty or unsupported key. Otherwise add it to the `keys` of its mapping."""
         if key.text in keys:
             message = f"the key '{shortened(key.text)}' is there twice: first on line {keys[key.text].line}"
             self.refuse(UnreadableError("repeated-key", message, "keep one of them", key))
@@ -202,12 +210,12 @@ class DocumentBounds(Mutable, kw_only=False):
         keys[key.text] = key
 
     def no_key(self, place: SourcePosition) -> UnreadableError:
-        """The error for a mapping or a list in place of a key."""
+        """Build the error for a mapping or list that is used as a key."""
         message, hint = "a key must be a text, not a mapping or a list", "quote the key if it is meant as text"
         return UnreadableError("bad-key", message, hint, place)
 
     def characters(self, text: str, at: SourcePosition) -> None:
-        """Refuse characters that no command or file can hold; an escape may have made them."""
+        """Reject NUL and surrogate characters, which escapes can produce but no command or file can contain."""
         found = _FORBIDDEN.search(text)
         if found:
             message = f"a text holds the character U+{ord(found[0]):04X}, which no command or file can hold"

@@ -1,4 +1,4 @@
-"""Parameters of runs: read from flags, files and requests, and stored in the state, with numbers as written."""
+"""Parsing and storage of run parameters from CLI options, files and requests, preserving how numbers are spelled."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pistage.core.values.text import NoTextError, decode_text
 
 
 def value_of(node: Node) -> Any:
-    """The value of a node."""
+    """Convert a node to Python values in which numbers and booleans keep their spelling."""
     match node:
         case ListNode():
             return [value_of(item) for item in node.items]
@@ -26,14 +26,14 @@ def value_of(node: Node) -> Any:
 
 
 def value_of_flag(text: str) -> Any:
-    """The value of a flag `NAME=text`, the same as of `NAME: text` in a file; but no text is "", not null."""
+    """Parse the value of a CLI option `NAME=text` like `NAME: text` in a file, except that an empty value is ""."""
     return scalar_value(text, kind_of(text)) if text else text
 
 
 def loads(text: str | bytes, *, has_constants: bool = True) -> Any:
-    """Read JSON, with numbers as written; UnreadableError if it is invalid or repeats a key.
+    """Parse JSON, preserving how numbers are spelled. Raise `UnreadableError` if it is invalid or repeats a key.
 
-    With `has_constants`, NaN and the infinities are accepted, which Python writes although JSON has none.
+    With `has_constants`, NaN and the infinities are accepted, which Python writes although JSON does not allow them.
     """
     try:
         said = decode_text(text) if isinstance(text, bytes) else text
@@ -47,11 +47,14 @@ def loads(text: str | bytes, *, has_constants: bool = True) -> Any:
     except NoTextError as error:
         raise UnreadableError("bad-encoding", f"it {error.message}", error.hint, SourcePosition()) from None
     except (ValueError, RecursionError):
-        return value_of(read_json(said))  # less strict, and says what is wrong where
+        return value_of(read_json(said))  # this parser is more lenient, and reports the position of an error
 
 
 def read_parameters(given: Mapping[str, Any] | str) -> dict[str, Any]:
-    """The parameters of a request: an object, or the text of a file of them; UnreadableError if it is no mapping."""
+    """Return the parameters of a request, which are either an object or a YAML or JSON string.
+
+    Raise `UnreadableError` if the string is not a mapping.
+    """
     if not isinstance(given, str):
         return dict(given)
     node = read_tree(given).root
@@ -63,11 +66,11 @@ def read_parameters(given: Mapping[str, Any] | str) -> dict[str, Any]:
 
 
 def to_stored(parameters: Mapping[str, Any], *, is_exact: bool) -> dict[str, Any]:
-    """Parameters for a later run, in the form of the state: {"parameters", "written"}.
+    """Convert the parameters for a later run to their stored form: {"parameters", "written"}.
 
-    `parameters` is plain JSON, with a text for each number that Python would spell differently. `written` is the text
-    that has them exactly. It is "" if `parameters` does, or if `is_exact` is false because masters of older versions do
-    not know it.
+    `parameters` is plain JSON, in which a number that Python would spell differently becomes a string. `written` is a
+    string with the exact spellings. It is "" if `parameters` is already exact, or if `is_exact` is false because older
+    masters do not support the field.
     """
     plain = {name: _plain(value) for name, value in parameters.items()}
     written = dumps(parameters) if is_exact else ""
@@ -75,7 +78,7 @@ def to_stored(parameters: Mapping[str, Any], *, is_exact: bool) -> dict[str, Any
 
 
 def from_stored(parameters: Mapping[str, Any], written: str) -> dict[str, Any]:
-    """The parameters that `to_stored` was given."""
+    """Restore the parameters that `to_stored` converted."""
     return read_parameters(written) if written else dict(parameters)
 
 

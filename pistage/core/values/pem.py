@@ -1,4 +1,4 @@
-"""Finds the PEM blocks (RFC 7468) in a file, whatever surrounds them and however the file was saved."""
+"""Extracts PEM blocks (RFC 7468) from a file, regardless of surrounding text, encoding and line endings."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from typing import Final
 
 from pistage.core.values.text import NoTextError, encoding_of
 
-#: A block begins a line, or follows the last one. Any other is commented out, and must not be trusted.
+#: A block must start a line or directly follow the previous block. Any other block is commented out and must not be
+#: trusted.
 _BLOCK: Final = re.compile(
     r"(?:(?<![^\r\n])|(?<=[A-Z]-----))(?:[^\S\r\n]|\ufeff)*"
     r"-----BEGIN ([A-Z0-9 ]{1,40})-----([^-]*(?:-[^-]+)*)-----END \1-----"
@@ -15,7 +16,10 @@ _BLOCK: Final = re.compile(
 
 
 def pem_in(content: str | bytes, kind: str = "") -> str:
-    """The blocks whose label ends with `kind`, in ASCII, without indentation or empty lines; "" if there are none."""
+    """Return the PEM blocks whose label ends with `kind`, or "" if there are none.
+
+    The result is ASCII, without indentation or empty lines.
+    """
     text = content if isinstance(content, str) else _text_of(content)
     blocks = (
         f"-----BEGIN {label}-----\n{body}\n-----END {label}-----"
@@ -27,12 +31,12 @@ def pem_in(content: str | bytes, kind: str = "") -> str:
 
 
 def certificates_in(content: str | bytes) -> str:
-    """The certificates of a bundle, without its comments and its keys."""
+    """Return the certificates in a PEM bundle, without its comments and private keys."""
     return pem_in(content, "CERTIFICATE")
 
 
 def _text_of(content: bytes) -> str:
-    """Comments may be in any encoding."""
+    """Decode a PEM file leniently, since its comments may be in any encoding."""
     try:
         return content.decode(encoding_of(content)[1], "replace")
     except NoTextError:

@@ -1,4 +1,4 @@
-"""The type and value of plain scalars, by the core schema of YAML 1.2."""
+"""Type resolution for unquoted scalars by the YAML 1.2 core schema, and numbers that keep their spelling."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ _INTEGER: Final = re.compile(r"[-+]?(?:0|[1-9][0-9]*)|0o[0-7]+|0x[0-9a-fA-F]+")
 _FLOAT: Final = re.compile(
     r"[-+]?(?:\.[0-9]+|(?:0|[1-9][0-9]*)(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]+)?|[-+]?\.(?:inf|Inf|INF)|\.(?:nan|NaN|NAN)"
 )
-_NUMBER_CHARS_MAX: Final = 64  # longer rows of digits are text
+_NUMBER_CHARS_MAX: Final = 64  # longer digit sequences are strings
 
 
 def kind_of(text: str) -> ScalarKind:
-    """The type of the plain scalar `text`: as in YAML 1.2, but digits after a leading zero are text.
+    """Return the type of an unquoted scalar. This follows YAML 1.2, except that a leading zero makes digits a string.
 
-    So `on`, `yes`, `12:30:00`, `2024-01-01` and `0755` are texts, and only `true` and `false` are booleans.
+    So `on`, `yes`, `12:30:00`, `2024-01-01` and `0755` are strings, and only `true` and `false` are booleans.
     """
     if text[:1] not in _NUMBER_STARTS:
         return _WORDS.get(text, ScalarKind.TEXT)
@@ -46,7 +46,7 @@ def kind_of(text: str) -> ScalarKind:
 
 
 def number_of(text: str) -> int | float:
-    """The value of a scalar whose kind is a number."""
+    """Parse a scalar whose kind is integer or float."""
     if _INTEGER.fullmatch(text):
         digits = text.lstrip("+-")
         return int(text, 0) if digits.startswith(("0o", "0x")) else int(text)
@@ -66,8 +66,9 @@ class Number:
 
     @property
     def value(self) -> int | float:
-        """The plain int or float."""
-        return int(self) if isinstance(self, int) else float(self)  # type: ignore[arg-type]  # one or the other
+        """Return the value as a plain int or float."""
+        # It is always an int or a float.
+        return int(self) if isinstance(self, int) else float(self)  # type: ignore[arg-type]
 
 
 class _Integer(Number, int):
@@ -79,7 +80,7 @@ class _Float(Number, float):
 
 
 class Boolean(Frozen, kw_only=False):
-    """A boolean with capitals, such as `True`. Used as a text it keeps that spelling."""
+    """A boolean that was written with capitals, such as `True`. It keeps that spelling when it is used as a string."""
 
     text: str
 
@@ -89,7 +90,7 @@ class Boolean(Frozen, kw_only=False):
 
 
 def scalar_value(text: str, kind: ScalarKind) -> str | bool | Number | Boolean | None:
-    """The value of a scalar of that kind."""
+    """Convert a scalar of the given kind to a Python value that preserves its spelling."""
     match kind:
         case ScalarKind.TEXT:
             return text

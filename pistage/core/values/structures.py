@@ -1,6 +1,6 @@
-"""The single values inside lists and mappings, by their places.
+"""Addresses the scalar values inside nested lists and mappings by positional paths.
 
-A place counts positions, also in a mapping, so that no key can spell one: "/0/1" is the second entry of the first item.
+A path uses positions even in a mapping, so that no key can imitate one: "/0/1" is the second entry of the first item.
 """
 
 from __future__ import annotations
@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-#: Every place inside a list or a mapping begins with it, and no name of a variable or in a template has it.
+#: The separator that starts every path into a list or mapping. No variable name or template name contains it.
 INSIDE: Final = "/"
 
 
 def leaves_of(value: Any, place: str = "") -> Iterator[tuple[str, Any]]:
-    """Each single value in `value`, with its place."""
+    """Yield the positional path and the value of each scalar in `value`."""
     if isinstance(value, list | Mapping):
         for number, item in enumerate(value.values() if isinstance(value, Mapping) else value):
             yield from leaves_of(item, f"{place}{INSIDE}{number}")
@@ -22,7 +22,7 @@ def leaves_of(value: Any, place: str = "") -> Iterator[tuple[str, Any]]:
 
 
 def with_leaves(value: Any, leaves: Mapping[str, Any], place: str = "") -> Any:
-    """A copy of `value` that has these values at their places."""
+    """Return a copy of `value` in which the scalars at the paths in `leaves` are replaced."""
     if isinstance(value, Mapping):
         return dict(zip(value, with_leaves(list(value.values()), leaves, place), strict=True))
     if isinstance(value, list):

@@ -1,6 +1,6 @@
-"""Decodes the bytes of files, requests and pipes to text. Errors never quote the content.
+"""Text decoding for files, requests and pipes, and helpers for invisible characters. Errors never quote the content.
 
-UTF-8 and UTF-16 are accepted, with or without a byte-order mark. Line ends become single newlines.
+UTF-8 and UTF-16 are accepted, with or without a byte-order mark. Line endings are normalized to newlines.
 """
 
 from __future__ import annotations
@@ -9,14 +9,14 @@ import codecs
 import re
 from typing import Final
 
-#: Invisible characters that are no blanks to YAML, JSON, a shell or in a token. Joiners are not among them, since some
+#: Invisible characters that YAML, JSON, shells and tokens do not treat as whitespace. Joiners are excluded, since some
 #: writing systems and emoji need them.
 UNSEEN: Final = (
     "\u0085\u00a0\u00ad\u1680\u180e\u2000\u2001\u2002\u2003\u2004\u2005\u2006\u2007\u2008\u2009\u200a\u200b"
     "\u2028\u2029\u202f\u205f\u2060\u3000\ufeff"
 )
 _AROUND: Final = f" \t\n\v\f\r\x1c\x1d\x1e\x1f{UNSEEN}"
-#: Typographic quotes of office programs and web pages, which have no meaning here.
+#: Typographic ("smart") quotes from word processors and web pages, which do not work as quotes.
 OFFICE_QUOTES: Final = frozenset("\u201c\u201d\u201e\u201f\u2018\u2019\u201a\u00ab\u00bb\u2033\uff02")
 _NAMES: Final = {
     "\t": "a tab",
@@ -31,7 +31,7 @@ _NAMES: Final = {
     "\ufeff": "a byte-order mark",
 }
 _DECLARED: Final = rb"(?:[ \t\f]*(?:#[^\n]*)?\n)?[ \t\f]*#[^\n]*?coding[:=][ \t]*(?P<name>[-\w.]+)"
-_MARKS: Final = (  # those of UTF-32 first, since they begin like those of UTF-16
+_MARKS: Final = (  # UTF-32 first, since its marks start like those of UTF-16
     (codecs.BOM_UTF32_LE, ""),
     (codecs.BOM_UTF32_BE, ""),
     (codecs.BOM_UTF8, "utf-8"),
@@ -41,7 +41,10 @@ _MARKS: Final = (  # those of UTF-32 first, since they begin like those of UTF-1
 
 
 class NoTextError(ValueError):
-    """The bytes are not text. `message` completes a sentence that begins with their name; positions count from 1."""
+    """Raised if bytes cannot be decoded as text.
+
+    `message` is a predicate that follows the name of the input. `line` and `column` count from 1.
+    """
 
     def __init__(self, message: str, hint: str, line: int = 1, column: int = 1) -> None:
         super().__init__(message)
@@ -49,14 +52,14 @@ class NoTextError(ValueError):
 
 
 def decode_text(data: bytes) -> str:
-    """Decode a text without its byte-order mark; NoTextError says what is wrong, and where."""
+    """Decode bytes, drop the byte-order mark and normalize line endings. Raise `NoTextError` if they are not text."""
     return with_newlines(_decoded(data))
 
 
 def decode_source(data: bytes) -> str:
     """Decode a script, which may declare its encoding in one of its first two lines, as in Python (PEP 263).
 
-    The declaration is changed to UTF-8, in which the script is used from here on.
+    The declaration is rewritten to UTF-8, which is the script's encoding from then on.
     """
     try:
         return decode_text(data)
@@ -72,9 +75,9 @@ def decode_source(data: bytes) -> str:
 
 
 def with_newlines(text: str) -> str:
-    """The text with every line end as a single newline.
+    """Normalize line endings to newlines.
 
-    A lone carriage return is a line end only in a text without newlines.
+    A lone carriage return counts as a line ending only if the string contains no newline.
     """
     if "\r" not in text:
         return text
@@ -82,27 +85,30 @@ def with_newlines(text: str) -> str:
 
 
 def position_after(before: str) -> tuple[int, int]:
-    """Line and column, from 1, of the character after the text `before`."""
+    """Return the 1-based line and column of the character that follows the string `before`."""
     return before.count("\n") + 1, len(before) - (before.rfind("\n") + 1) + 1
 
 
 def strip_invisible(text: str) -> str:
-    """The text without blanks and invisible characters around it."""
+    """Strip whitespace and invisible characters from both ends of `text`."""
     return text.strip(_AROUND)
 
 
 def beginning_of(text: str, chars_max: int) -> str:
-    """At most so many characters, the last of them a `…` if there were more: masking knows a cut by that sign."""
+    """Truncate `text` to its first `chars_max` characters, ending with `…` if it was cut.
+
+    Secret masking relies on that character to detect a cut.
+    """
     return text if len(text) <= chars_max else f"{text[: chars_max - 1]}…"
 
 
 def end_of(text: str, chars_max: int) -> str:
-    """As `beginning_of`, for the last characters."""
+    """Truncate `text` to its last `chars_max` characters, starting with `…` if it was cut."""
     return text if len(text) <= chars_max else f"…{text[1 - chars_max :]}"
 
 
 def describe_character(char: str) -> str:
-    """An invisible or misleading character in words, for a message: `a no-break space (U+00A0)`."""
+    """Describe an invisible or misleading character for a message, such as `a no-break space (U+00A0)`."""
     if char.isascii() and char.isprintable():
         return f"'{char}'"
     name = _NAMES.get(char) or (f"'{char}'" if char.isprintable() else "the character")
@@ -110,7 +116,7 @@ def describe_character(char: str) -> str:
 
 
 def encoding_of(data: bytes) -> tuple[bytes, str]:
-    """The byte-order mark and the encoding of a text that begins so; NoTextError for UTF-32."""
+    """Detect the byte-order mark and the encoding from the first bytes of a file. Raise `NoTextError` for UTF-32."""
     mark, encoding = next(((mark, name) for mark, name in _MARKS if data.startswith(mark)), (b"", "utf-8"))
     if mark and not encoding:
         raise NoTextError("is UTF-32, not UTF-8", _SAVE)
@@ -135,10 +141,10 @@ _SAVE: Final = "save it as UTF-8"
 
 
 def _unmarked(data: bytes) -> str:
-    """Guess the encoding of a text with zero bytes: in UTF-16 every other byte of ASCII is zero."""
+    """Guess the encoding of data with zero bytes but no byte-order mark. In UTF-16, every other byte of ASCII is zero."""
     start = data[:4096]
     for first, encoding in ((1, "utf-16-le"), (0, "utf-16-be")):
         zeros, others = start[first::2].count(0), start[1 - first :: 2].count(0)
-        if 8 * others < zeros and zeros > 1 and 4 * zeros > len(start):  # 一 and 😀 have a zero in the other place
+        if 8 * others < zeros and zeros > 1 and 4 * zeros > len(start):  # 一 and 😀 have a zero in the other position
             return encoding
     return "utf-8"

@@ -1,7 +1,8 @@
-"""Anchors (`&name`), the aliases that repeat them (`*name`), and merge keys (`<<`).
+"""YAML anchors (`&name`), aliases (`*name`) and merge keys (`<<`).
 
-An alias is the very node of its anchor, so what is wrong in it is told once, where it is written. It counts as if it
-were written out, for whoever walks through the tree meets it as often as it is named.
+An alias shares the node of its anchor, so an error in it is reported once, at the anchor. For the size limits, an alias
+counts as if it were expanded, because code that walks the tree visits it once per use. This prevents "billion laughs"
+attacks.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ NAME: Final = re.compile(r"[&*](?P<name>[\w.-]+)(?=[ \t,\]}]|$)")
 
 
 class Anchors:
-    """The nodes of a document that have a name so far."""
+    """The YAML anchors that a document has defined so far, by name."""
 
     def __init__(self, bounds: DocumentBounds) -> None:
         self._bounds = bounds
@@ -35,13 +36,17 @@ class Anchors:
         self._chars = 0
 
     def add(self, name: str, node: Node) -> None:
-        """Give a node a name, in place of another that had it. UnreadableError if nothing is written there."""
-        if isinstance(node, ScalarNode) and is_null(node) and not node.text:  # as by a password that begins with &
+        """Define or redefine the anchor `name`. Raise `UnreadableError` if it has no value."""
+        # Such as an unquoted password that starts with &.
+        if isinstance(node, ScalarNode) and is_null(node) and not node.text:
             raise UnreadableError("anchor", "this anchor ('&') has no value", "put it in quotes if it is a text", node)
         self._nodes[name] = node
 
     def node(self, name: str, place: SourcePosition, depth: int) -> Node:
-        """The node that is called so, inside `depth` others; UnreadableError if there is none, or if it is too much."""
+        """Resolve the alias `name` at nesting level `depth`.
+
+        Raise `UnreadableError` if the anchor is undefined, or if expanding it exceeds the document's limits.
+        """
         node = self._nodes.get(name)
         if node is None:
             message = f"nothing above is called '&{shortened(name)}'"
@@ -72,7 +77,10 @@ class Anchors:
 
 
 def merge(node: MapNode, bounds: DocumentBounds | None = None) -> None:
-    """Put the entries of what stands behind `<<` into the mapping, before its own, which win and may build on them."""
+    """Apply the `<<` merge key of a mapping in place.
+
+    Merged entries come first, so that the mapping's own entries, which take precedence, can refer to them.
+    """
     said = node.entries.pop(MERGE, None)
     if said is None:
         return

@@ -1,4 +1,4 @@
-"""Reads flow collections: lists and mappings in brackets, on one row or several."""
+"""The part of the YAML parser that reads flow collections: `[a, b]` and `{a: b}`, on one or several lines."""
 
 from __future__ import annotations
 
@@ -17,17 +17,18 @@ _PLAIN: Final = re.compile(r"(?>(?:[^:#,\[\]{}]++|:(?=[^ \t,\[\]{}])|(?<![ \t])#
 _NO_BLANK: Final = re.compile(r"[\w-]+:(?!//)(?=\S)")
 _TAG_OF_LIST: Final = re.compile(r"![\w!]+ *(?=\[)")
 _CLOSERS: Final = {"[": "]", "{": "}"}
-#: What follows a `:` or `?` that is an indicator, and not part of a text.
+#: The characters after which a `:` or `?` is an indicator rather than part of a scalar.
 _BEHIND: Final = frozenset((" ", "\t", "", ",", "[", "]", "{", "}"))
 _NOT_PLAIN: Final = frozenset("&*!|>%@`#")
-_NOT_ON: Final = frozenset(("", ",", "[", "]", "{", "}", "#"))  # no text continues in a row that begins with these
+# A line that starts with one of these does not continue a plain scalar.
+_NOT_ON: Final = frozenset(("", ",", "[", "]", "{", "}", "#"))
 
 
 class FlowReader(ScalarReader):
-    """The methods read from `at` on, and leave it after the value."""
+    """The YAML parser layer for flow collections. Each method starts at `at`, and leaves it after the value."""
 
     def flow(self, path: Path, depth: int) -> ListNode | MapNode:
-        """Read the list or mapping that begins here, inside `depth` others."""
+        """Parse the flow list or mapping at the current position, at nesting level `depth`."""
         place = self.place(path)
         self.bounds.node(place.line, place.column)
         self.bounds.depth(depth, place)
@@ -57,7 +58,7 @@ class FlowReader(ScalarReader):
         return ListNode(line=place.line, column=place.column, path=path, items=tuple(items))
 
     def tagged(self, path: Path, depth: int) -> ScalarNode:
-        """Refuse a tag. Reading can go on behind a list with one, such as GitLab's `!reference [.job, script]`."""
+        """Reject a YAML tag. Parsing can continue after a tagged list, such as GitLab's `!reference [.job, script]`."""
         place, fault = self.place(path), self.refused(path)
         tag = _TAG_OF_LIST.match(self.row, self.at)
         if tag is None:
@@ -68,17 +69,17 @@ class FlowReader(ScalarReader):
         self.at = tag.end()
         listed = self.flow(path, depth)
         items = getattr(listed, "items", ()) if tag[0].rstrip() == "!reference" else ()
-        rows = tuple(getattr(item, "text", "") for item in items)  # what it names, for `pistage import`
+        rows = tuple(getattr(item, "text", "") for item in items)  # the reference's target, for `pistage import`
         return ScalarNode(text="", rows=rows, is_unknown=True, line=place.line, column=place.column, path=path)
 
     def refuse_second_anchor(self, behind_first: int, path: Path) -> None:
-        """UnreadableError if another anchor follows in this row."""
+        """Raise `UnreadableError` if a second anchor follows on this line."""
         at = skip_blanks(self.row, behind_first)
         if self.row.startswith("&", at) and ANCHOR.match(self.row, at):
             raise self.fault("a value has one anchor at most", "take this one out, or quote the text", path, at=at)
 
     def _item(self, path: Path, depth: int) -> Node:
-        """Read an item of a list; `key: value` is a mapping without braces."""
+        """Parse an item of a flow list. An item `key: value` is a mapping without braces."""
         place = self.place(path)
         if not self._takes("?"):
             node, is_closed = self._node(path, depth)
@@ -86,7 +87,7 @@ class FlowReader(ScalarReader):
                 return node
             if not isinstance(node, ScalarNode):
                 raise self.bounds.no_key(node)
-            self.at = place.column - 1  # it is a key: read it again as such
+            self.at = place.column - 1  # the scalar was a key, so parse it again as one
             self.n, self.row = place.line - 1, self.rows[place.line - 1]
         entries: dict[str, Node] = {}
         keys: dict[str, ScalarNode] = {}
@@ -116,7 +117,7 @@ class FlowReader(ScalarReader):
             entries[key.text] = self._node(below, depth)[0]
 
     def _node(self, path: Path, depth: int) -> tuple[Node, bool]:
-        """Read a value. Also returns whether quotes or brackets close it, so that any `:` may follow."""
+        """Parse a value, and also return whether it ended with a quote or bracket, after which any `:` makes it a key."""
         row, at = self.row, self.at
         char = row[at : at + 1]
         if char in ("[", "{"):
@@ -138,7 +139,7 @@ class FlowReader(ScalarReader):
         return ScalarNode(text=text, kind=kind_of(text), line=line, column=column, path=path), False
 
     def _named(self, name: re.Match[str], path: Path, depth: int) -> Node:
-        """Read an alias, or an anchor with its value."""
+        """Parse an alias, or an anchor with its value."""
         place = self.place(path)
         self.at = name.end()
         if name[0].startswith("*"):
@@ -162,7 +163,7 @@ class FlowReader(ScalarReader):
             parts.append("\n" * (self.n - begun - 1) or " ")
 
     def _next_char(self) -> str:
-        """Skip blanks, comments and row ends. Returns the next character, "" at the end."""
+        """Skip whitespace, comments and line breaks. Return the next character without consuming it, or "" at the end."""
         while True:
             at = skip_blanks(self.row, self.at)
             if at < len(self.row) and (self.row[at] != "#" or (at and self.row[at - 1] not in " \t")):
@@ -183,11 +184,11 @@ class FlowReader(ScalarReader):
         return True
 
     def _is_colon(self, is_closed: bool) -> bool:
-        """Whether a `:` follows that makes a key of the value just read."""
+        """Return whether a `:` follows that turns the value just parsed into a key."""
         return self._next_char() == ":" and (is_closed or self.row[self.at + 1 : self.at + 2] in _BEHIND)
 
     def template(self, path: Path, *, in_flow: bool) -> ScalarNode:
-        """Read a text that begins with an unquoted `{{`, and note the repair."""
+        """Parse a string that starts with an unquoted `{{`, and record the repair."""
         place = self.place(path)
         repair = unquoted_template(place, self.row, in_flow=in_flow)
         if repair is None:

@@ -1,4 +1,4 @@
-"""Reads YAML documents: block mappings and lists by their indentation, and the document's markers."""
+"""The top level of the YAML parser: block mappings and lists by indentation, and document markers."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from pistage.core.values.yaml.repairs import RepairRemark, deeper_keys, repaired
 from pistage.core.values.yaml.rows import BLANK, INDENT, skip_blanks
 from pistage.value import Frozen
 
-#: A key on one row, with its colon.
+#: A single-line key, including its colon.
 _KEY: Final = re.compile(
     r"""(?:"(?>(?:[^"\\]|\\.)*)"|'(?>(?:[^']|'')*)'"""
     r"""|(?![-?:](?:[ \t]|$))[^ \t,\[\]{}#&*!|>'"%@`](?>(?:[^:#]++|:(?=[^ \t])|(?<![ \t])#)*))[ \t]*+:(?=[ \t]|$)"""
 )
-#: The part of a row before its value.
+#: The part of a line that precedes its value.
 _BEFORE: Final = re.compile(rf"^[ {UNSEEN}]*(?:-[ {UNSEEN}]+)*(?:[\w.-]+:[{UNSEEN}]+)?", re.MULTILINE)
 _SEEN: Final = dict.fromkeys(map(ord, UNSEEN), " ")
 _DIRECTIVE: Final = re.compile(r"%[A-Z]+[ \t]")
@@ -29,7 +29,11 @@ _NOT_PLAIN: Final = frozenset("-?:,[]{}#&*!|>'\"%@`")
 
 
 class YamlText(Frozen, kw_only=False):
-    """A document: its tree (None if empty), remarks for warnings, and its text after repairs (None if unchanged)."""
+    """The result of parsing a YAML document.
+
+    `root` is None for an empty document. `remarks` are warnings. `normalised` is the repaired source, or None if it
+    needed no repair.
+    """
 
     root: Node | None
     remarks: Sequence[RepairRemark] = ()
@@ -37,18 +41,19 @@ class YamlText(Frozen, kw_only=False):
 
 
 def read_all_yaml(text: str) -> tuple[list[Node], list[UnreadableError]]:
-    """Read the documents of a text as far as other tools would, and the faults that `read_yaml` raises for that.
+    """Parse all documents in `text` as leniently as other tools do.
 
-    UnreadableError if there are others.
+    Return their roots, and the recoverable errors that `read_yaml` would have raised. Raise `UnreadableError` for any
+    other error.
     """
     return _Reader(text).read_all()
 
 
 def read_yaml(text: str) -> YamlText:
-    """Read a YAML document; UnreadableError says what is wrong with it.
+    """Parse a YAML document. Raise `UnreadableError` if it is invalid.
 
-    Text copied from web pages has no-break spaces and the like where YAML needs blanks. If the document cannot be read
-    otherwise, they count as blanks.
+    Text that was copied from web pages may have no-break spaces and similar characters where YAML needs spaces. They
+    are treated as spaces if the document cannot be parsed otherwise.
     """
     try:
         return _Reader(text).read()
@@ -80,7 +85,7 @@ class _Reader(FlowReader):
                 raise self._wrong_indentation(Path(), 1)
             if self.row.startswith("---"):
                 faults.append(self._second_document(self.place(Path())))
-                self.n -= 1  # it begins with this marker
+                self.n -= 1  # the next document starts with this marker
         return [root for root in roots if root is not None], faults
 
     def _second_document(self, at: SourcePosition) -> UnreadableError:
@@ -89,7 +94,7 @@ class _Reader(FlowReader):
 
     def _root(self) -> Node | None:
         self.next_row()
-        while self.indent == 0 and _DIRECTIVE.match(self.row):  # directives change nothing here
+        while self.indent == 0 and _DIRECTIVE.match(self.row):  # directives are ignored
             self.next_row()
         if self.row.startswith("---") and self.indent < 0:
             self.at = skip_blanks(self.row, 3)
@@ -99,7 +104,7 @@ class _Reader(FlowReader):
         return self._block(-1, Path(), 0) if self.indent >= 0 else None
 
     def _check_end(self, root: Node | None) -> None:
-        """Refuse anything after the document except its end marker."""
+        """Reject anything after the document except its end marker."""
         if isinstance(root, ScalarNode) and (slip := self._almost_key(root.line - 1, Path())):
             raise slip
         if isinstance(root, ScalarNode) and _KEY.match(self.row, self.at) and self.indent == root.column - 1:
@@ -115,7 +120,7 @@ class _Reader(FlowReader):
     # --- blocks --------------------------------------------------------------------------------------------------
 
     def _block(self, parent: int, path: Path, depth: int) -> Node:
-        """Read a node at the start of a row or after a `-`: a list, a mapping, or a scalar."""
+        """Parse the list, mapping or scalar at the start of a line or after a `-`."""
         row, at = self.row, self.at
         if row[at] == "-" and row[at + 1 : at + 2] in BLANK:
             return self._list(at, path, depth)
@@ -156,7 +161,7 @@ class _Reader(FlowReader):
         return node
 
     def _entries(self, node: MapNode, column: int, depth: int) -> None:
-        """Read all entries that begin at `column`, from the first one on."""
+        """Parse consecutive mapping entries that start at `column`, beginning with the current one."""
         entries = node.entries
         while True:
             if self.row[self.at] == "?" and self.row[self.at + 1 : self.at + 2] in BLANK:
@@ -168,7 +173,7 @@ class _Reader(FlowReader):
                 return
 
     def _deeper_entries(self, node: MapNode, column: int, depth: int) -> None:
-        """Read keys that are indented deeper than the single key above them as its siblings, and note the repair."""
+        """Parse keys that are indented deeper than the single key above them as its siblings, and record the repair."""
         first, indent = self.n, self.indent
         if not _KEY.match(self.row, self.at):
             return
@@ -183,7 +188,7 @@ class _Reader(FlowReader):
             self._entries(node, column, depth)
 
     def _key(self, node: MapNode) -> ScalarNode:
-        """Read a key and its `:`."""
+        """Parse a key and its `:`."""
         row, at = self.row, self.at
         found = _KEY.match(row, at)
         if found is None:
@@ -204,7 +209,7 @@ class _Reader(FlowReader):
         return key
 
     def _explicit_entry(self, node: MapNode, column: int, depth: int) -> None:
-        """Read a key after a `?`, and its value after a `:` in a row of its own."""
+        """Parse an explicit key after `?`, and its value after a `:` on a separate line."""
         place = self.place(node.path)
         said = self._after_indicator(column, node.path, depth)
         if not isinstance(said, ScalarNode):
@@ -216,7 +221,7 @@ class _Reader(FlowReader):
         )
 
     def _after_indicator(self, column: int, path: Path, depth: int, *, is_named: bool = False) -> Node:
-        """Read the node after an indicator that begins a row: `-`, `?` or `:`."""
+        """Parse the node after a `-`, `?` or `:` indicator at the start of a line."""
         at = skip_blanks(self.row, self.at + 1)
         if self.row.startswith("&", at) and (anchor := ANCHOR.match(self.row, at)):
             if _KEY.match(self.row, skip_blanks(self.row, anchor.end())):
@@ -233,12 +238,12 @@ class _Reader(FlowReader):
         null = self._null(self.at + 1, path)
         self.next_row()
         if self.indent > column and self._begins_with_anchor(path, is_second=is_named):
-            self.at -= 1  # as if an indicator stood there
+            self.at -= 1  # as if an indicator preceded the anchor
             return self._after_indicator(column, path, depth)
         return self._block(column, path, depth) if self.indent > column else null
 
     def _value(self, column: int, path: Path, depth: int, *, is_named: bool = False) -> Node:
-        """Read the value after a key of a mapping at `column`, in the same row or below."""
+        """Parse the value of a key in the mapping at `column`, either on the same line or below it."""
         row = self.row
         at = skip_blanks(row, self.at)
         if row.startswith("&", at) and (anchor := ANCHOR.match(row, at)):
@@ -261,7 +266,7 @@ class _Reader(FlowReader):
         return null
 
     def _begins_with_anchor(self, path: Path, *, is_second: bool) -> bool:
-        """Whether the row begins with an anchor that names a value, not a key."""
+        """Return whether the line starts with an anchor that applies to a value rather than to a key."""
         anchor = ANCHOR.match(self.row, self.at) if self.row.startswith("&", self.at) else None
         if anchor is None or _KEY.match(self.row, skip_blanks(self.row, anchor.end())):
             return False
@@ -270,7 +275,7 @@ class _Reader(FlowReader):
         return True
 
     def _inline(self, parent: int, path: Path, depth: int) -> Node:
-        """Read a scalar or a flow collection, and go on to the next row."""
+        """Parse a scalar or a flow collection, and advance to the next line."""
         row, at = self.row, self.at
         char = row[at]
         line = self.n + 1
@@ -309,10 +314,10 @@ class _Reader(FlowReader):
         self.bounds.node(self.n + 1, at + 1)
         return ScalarNode(text="", kind=ScalarKind.NULL, line=self.n + 1, column=at + 1, path=path)
 
-    # --- what is wrong -------------------------------------------------------------------------------------------
+    # --- errors ---
 
     def _wrong_indentation(self, path: Path, begun: int) -> UnreadableError:
-        """The error for a row whose indentation fits no block above it."""
+        """Build the error for a line whose indentation matches no enclosing block."""
         if self.row[self.at] == "\t":
             return self.tabbed(path)
         if (found := _KEY.match(self.row, self.at)) is not None:
@@ -320,7 +325,7 @@ class _Reader(FlowReader):
         return self.fault(f"this does not fit the block that begins on line {begun}", INDENT, path)
 
     def _no_key(self, node: MapNode) -> UnreadableError:
-        """The error for a row of a mapping that does not begin with a key."""
+        """Build the error for a line in a mapping that does not start with a key."""
         row, at = self.row, self.at
         if row[at] == "\t":
             return self.tabbed(node.path)
@@ -334,7 +339,7 @@ class _Reader(FlowReader):
         return self._almost_key(self.n, node.path) or self.fault("expected ':' after a key", INDENT, node.path)
 
     def _almost_key(self, n: int, path: Path) -> UnreadableError | None:
-        """The error for a row that looks like a key to a person but is none to YAML; None for other rows."""
+        """Build the error for a line that resembles a key but is not one in YAML. Return None for other lines."""
         found = _ALMOST_KEY.match(self.rows[n])
         if found is None:
             return None

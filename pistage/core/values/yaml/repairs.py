@@ -1,6 +1,6 @@
-"""Repairs of documents that strict YAML refuses or misreads: keys that are indented too far, and unquoted templates.
+"""Repairs for common mistakes that strict YAML rejects or misreads: over-indented keys and unquoted templates.
 
-Each repair is a warning that says how to write it. A valid document is never changed.
+Each repair produces a warning that shows the correct form. A valid document is never changed.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _TEMPLATE = re.compile(r"\{\{.*?\}\}")
 
 
 class RepairRemark(Frozen):
-    """A warning about a document that can be read."""
+    """A warning about a YAML document that could still be parsed."""
 
     place: SourcePosition
     code: str
@@ -24,10 +24,10 @@ class RepairRemark(Frozen):
 
 
 class Repair(RepairRemark):
-    """A warning with the change that makes the document valid.
+    """A YAML warning together with the edit that makes the document valid.
 
-    Either the rows from `first` to before `end` move left by `shift`, or `text` replaces the characters of row `first`
-    from `start` to before `end`.
+    Either the lines from `first` up to `end` (exclusive) move left by `shift`, or `text` replaces the characters from
+    `start` up to `end` (exclusive) in line `first`.
     """
 
     first: int
@@ -38,7 +38,7 @@ class Repair(RepairRemark):
 
 
 def deeper_keys(place: SourcePosition, key: str, rows: Sequence[str], *, first: int, end: int, shift: int) -> Repair:
-    """The repair of keys below `- key: scalar` that are indented deeper than that key: they count as its siblings."""
+    """Build the repair for keys below `- key: scalar` that are indented too deep. They become siblings of that key."""
     last = max(number for number in range(first, end) if _counts(rows[number])) + 1
     span = f"line {first + 1} is" if last == first + 1 else f"lines {first + 1} to {last} are"
     return Repair(
@@ -53,9 +53,9 @@ def deeper_keys(place: SourcePosition, key: str, rows: Sequence[str], *, first: 
 
 
 def unquoted_template(place: SourcePosition, row: str, *, in_flow: bool) -> Repair | None:
-    """The repair of a value that begins with an unquoted `{{`: it is a text up to the end of the row or the item.
+    """Build the repair for a value that starts with an unquoted `{{`, or return None if a template in it is unclosed.
 
-    None if a template in it is not closed.
+    The value is read as a string up to the end of the line or of the flow item.
     """
     start = place.column - 1
     end = _value_end(row, start, in_flow)
@@ -76,7 +76,7 @@ def unquoted_template(place: SourcePosition, row: str, *, in_flow: bool) -> Repa
 
 
 def office_quotes(place: SourcePosition, text: str) -> RepairRemark:
-    """The warning for a text that begins and ends with typographic quotes, which are part of it."""
+    """Build the warning for a string in typographic quotes, which YAML treats as part of the string."""
     return RepairRemark(
         place=place,
         code="office-quotes",
@@ -86,13 +86,13 @@ def office_quotes(place: SourcePosition, text: str) -> RepairRemark:
 
 
 def missing_blank(place: SourcePosition, key: str) -> RepairRemark:
-    """The warning for `{a:1}`, which is a key without a value to YAML."""
+    """Build the warning for `{a:1}`, which YAML reads as a key without a value."""
     message = f"a blank is missing behind '{key}', so that this is a key without a value"
     return RepairRemark(place=place, code="missing-blank", message=message, hint="write one there")
 
 
 def repaired(rows: Sequence[str], remarks: Sequence[RepairRemark]) -> str | None:
-    """The text after repairs; None if there are none."""
+    """Apply the repairs in `remarks` and return the resulting source, or None if there are no repairs."""
     repairs = [one for one in remarks if isinstance(one, Repair)]
     if not repairs:
         return None

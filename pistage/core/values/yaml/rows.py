@@ -1,4 +1,4 @@
-"""The rows of a document, the position of the reader in them, and errors with that position."""
+"""The lowest layer of the YAML parser: the document's lines ("rows"), the current position, and positioned errors."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from pistage.core.values.yaml.anchors import Anchors
 from pistage.core.values.yaml.repairs import RepairRemark
 
 _BLANKS: Final = re.compile(rf"[ \t{UNSEEN}]*+")
-#: What follows an indicator (`-`, `?`, `:`); before other characters it is part of a text.
+#: The characters that must follow `-`, `?` or `:` for it to be an indicator rather than part of a scalar.
 BLANK: Final = frozenset((" ", "\t", ""))
 MARKER: Final = re.compile(r"(?:---|\.\.\.)(?=[ \t]|$)")
-_UNCLEAR: Final = frozenset(f"#\t{UNSEEN}")  # a row that begins with these may be empty
+_UNCLEAR: Final = frozenset(f"#\t{UNSEEN}")  # a line that starts with one of these may still be blank
 
 QUOTE_IT: Final = "put the whole value in quotes"
 INDENT: Final = "give keys of one mapping, and '-' of one list, the same indentation"
 
 
 class RowReader:
-    """The reader is in row `n`, counted from 0, at character `at`.
+    """The YAML parser's cursor, which is in line `n` (counted from 0) at character `at`.
 
-    `indent` is the indentation of the row, -1 at the end. `before` is the row read before it, and `has_comment` whether
-    a comment stood between the two.
+    `indent` is the indentation of that line, or -1 at the end. `before` is the previously parsed line, and
+    `has_comment` is true if there was a comment between the two.
     """
 
     def __init__(self, text: str) -> None:
@@ -40,7 +40,7 @@ class RowReader:
         self.remarks: list[RepairRemark] = []
 
     def next_row(self) -> None:
-        """Go on to the next row that has more than blanks and comments."""
+        """Advance to the next line that has more than whitespace and comments."""
         self.before = n = self.n
         self.has_comment = False
         rows = self.rows
@@ -52,7 +52,7 @@ class RowReader:
             if rest[0] in _UNCLEAR and (rest[0] == "#" or rest[skip_blanks(rest, 0) :][:1] in ("", "#")):
                 self.has_comment = self.has_comment or "#" in rest
                 continue
-            if rest[0] == "\ufeff":  # from files that were concatenated
+            if rest[0] == "\ufeff":  # a byte-order mark left by concatenating files
                 rows[n] = row.replace("\ufeff", "", 1)
                 n -= 1
                 continue
@@ -64,28 +64,28 @@ class RowReader:
         self.n, self.row, self.at, self.indent = len(rows), "", 0, -1
 
     def place(self, path: Path, at: int | None = None) -> SourcePosition:
-        """The position of the reader, or of another character in its row."""
+        """Return the current source position, or the position of character `at` in the current line."""
         return SourcePosition(line=self.n + 1, column=(self.at if at is None else at) + 1, path=path)
 
     def fault(
         self, message: str, hint: str, path: Path, *, at: int | None = None, n: int | None = None
     ) -> UnreadableError:
-        """An error at the position of the reader, or at another character or row."""
+        """Build a YAML syntax error at the current position, or at character `at` of line `n`."""
         n = min(self.n if n is None else n, len(self.rows) - 1)
         place = SourcePosition(line=n + 1, column=(self.at if at is None else at) + 1, path=path)
         return UnreadableError("bad-yaml", f"not valid YAML: {message}", hint, place)
 
     def tabbed(self, path: Path) -> UnreadableError:
-        """The error for a tab in the indentation of a key or an item."""
+        """Build the error for a tab in the indentation of a key or list item."""
         return self.fault("a tab stands where only spaces may", "indent with spaces", path)
 
 
 def match_end(pattern: re.Pattern[str], row: str, at: int) -> int:
-    """Where the match of `pattern` at `at` ends; `at` if there is none."""
+    """Return the end offset of the match of `pattern` at `at`, or `at` if it does not match."""
     found = pattern.match(row, at)
     return at if found is None else found.end()
 
 
 def skip_blanks(row: str, at: int) -> int:
-    """The position of the first character from `at` on that is no blank."""
+    """Return the offset of the first non-whitespace character at or after `at`."""
     return match_end(_BLANKS, row, at)

@@ -1,4 +1,4 @@
-"""Reads YAML scalars on one row or several: plain, in quotes, or as a block."""
+"""The part of the YAML parser that reads plain, quoted and block scalars, on one or several lines."""
 
 from __future__ import annotations
 
@@ -43,16 +43,16 @@ _WITHIN: Final = {
     '"': 'within double quotes write a quote as \\", or take single quotes',
 }
 _DASHES: Final = frozenset("\u2010\u2011\u2012\u2013\u2014\u2212\u2022\u00b7")
-#: Indicators of unsupported features, with the code of the finding and the name of the feature.
+#: Indicators of unsupported features, each with its diagnostic code and the name of the feature.
 _PROPERTIES: Final = {"&": ("anchor", "anchors"), "*": ("alias", "aliases"), "!": ("tag", "tags")}
 _NAME: Final = re.compile(r"[\w-]+")
 
 
 class ScalarReader(RowReader):
-    """The methods read from `at` on, and leave it after the scalar."""
+    """The YAML parser layer for scalars. Each method starts at `at`, and leaves it after the scalar."""
 
     def plain(self, parent: int, path: Path) -> ScalarNode:
-        """Read a scalar without quotes. Rows indented deeper than `parent` continue it, unless they are keys."""
+        """Parse an unquoted scalar. Lines that are indented deeper than `parent` continue it, unless they are keys."""
         row, at, line = self.row, self.at, self.n + 1
         end = match_end(_PLAIN, row, at)
         text = row[at:end].rstrip(" \t")
@@ -70,7 +70,7 @@ class ScalarReader(RowReader):
         )
 
     def seen(self, text: str, place: SourcePosition) -> str:
-        """A text without the invisible characters around it; also warns of typographic quotes."""
+        """Strip invisible characters from both ends of `text`, and warn if it is in typographic quotes."""
         if text.isascii():
             return text
         text = text.strip(_AROUND)
@@ -79,7 +79,7 @@ class ScalarReader(RowReader):
         return text
 
     def _continued(self, text: str, parent: int, path: Path) -> tuple[str, tuple[str, ...]]:
-        """The text with the rows that belong to it, and all of these, if there are several."""
+        """Join a plain scalar with its continuation lines. Return the result, and the lines if there are several."""
         parts = [text]
         while self.indent > parent and not self.has_comment:
             row = self.row
@@ -87,7 +87,7 @@ class ScalarReader(RowReader):
             if end < len(row) and row[end] == ":":
                 if len(parts) > 1:
                     raise self.colon(path, end)
-                break  # a key that is indented too far, which the caller reports
+                break  # an over-indented key, which the caller reports
             parts += ("\n" * (self.n - self.before - 1) or " ", row[:end].strip(" \t"))
             self.next_row()
             if end < len(row):
@@ -95,7 +95,7 @@ class ScalarReader(RowReader):
         return "".join(parts), tuple(parts[::2]) if len(parts) > 1 else ()
 
     def check_key(self, text: str, path: Path, at: int) -> None:
-        """Refuse a plain key that begins with a character that only looks like a blank, a dash or a quote."""
+        """Reject an unquoted key that starts with a lookalike of a space, a dash or a quote."""
         if text.isascii():
             return
         if (blank := text.removeprefix("-")[:1]) and blank in UNSEEN:
@@ -111,7 +111,7 @@ class ScalarReader(RowReader):
             )
 
     def quoted(self, path: Path) -> str:
-        """Read a text in single or double quotes."""
+        """Parse a string in single or double quotes."""
         quote, begun, column = self.row[self.at], self.n, self.at
         body = _DOUBLE if quote == '"' else _SINGLE
         unclosed = f"the quoted text that begins on line {begun + 1} does not end"
@@ -156,7 +156,7 @@ class ScalarReader(RowReader):
         return text
 
     def block(self, parent: int, path: Path) -> str:
-        """Read the block scalar below a `|` or `>`, whose rows are indented deeper than `parent`."""
+        """Parse the block scalar below a `|` or `>`, whose lines are indented deeper than `parent`."""
         row, at = self.row, self.at
         header = _HEADER.match(row, at)
         rest = skip_blanks(row, header.end() if header else at + 1)
@@ -188,7 +188,7 @@ class ScalarReader(RowReader):
         return text
 
     def _indent_below(self, first: int, parent: int) -> int:
-        """The indentation of a block's first row that is not blank."""
+        """Return the indentation of the first non-blank line of a block scalar."""
         longest = parent + 1
         for row in self.rows[first:]:
             rest = row.lstrip(" ")
@@ -198,7 +198,10 @@ class ScalarReader(RowReader):
         return longest
 
     def end_row(self, path: Path, closed: str) -> None:
-        """Check that nothing follows a value that ends with `closed`, and go on to the next row."""
+        """Check that nothing follows a value on its line, and advance to the next line.
+
+        `closed` names the value's closing delimiter in the error message.
+        """
         row = self.row
         at = skip_blanks(row, self.at)
         if at < len(row) and row[at] != "#":
@@ -211,7 +214,7 @@ class ScalarReader(RowReader):
         self.next_row()
 
     def refused(self, path: Path) -> UnreadableError:
-        """The error for a value that begins with an indicator of YAML."""
+        """Build the error for a value that starts with a YAML indicator character."""
         row, at = self.row, self.at
         sign, word = row[at], row[at:].split()[0]
         if sign in _PROPERTIES and (sign == "!" or _NAME.fullmatch(word, 1)):
@@ -227,7 +230,7 @@ class ScalarReader(RowReader):
         return self.fault(f"a text cannot begin with '{sign}'", "quote the text", path)
 
     def colon(self, path: Path, at: int) -> UnreadableError:
-        """The error for a `: ` in a text, which makes a key of the part before it."""
+        """Build the error for a `: ` inside a scalar, which would turn the text before it into a key."""
         hint = "check the indentation of this line, or quote a text that holds ': '"
         if len(self.rows) == 1:
             hint = "all of it is one line: curl -d drops line ends, --data-binary keeps them; or quote a text with ': '"
@@ -236,7 +239,7 @@ class ScalarReader(RowReader):
 
 
 def _folded(parts: list[str], *, has_escapes: bool) -> str:
-    """Fold the rows of a quoted text: a row end becomes a blank, each blank row a newline."""
+    """Fold the lines of a quoted scalar: a line break becomes a space, and each blank line becomes a newline."""
     pieces: list[str] = []
     breaks, is_escaped = 0, False
     for number, part in enumerate(parts):
@@ -245,7 +248,8 @@ def _folded(parts: list[str], *, has_escapes: bool) -> str:
         ends_escaped = False
         if not is_last:
             shorter = text.rstrip(" \t")
-            if has_escapes and (len(shorter) - len(shorter.rstrip("\\"))) % 2:  # of a blank, or of the row's end
+            # The backslash escapes a space or the line break.
+            if has_escapes and (len(shorter) - len(shorter.rstrip("\\"))) % 2:
                 ends_escaped = shorter == text
                 shorter = text[:-1] if ends_escaped else text[: len(shorter) + 1]
             text = shorter
@@ -260,7 +264,7 @@ def _folded(parts: list[str], *, has_escapes: bool) -> str:
 
 
 def _folded_block(lines: list[str]) -> str:
-    """Fold the rows of a `>` block. Rows that begin with a blank are not joined with others."""
+    """Fold the lines of a `>` block. Lines that start with whitespace are not joined with others."""
     pieces: list[str] = []
     breaks, was_apart = 0, True
     for line in lines:

@@ -1,6 +1,7 @@
-"""The logins that this master accepts, and what it reports of their use.
+"""Browser login sessions: creates them, validates their cookies, and tracks when they were last used.
 
-Secrets are looked up by a digest that the token is part of: with another token every login has ended.
+Session secrets are looked up by an HMAC that is keyed with the cluster token. Changing that token therefore ends every
+session.
 """
 
 from __future__ import annotations
@@ -30,9 +31,9 @@ from pistage.master.web.csrf import COOKIE, Login, set_cookie
 
 log = logging.getLogger(__name__)
 
-#: Where other masters report to the leader which logins they have seen.
+#: The route at which other masters report recently used sessions to the leader.
 USES_PATH: Final = "/raft/v1/logins"
-_COOKIE_CHARS: Final = 8  # of the group's id, in the name of the cookie
+_COOKIE_CHARS: Final = 8  # characters of the Raft group id in the cookie's name
 _REPORT_EVERY_S: Final = 60.0
 _LOOK_EVERY_S: Final = 60.0
 _ANSWER_S: Final = 10.0
@@ -41,7 +42,10 @@ _SECRET: Final = re.compile(r"[A-Za-z0-9_-]{20,100}")
 
 
 class Logins:
-    """Finds the login of a cookie. Run `serve` on every master; `now_ms` is the time that the masters agree on."""
+    """Creates and validates browser login sessions.
+
+    Run `serve` on every master. `now_ms` returns the cluster's agreed time.
+    """
 
     def __init__(
         self,
@@ -51,24 +55,24 @@ class Logins:
         now_ms: Callable[[], int],
         directory: Directory | None = None,
     ) -> None:
-        self._directory = directory  # without it, logins are read from the state
+        self._directory = directory  # in-memory cache; without it, sessions are read from the state
         self._replica, self._peers, self._now_ms = replica, peers, now_ms
         self._token = (token or "").encode("utf-8", "surrogateescape")
-        self._used: dict[str, None] = {}  # digests, to be reported
+        self._used: dict[str, None] = {}  # digests whose use has not been reported yet
         self.cookie = COOKIE + replica.identity.group_id[-_COOKIE_CHARS:]
 
     def is_token(self, text: str) -> bool:
-        """Whether this is the cluster's token."""
+        """Return whether `text` is the cluster token, using a constant-time comparison."""
         return bool(self._token) and hmac.compare_digest(text.encode(), self._token)
 
     def digest_of(self, secret: str) -> str:
-        """The digest by which the state knows a secret."""
+        """Return the HMAC under which the state stores a session secret."""
         return hmac.new(self._token, b"pistage login " + secret.encode(), hashlib.sha256).hexdigest()
 
     async def log_in(self, request: web.Request, response: web.Response, owner: str, *, link: str = "") -> int:
-        """On the leader: make a session for who has proved to be `owner`, and set its cookie. Returns when it ends.
+        """Create a session for the already authenticated `owner`, set its cookie, and return its expiry time.
 
-        `link` is the digest of the link that is used up for it.
+        Call this on the leader. `link` is the digest of the one-time login link that this login consumes, if any.
         """
         secret = secrets.token_urlsafe(_SECRET_BYTES)
         digest, idle_ms, age_ms = self.digest_of(secret), limits.LOGIN_IDLE_MS, limits.LOGIN_AGE_MS
@@ -81,15 +85,15 @@ class Logins:
         return int(str(outcome.value["ends_at"]))
 
     async def find(self, secret: str) -> Login | None:
-        """The login with this secret, which is in use then; None if there is none, or if it has ended.
+        """Return the session with this secret and mark it as used, or None if it is unknown or has expired.
 
-        PistageError `unavailable` if this master does not know it and has no leader to ask.
+        Raises PistageError `unavailable` if this master does not know the session and cannot check with a leader.
         """
         if not _SECRET.fullmatch(secret):
             return None
         digest = self.digest_of(secret)
         login = await self._read(digest)
-        if login is None:  # maybe it was made a moment ago, and this master is behind
+        if login is None:  # the session may be new, and this master may be lagging
             await until_fresh(self._replica)
             login = await self._read(digest)
         now = self._now_ms()
@@ -100,7 +104,7 @@ class Logins:
         return login
 
     async def until_ended(self, secret: str) -> None:
-        """Return within a minute after the end of that login. To wait is no use of it."""
+        """Wait until the session has ended, polling once a minute. Waiting does not count as using the session."""
         digest = self.digest_of(secret)
         while True:
             login = await self._read(digest)
@@ -118,16 +122,16 @@ class Logins:
         async with self._replica.reader.single() as snapshot:
             return await invitation_queries.login(snapshot, digest)
 
-    # --- use -----------------------------------------------------------------------------------------------------
+    # --- usage tracking ------------------------------------------------------------------------------------------
 
     def note_used(self, digests: Iterable[str]) -> None:
-        """Report these logins, or tokens of users, with the next ones."""
+        """Queue these digests of sessions or API tokens for the next usage report."""
         self._used |= dict.fromkeys(digests)
         while len(self._used) > limits.LOGINS_MAX:
             self._used.pop(next(iter(self._used)))
 
     async def serve(self) -> None:
-        """Report once a minute, until cancelled: however many requests there are, they cost one change."""
+        """Report usage once a minute, until cancelled. Any number of requests then cost only one state change."""
         while True:
             await asyncio.sleep(_REPORT_EVERY_S)
             try:
@@ -136,7 +140,10 @@ class Logins:
                 log.info("the use of logins is reported later: %s", error or type(error).__name__)
 
     async def report(self) -> None:
-        """Tell the leader what was used. On the leader: record that, and end the logins and groups that are due."""
+        """Send the queued usage to the leader.
+
+        On the leader, record the usage instead, and remove expired sessions and lapsed SSO group memberships.
+        """
         used = list(self._used)[: limits.LOGIN_USES_AT_ONCE]
         if self._replica.is_leading:
             known_tokens = self._directory.tokens if self._directory else {}

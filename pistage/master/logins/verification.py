@@ -1,4 +1,4 @@
-"""Checks what a person shows to log in: a password, or the code of a link. A guess writes nothing."""
+"""Verifies login credentials: a password, or the code of a login link. A failed guess writes nothing to the state."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from pistage.master.state.queries import invitation_queries
 
 @asynccontextmanager
 async def refusing_slowly() -> AsyncIterator[None]:
-    """Delay a PistageError `unauthenticated` of the block, and nothing else."""
+    """Delay a PistageError `unauthenticated` raised in the block, to slow down guessing. Nothing else is delayed."""
     try:
         yield
     except PistageError as refusal:
@@ -29,10 +29,11 @@ async def refusing_slowly() -> AsyncIterator[None]:
 async def by_password(
     replica: Replica, passwords: Passwords, user: str, password: str, address: str
 ) -> AsyncIterator[None]:
-    """Run the block if this is the user's password. PistageError `unauthenticated`, the same for whatever is wrong.
+    """Run the block only if `password` is the user's password.
 
-    The end of the block raises it, too, if the password was replaced meanwhile. So hand out what the block has made
-    only afterwards.
+    Otherwise raises PistageError `unauthenticated`, with the same message whatever was wrong. The error is also raised
+    on leaving the block if the password was changed meanwhile. The caller must therefore not hand out anything that the
+    block created until the block has exited.
     """
     stored = await load_password(replica, user)
     if await passwords.check(user, password, stored, address):
@@ -50,18 +51,21 @@ async def by_password(
 
 
 def user_named(typed: str) -> str:
-    """The name of a user, as a person may have typed it."""
+    """Normalize a typed user name by trimming and lowercasing it."""
     return typed.strip().lower()
 
 
 async def load_password(replica: Replica, user: str) -> str | None:
-    """The hash of a user's password; None if there is no such user, or no password."""
+    """Return a user's password hash, or None if the user does not exist or has no password."""
     async with replica.reader.single() as snapshot:
         return await invitation_queries.password_of(snapshot, user)
 
 
 async def load_link_owner(replica: Replica, digest: str) -> str:
-    """Whom the link with this digest logs in. PistageError `unauthenticated` if it is nobody."""
+    """Return the user that the login link with this digest belongs to.
+
+    Raises PistageError `unauthenticated` if the link is unknown, used or expired.
+    """
     async with replica.reader.single() as snapshot:
         owner = await invitation_queries.login_link_owner(snapshot, digest, replica.now_ms())
     if owner is None:

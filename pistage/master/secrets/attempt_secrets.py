@@ -1,4 +1,9 @@
-"""Gives an attempt the secrets that its steps name, if the rule of each allows it."""
+"""Authorizes an attempt's access to secrets and identity tokens, and enforces the rules of bound secrets.
+
+An attempt receives only the secrets that its steps use, and only if each secret's rule allows it. A rule can restrict a
+secret to repositories, refs, actions, agents and approvals, and decides whether untrusted runs get it. Strict projects
+add further requirements.
+"""
 
 from __future__ import annotations
 
@@ -40,11 +45,11 @@ ASK_FOR_APPROVAL: Final = "write `approve: true` in that task"
 
 
 class GrantedSecrets(Frozen, kw_only=False):
-    """What an attempt may have: values, and places from which the others are read."""
+    """The secrets that an attempt may receive: known `values`, and the external sources (`places`) of the others."""
 
     values: Hidden[dict[str, str]]
     places: dict[str, str]
-    attempt: Hidden[Row]  # as `asking_attempt` gives it
+    attempt: Hidden[Row]  # the row that `asking_attempt` returned
 
 
 async def secrets_for(
@@ -56,13 +61,17 @@ async def secrets_for(
     *,
     only: str | None = None,
 ) -> GrantedSecrets:
-    """The secrets of a running attempt, and the passwords that are kept for its images; or `only` one secret.
+    """Authorize and return a running attempt's secrets, and the stored registry passwords for its images.
 
-    PistageError `stale_fence` unless the agent has that attempt (None may ask for any), `not_found` for a secret that
-    there is none of, `forbidden` for one that is not for this run, step or agent.
+    `only` restricts the secrets to the one with that name. Raises PistageError:
+
+    - `stale_fence` unless the agent holds that attempt. An `agent_id` of None may request any attempt.
+    - `not_found` if a secret does not exist.
+    - `forbidden` if a secret is not allowed for this run, step or agent.
     """
     row = await attempt_queries.asking_attempt(snapshot, request, agent_id)
-    if row["cleanup_until"] is not None and row["cleanup_until"] <= wire.now_ms():  # as after its owner's removal
+    # For example, after its owner was removed.
+    if row["cleanup_until"] is not None and row["cleanup_until"] <= wire.now_ms():
         raise PistageError(Code.STALE_FENCE, "this task was cancelled, and has no time left for cleanup")
     values: dict[str, str] = {}
     places: dict[str, str] = {}
@@ -77,7 +86,7 @@ async def secrets_for(
     uses = [one for one in every if not one.name.startswith(ID_TOKEN)]
     passwords = [auth["password"] for auth in auths_in(task) if auth["password"].startswith(KEPT_PASSWORD)]
     known = await store.read_all(snapshot, row["project"], dict.fromkeys([use.name for use in uses] + passwords))
-    if task.get("approval"):  # after the values are read, so that no change slips in between
+    if task.get("approval"):  # checked after reading the values, so that no change can slip in between
         await guarded_code.refuse_unless_as_approved(snapshot, row)
     for password in passwords:
         if password not in known:
@@ -100,7 +109,10 @@ async def secrets_for(
 async def refuse_unless_for_task(
     snapshot: Snapshot, run_id: str, position: int, rules: Mapping[str, SecretRule]
 ) -> None:
-    """The PistageError of `secrets_for` on any agent, for a task without identity tokens. `rules` are by secret."""
+    """Raise the PistageError that `secrets_for` would raise for this task regardless of the agent.
+
+    The task must not use identity tokens. `rules` maps secret names to their rules.
+    """
     row = await attempt_queries.unplaced_task(snapshot, run_id, position)
     uses = secret_uses_of(json.loads(row["spec"]), row["late"])
     _refuse_unless_same_repository(row)
@@ -116,7 +128,10 @@ def _missing(name: str) -> PistageError:
 
 
 async def _claims(snapshot: Snapshot, row: Row, use: StepSecret) -> dict[str, Any]:
-    """What an identity token says of a step: where it runs, and which registered action it belongs to, if any."""
+    """Return the claims of a step's identity token: where it runs, and its registered action, if any.
+
+    Raises PistageError `forbidden` for an untrusted run.
+    """
     if row["is_untrusted"]:
         reason = "runs that are marked untrusted get no identity tokens"
         raise PistageError(Code.FORBIDDEN, reason, hint="let a run that is trusted do this step")
@@ -136,7 +151,10 @@ async def _claims(snapshot: Snapshot, row: Row, use: StepSecret) -> dict[str, An
 
 
 def _claims_of_commit(row: Row) -> dict[str, str]:
-    """The facts of a repository's run. They make its subject, also in a step of an action, which any branch may use."""
+    """Return the claims that describe the repository and commit of a run.
+
+    They also determine the subject for a step of an action, because any branch may use that action.
+    """
     if not row["has_repository"]:
         reason = f"the repository {row['repository']} of this run was removed, so it gets no identity tokens"
         raise PistageError(Code.FORBIDDEN, reason, hint="push a new commit")
@@ -155,7 +173,7 @@ def _claims_of_commit(row: Row) -> dict[str, str]:
 
 
 def auths_in(task: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """The credentials for registries in the JSON of a task."""
+    """Return the registry credentials in a task's JSON representation."""
     return [one["auth"] for one in (*task["contexts"], *task["services"]) if one.get("auth")]
 
 
@@ -182,7 +200,7 @@ async def _refuse_unless_allowed(snapshot: Snapshot, row: Row, use: StepSecret, 
 
 
 def repositories_text(name: str, rule: SecretRule) -> str:
-    """For which runs of repositories a secret is, in words."""
+    """Describe the repositories and refs to which a secret is bound, for use in messages."""
     refs = refs_text(rule.branches, rule.tags)
     return f"the secret {name!r} is only for runs of {' or '.join(rule.repositories)}{refs and ' on '}{refs}"
 
@@ -207,7 +225,8 @@ def _refuse_unless_of_repository(name: str, rule: SecretRule, row: Row) -> None:
 
 def _refuse_unless_labelled(name: str, rule: SecretRule, row: Row) -> None:
     labels = codec.from_json(AgentInfo, row["info"]).labels
-    granted = labels if row["granted"] is None else json.loads(row["granted"])  # of `os`, say, it has only its own word
+    # A label must also be granted: one like `os` is only self-reported.
+    granted = labels if row["granted"] is None else json.loads(row["granted"])
     unmet = next((one for one in rule.agents if not (is_met(one, labels) and is_met(one, granted))), None)
     if unmet is not None:
         wanted = constraint_text(unmet)
@@ -234,7 +253,7 @@ async def _refuse_if_suspended(snapshot: Snapshot, name: str, rule: SecretRule, 
     for branch, why, renewed_at in await suspension_queries.barring(snapshot, row["run_id"], name):
         others = [one for one in rule.branches if one != branch]
         if branch and (branch not in rule.branches or is_among(row["ref"], others, ())):
-            continue  # the run does not get it by that name
+            continue  # the run does not rely on the suspended branch for access
         reason = f"the binding of the secret {name!r} to {row['repository']}"
         if renewed_at is not None:
             reason += f" was suspended, since {why}, and this commit is older than its renewal"
@@ -250,7 +269,10 @@ def _renewal(name: str, rule: SecretRule) -> str:
 
 
 def _refuse_unless_approved(name: str, rule: SecretRule, approval: Row | None) -> None:
-    """The rule counts as it is now, and the approver as that one was at the time of the decision."""
+    """Raise PistageError `forbidden` unless the task has an approval that satisfies the secret's rule.
+
+    The current rule is checked against the approver's roles and groups as they were at the time of the decision.
+    """
     reason = demand_text(name, rule.approved_by)
     if approval is None:
         raise PistageError(Code.FORBIDDEN, f"{reason}, and this task has none", hint=ASK_FOR_APPROVAL)

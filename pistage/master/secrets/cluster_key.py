@@ -1,7 +1,7 @@
-"""The cluster key: one secret of the masters, from which they derive a key for each purpose.
+"""The cluster key: a secret shared by all masters, from which they derive a separate key for each purpose.
 
-It stands in a file of text: 32 random bytes in base64 on the first line. While it is replaced, the key before it stands
-on the second line. This module knows nothing of what the derived keys are for.
+It is stored in a text file, as 32 random bytes in base64 on the first line. During a rotation, the previous key is on
+the second line. This module does not know what the derived keys are used for.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ _FILE_BYTES_MAX: Final = 4096
 
 
 class ClusterKey:
-    """One cluster key. It is never shown; its fingerprint says which one it is, and reveals nothing of it."""
+    """One cluster key. The key is never displayed. Its `fingerprint` identifies it without revealing anything about it."""
 
     __slots__ = ("_root", "fingerprint")
 
     def __init__(self, secret: bytes) -> None:
-        # RFC 5869, section 2.2, with the salt left out.
+        # HKDF-Extract without a salt (RFC 5869, section 2.2).
         self._root = hmac.new(bytes(hashlib.sha256().digest_size), secret, hashlib.sha256).digest()
         self.fingerprint = self.derive("fingerprint", 8).hex()
 
     def derive(self, purpose: str, length: int = 32) -> bytes:
-        """A key for this purpose alone: from it, neither the cluster key nor one for another purpose can be found."""
-        made, block = b"", b""  # RFC 5869, section 2.3
+        """Derive a key for one purpose. It reveals neither the cluster key nor the keys for other purposes."""
+        made, block = b"", b""  # HKDF-Expand (RFC 5869, section 2.3)
         for number in range(1, -(-length // hashlib.sha256().digest_size) + 1):
             message = block + f"pistage {purpose}".encode() + bytes([number])
             block = hmac.new(self._root, message, hashlib.sha256).digest()
@@ -45,7 +45,10 @@ class ClusterKey:
 
 
 def read_cluster_keys(path: Path) -> tuple[ClusterKey, ...]:
-    """The keys in a file, the current one first. PistageError `usage` says what is wrong, and shows no key."""
+    """Read the keys in a cluster key file, the current one first.
+
+    Raises PistageError `usage` if the file is invalid. The message never contains a key.
+    """
     lines = _lines_of(path)
     if not 1 <= len(lines) <= _LINES_MAX:
         raise _unusable(path, f"has {len(lines)} lines; expected a key, and below it at most the key before it")
@@ -62,7 +65,10 @@ def read_cluster_keys(path: Path) -> tuple[ClusterKey, ...]:
 
 
 def make_key_file(path: Path) -> ClusterKey:
-    """Write a new key to a new file that only its owner can read. PistageError `conflict` if the file exists."""
+    """Generate a key and write it to a new file that only its owner can read.
+
+    Raises PistageError `conflict` if the file exists.
+    """
     if path.exists():
         raise PistageError(
             Code.CONFLICT,
@@ -74,7 +80,10 @@ def make_key_file(path: Path) -> ClusterKey:
 
 
 def replace_key(path: Path) -> ClusterKey:
-    """Put a new key before the one in the file. PistageError `conflict` while the file has two."""
+    """Start a key rotation by inserting a new key before the existing one.
+
+    Raises PistageError `conflict` if the file already has two keys.
+    """
     if len(read_cluster_keys(path)) > 1:
         raise PistageError(
             Code.CONFLICT,
@@ -86,7 +95,7 @@ def replace_key(path: Path) -> ClusterKey:
 
 
 def wrong_key(what_needs_it: str, needed: str, present: Iterable[str]) -> PistageError:
-    """The error of a master that has other cluster keys than the `needed` one; all are fingerprints."""
+    """Build the error for a master that lacks the `needed` cluster key. `needed` and `present` are fingerprints."""
     return PistageError(
         Code.USAGE,
         f"{what_needs_it} the cluster key {needed}, and cluster_key_file has {' and '.join(present) or 'none'}",
@@ -111,7 +120,7 @@ def _lines_of(path: Path) -> list[str]:
 
 
 def _write(path: Path, lines: list[str]) -> None:
-    """Replace the file as a whole: half a key would be none."""
+    """Replace the key file atomically, since a partially written key would be useless."""
     scratch = path.with_name(f".{path.name}.{os.getpid()}")
     try:
         fd = os.open(scratch, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)

@@ -1,7 +1,8 @@
-"""Credentials of webhooks and of receivers of notices: sealed like secrets, once every master can open them.
+"""Encrypts the credentials of webhooks and notification channels ("receivers" in identifiers) like secrets.
 
-A webhook's secret is checked by whichever master gets a delivery. So as long as one of them has no cluster key, or is
-not known to have it, credentials stay in clear, as they are without a cluster key. The leader seals them later.
+Any master that receives a webhook delivery must be able to verify its signature. The credentials therefore stay in
+plain text while any master lacks the cluster key or is not known to have it, just as in a cluster without a key. The
+leader encrypts them later.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ _LOOK_EVERY_S: Final = 60.0
 
 
 class ReceiverCredentials(Frozen):
-    """What nobody may see of a receiver."""
+    """The confidential fields of a notification channel, which are never shown to users."""
 
     url: str
     headers: Mapping[str, str]
@@ -40,13 +41,16 @@ class ReceiverCredentials(Frozen):
 
 
 class Credentials:
-    """Proposes webhooks and receivers with their credentials sealed, and opens these. Run `serve` on the leader."""
+    """Stores webhooks and notification channels with their credentials encrypted, and decrypts those credentials.
+
+    Run `serve` on the leader.
+    """
 
     def __init__(self, replica: Replica, store: SecretStore) -> None:
         self._replica, self._store = replica, store
 
     async def put_webhook(self, command: PutWebhook) -> Outcome:
-        """Propose it. Its secret is sealed, if every master can open that."""
+        """Propose a webhook, with its secret encrypted if every master can decrypt it."""
         async with self._store.sealing(command.project, SECRET_OF_WEBHOOK + command.name) as seal:
             if seal is None:
                 return await self._replica.propose(command)
@@ -60,7 +64,7 @@ class Credentials:
             return await self._replica.propose(command)
 
     async def put_receiver(self, command: PutReceiver) -> Outcome:
-        """Propose it. Its URL, headers and secret are sealed, if every master can open them."""
+        """Propose a notification channel, with its URL, headers and secret encrypted if every master can decrypt them."""
         name, receiver = SECRET_OF_RECEIVER + command.name, command.receiver
         async with self._store.sealing(command.project, name) as seal:
             if seal is not None:
@@ -77,9 +81,9 @@ class Credentials:
             return await self._replica.propose(command)
 
     async def secret_of(self, snapshot: Snapshot, webhook: Row) -> str | None:
-        """The secret of a webhook; None if there is none, so that nothing can be signed with it.
+        """Return a webhook's signing secret, or None if it has none, in which case no signature can be valid.
 
-        PistageError `unavailable` if this master cannot open it.
+        Raises PistageError `unavailable` if this master cannot decrypt it.
         """
         if webhook["secret"]:
             return str(webhook["secret"])
@@ -92,7 +96,7 @@ class Credentials:
         return None if found is None else found.value.decode()
 
     async def revealed(self, receiver: Receiver) -> Receiver:
-        """The receiver with its credentials. PistageError if they cannot be opened."""
+        """Return the notification channel with its credentials decrypted. Raises PistageError if that fails."""
         if receiver.kept_as is None:
             return receiver
         async with self._replica.reader.snapshot() as snapshot:
@@ -102,10 +106,10 @@ class Credentials:
         hidden = codec.from_json(ReceiverCredentials, found.value)
         return replace(receiver, url=hidden.url, headers=hidden.headers, secret=hidden.secret, kept_as=None)
 
-    # --- what is still in clear ----------------------------------------------------------------------------------
+    # --- migration of plaintext credentials ----------------------------------------------------------------------
 
     async def serve(self) -> None:
-        """Seal what is in clear from the time before, until cancelled."""
+        """Periodically encrypt the credentials that were stored in plain text, until cancelled."""
         while True:
             try:
                 if self._store.is_shared and self._replica.command_version >= versions.SINCE[ForgetLog]:
@@ -117,13 +121,13 @@ class Credentials:
     async def _seal_all(self) -> None:
         if await self._next_in_clear() is None:
             return
-        await self._replica.propose(ForgetLog())  # first: the next leader may find nothing in clear in the state
+        await self._replica.propose(ForgetLog())  # purge first: a new leader may find no plaintext left in the state
         while (found := await self._next_in_clear()) is not None:
             await (self.put_webhook(found) if isinstance(found, PutWebhook) else self.put_receiver(found))
-        await self._replica.propose(ForgetLog())  # again for what came meanwhile, and to have the state written
+        await self._replica.propose(ForgetLog())  # purge the entries added meanwhile, and flush the state
 
     async def _next_in_clear(self) -> PutWebhook | PutReceiver | None:
-        """What sets a webhook or a receiver anew whose credentials are in clear."""
+        """Return a command that re-stores one webhook or channel with plaintext credentials, or None if there is none."""
         async with self._replica.reader.snapshot() as snapshot:
             webhook = await webhook_queries.first_in_clear(snapshot)
             receiver = await notice_queries.first_in_clear(snapshot)

@@ -1,4 +1,4 @@
-"""Sealing: AES-256-GCM over a text, bound to what the text is for."""
+"""Authenticated encryption with AES-256-GCM (`seal` and `unseal`), which binds each ciphertext to its context."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _NONCE_BYTES: Final = 12
 
 
 def seal(key: bytes, content: bytes, *about: str | int) -> str:
-    """The content as text that only `key` opens, and only for the same `about`."""
+    """Encrypt `content` and return it as base64. Decryption requires the same `key` and associated data `about`."""
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415 - masters without secrets need none
 
     nonce = os.urandom(_NONCE_BYTES)
@@ -22,7 +22,10 @@ def seal(key: bytes, content: bytes, *about: str | int) -> str:
 
 
 def unseal(key: bytes, sealed: str, *about: str | int) -> bytes:
-    """What was sealed. PistageError `storage` if it was sealed with another key, for something else, or is damaged."""
+    """Decrypt a value from `seal`.
+
+    Raises PistageError `storage` if the key or the associated data `about` differs, or if the value is corrupt.
+    """
     from cryptography.exceptions import InvalidTag  # noqa: PLC0415
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415
 

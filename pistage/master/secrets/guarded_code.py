@@ -1,4 +1,7 @@
-"""A bound secret or an identity goes only to code that is guarded as well: no action in reach that is not accepted."""
+"""Restricts bound secrets and identity tokens to code that an admin has accepted.
+
+A task gets neither if it can be influenced by a version of a registered action that no admin accepted.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,10 @@ from pistage.master.state.queries import action_queries, approval_queries
 
 
 async def refuse_unless_guarded(snapshot: Snapshot, attempt: Row, use: StepSecret, rule: SecretRule) -> None:
-    """PistageError `forbidden` if the secret is bound, and an editor alone could have chosen what runs with it."""
+    """Raise PistageError `forbidden` if the secret is bound and an unaccepted action can influence the task.
+
+    Otherwise an editor alone could choose the code that runs with the secret.
+    """
     if not rule.repositories and not rule.actions:
         return
     askers = await askers_of(snapshot, attempt, use) if rule.actions else {}
@@ -28,7 +34,11 @@ async def refuse_unless_guarded(snapshot: Snapshot, attempt: Row, use: StepSecre
 
 
 async def action_for_token(snapshot: Snapshot, attempt: Row, use: StepSecret) -> str:
-    """The action that an identity token may name; "" if none. PistageError `forbidden` if it may not name its ref."""
+    """Return the registered action that a step's identity token may name, or "" if there is none.
+
+    If an unaccepted action can influence the task, the token names no action. In a repository's run, where the token
+    would name the ref, PistageError `forbidden` is raised instead.
+    """
     name = next((name for name, is_present in (await askers_of(snapshot, attempt, use)).items() if is_present), "")
     is_of_ref = attempt["repository_id"] is not None
     action = await _unaccepted(snapshot, attempt, name, is_isolated=not is_of_ref and name == use.action)
@@ -38,14 +48,14 @@ async def action_for_token(snapshot: Snapshot, attempt: Row, use: StepSecret) ->
 
 
 async def refuse_unless_as_approved(snapshot: Snapshot, attempt: Row) -> None:
-    """PistageError `forbidden` if the task has an approval, and one of its secrets is not the one that it was for."""
+    """Raise PistageError `forbidden` if one of the task's secrets has changed since its approval was requested."""
     if change := await approval_queries.change_since_request(snapshot, attempt["run_id"], attempt["task_name"]):
         hint = "pistage retry --failed asks again"
         raise PistageError(Code.FORBIDDEN, f"{change}, so that approval does not cover it", hint=hint)
 
 
 def accept_command(project: str, action: str) -> str:
-    """What to type to accept an action."""
+    """Return the CLI command that accepts an action, for use in hints."""
     flags = [] if project == DEFAULT_PROJECT else ["--project", project]
     return shlex.join(["pistage", "action", "accept", *flags, *(["--"] if action.startswith("-") else []), action])
 
@@ -53,9 +63,13 @@ def accept_command(project: str, action: str) -> str:
 async def _unaccepted(
     snapshot: Snapshot, attempt: Row, asker: str, *, is_isolated: bool
 ) -> tuple[str, str | None] | None:
-    """Name and SHA-256 of such an action in reach. The `asker` counts in its newest version: the run may be it."""
+    """Return the name and SHA-256 of an unaccepted action that can influence the task, or None.
+
+    `asker` is the action that requests the secret. Its newest version is checked too, because the whole run may be that
+    action. The SHA-256 is None in that case.
+    """
     unaccepted = await action_queries.unaccepted_in(snapshot, attempt["run_id"])
-    task = unaccepted and json.loads(attempt["spec"])["name"]  # of a leg, its matrix
+    task = unaccepted and json.loads(attempt["spec"])["name"]  # for a matrix job, the name of its matrix
     if found := reaching(unaccepted, task or "", is_isolated=is_isolated):
         return min(found.items())
     if asker and not await action_queries.is_accepted(snapshot, attempt["project"], asker):

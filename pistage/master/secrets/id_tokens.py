@@ -1,7 +1,7 @@
-"""Identity tokens: short-lived, signed statements of who a step is, which clouds accept instead of stored keys.
+"""Identity tokens (OIDC): short-lived signed tokens that identify a step, which clouds accept instead of stored keys.
 
-They are JSON Web Tokens (RFC 7519) with ES256 or RS256 signatures. Whoever checks them finds the public keys by the
-issuer's URL (OpenID Connect Discovery 1.0).
+They are JSON Web Tokens (RFC 7519) signed with ES256 or RS256. A verifier finds the public keys through the issuer's
+URL (OpenID Connect Discovery 1.0).
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
     from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 
-#: Where those who check identity tokens find the keys.
+#: The paths at which verifiers find the public keys.
 DISCOVERY_PATH: Final = "/.well-known/openid-configuration"
 KEYS_PATH: Final = "/.well-known/jwks.json"
-#: For how long a token is good: it is exchanged for a cloud's own credentials at the beginning of a step.
+#: The lifetime of a token. A step exchanges it for the cloud's own credentials when it starts.
 VALID_S: Final = 3_600
-_BYTES: Final = 32  # of a coordinate
-#: The claims that are empty unless the run is of a repository.
+_BYTES: Final = 32  # the size of a P-256 coordinate
+#: The claims that are empty unless the run belongs to a repository.
 CLAIMS_OF_COMMIT: Final = ("repository", "repository_id", "ref", "branch", "tag", "event", "commit", "pull_request")
 _CLAIMS: Final = (
     "iss",
@@ -49,9 +49,10 @@ _CLAIMS: Final = (
 
 
 class IdTokenSigner:
-    """Signs with a key that all masters have. `issuer` is their public URL. Run `serve` on each of them.
+    """Signs identity tokens with a key that all masters share, and publishes the public keys.
 
-    The keys of both algorithms are published, so that tokens stay good when `algorithm` is changed.
+    `issuer` is the masters' public URL. Run `serve` on every master. The keys for both algorithms are published, so
+    tokens remain valid when `algorithm` is changed.
     """
 
     def __init__(
@@ -65,14 +66,15 @@ class IdTokenSigner:
         self._rsa_keys = rsa_keys if issuer else None
 
     async def serve(self) -> None:
-        """Get the RSA key, and return."""
+        """Wait until the RSA key has been loaded, then return."""
         if self._rsa_keys is not None:
             await self._rsa_keys.serve()
 
     def sign(self, audience: str, claims: Mapping[str, Any], now_s: int) -> str:
-        """A token for this audience.
+        """Return a signed token for `audience`.
 
-        PistageError `conflict` if the masters have no cluster key or no issuer, `unavailable` until there is a key.
+        Raises PistageError `conflict` if the masters have no cluster key or no issuer, and `unavailable` until the RSA
+        key for RS256 exists.
         """
         if not self._keys or not self._issuer:
             raise PistageError(
@@ -88,7 +90,7 @@ class IdTokenSigner:
         return jwt.encode(body, key, self._algorithm, headers={"kid": name})
 
     def discovery(self) -> dict[str, Any]:
-        """What the issuer says of itself."""
+        """Return the issuer's OpenID Connect discovery document."""
         return {
             "issuer": self._issuer,
             "jwks_uri": self._issuer + KEYS_PATH,
@@ -99,13 +101,13 @@ class IdTokenSigner:
         }
 
     async def load_public_keys(self) -> dict[str, Any]:
-        """`public_keys`, with an RSA key that the state has only just got."""
+        """Return `public_keys` after loading any RSA key that was recently added to the state."""
         if self._rsa_keys is not None:
             await self._rsa_keys.load()
         return await asyncio.to_thread(self.public_keys)
 
     def public_keys(self) -> dict[str, Any]:
-        """The keys that tokens are signed with, while the cluster key is replaced both (RFC 7517)."""
+        """Return the JWK Set (RFC 7517). During a cluster key rotation it includes both the old and the new keys."""
         keys = []
         for name, key in self._signers.items():
             point = key.public_key().public_numbers()
@@ -114,7 +116,7 @@ class IdTokenSigner:
         return {"keys": keys + [_public_rsa_key(key) for key in self._loaded_rsa_keys()]}
 
     def _signing_key(self) -> tuple[str, EllipticCurvePrivateKey | RSAPrivateKey]:
-        """The key that signs, with its name."""
+        """Return the id and the private key for signing."""
         if self._algorithm != "RS256":
             return next(iter(self._signers.items()))
         key = next(iter(self._loaded_rsa_keys()), None)
@@ -137,7 +139,10 @@ class IdTokenSigner:
 
 
 def _public_rsa_key(key: RSAPrivateKey) -> dict[str, str]:
-    """Its name follows from the key itself: after a restore, the same cluster key may get another one."""
+    """Return an RSA key's public JWK.
+
+    The key id is derived from the key itself, because after a restore the same cluster key may get a different RSA key.
+    """
     numbers = key.public_key().public_numbers()
     n, e = (_base64(number.to_bytes(-(-number.bit_length() // 8), "big")) for number in (numbers.n, numbers.e))
     name = hashlib.sha256(n.encode()).hexdigest()[:16]

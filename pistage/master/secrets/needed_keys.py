@@ -1,4 +1,4 @@
-"""Which cluster keys open the secrets in a state file, and whether the given ones do, while no master runs on it."""
+"""Offline checks of a state file: which cluster keys its secrets need, and whether given keys decrypt them."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from pistage.master.state.queries import secret_queries
 
 
 def needed_keys(state: Path) -> tuple[str, ...]:
-    """The fingerprints of the cluster keys that open its secrets; none if it has no secrets."""
+    """Return the fingerprints of the cluster keys needed to decrypt the state's secrets, or () if it has none."""
     return tuple(sorted({wrapped_by for _, _, wrapped_by in secret_queries.data_keys_in(state)}))
 
 
 def try_keys(state: Path, keys: Sequence[ClusterKey], *, lost: Sequence[str] = ()) -> None:
-    """PistageError `usage` if these cluster keys do not open the secrets in it, but for those of `lost` keys."""
+    """Raise PistageError `usage` unless `keys` decrypt the state's secrets. Secrets under `lost` keys are skipped."""
     known = {key.fingerprint: key for key in keys}
     for key_id, wrapped, wrapped_by in secret_queries.data_keys_in(state):
         if wrapped_by not in lost:

@@ -1,4 +1,4 @@
-"""Logins of registries: sealed like secrets, and given to agents that pull an image for an attempt."""
+"""Container registry credentials: stored encrypted like secrets, and given to agents that pull an attempt's image."""
 
 from __future__ import annotations
 
@@ -28,9 +28,10 @@ async def keep_login(
     owner: str,
     check: Callable[[SecretRule, SecretRule], None] = lambda old, new: None,
 ) -> None:
-    """Keep the login of a registry in place of a former one, on the leader, unless `check` raises for the two rules.
+    """Store or replace a registry's credentials. Call this on the leader.
 
-    PistageError `conflict` without a key.
+    `check` receives the old and the new rule, and can raise to prevent the change. Raises PistageError `conflict`
+    without a cluster key.
     """
     sealed, rule = codec.to_json(RegistryLogin, login).encode(), SecretRule(allows_untrusted=allows_untrusted)
 
@@ -42,7 +43,7 @@ async def keep_login(
 
 
 async def known_login(store: SecretStore, snapshot: Snapshot, project: str, registry: str) -> RegistryLogin | None:
-    """The login that is kept for a registry, if there is one. PistageError if it cannot be opened."""
+    """Return the stored credentials for a registry, or None. Raises PistageError if they cannot be decrypted."""
     found = await store.read(snapshot, project, SECRET_OF_REGISTRY + registry)
     return None if found is None else codec.from_json(RegistryLogin, found.value)
 
@@ -50,10 +51,13 @@ async def known_login(store: SecretStore, snapshot: Snapshot, project: str, regi
 async def login_for(
     store: SecretStore, snapshot: Snapshot, request: RegistryLoginRequest, agent_id: str | None
 ) -> RegistryLogin:
-    """The login with which an agent pulls an image of a running attempt.
+    """Authorize and return the credentials with which an agent pulls an image of a running attempt.
 
-    PistageError `stale_fence` unless the agent has that attempt (None may ask for any), `not_found` if there is no
-    login, `forbidden` if it is not for this run, or the attempt has no image from there.
+    Raises PistageError:
+
+    - `stale_fence` unless the agent holds that attempt. An `agent_id` of None may request any attempt.
+    - `not_found` if no credentials are stored.
+    - `forbidden` if they are not allowed for this run, or the attempt uses no image from that registry.
     """
     row = await attempt_queries.asking_attempt(snapshot, request, agent_id)
     task = await task_of_attempt(snapshot, request.attempt_id)

@@ -1,4 +1,4 @@
-"""Which registered actions ask for a secret."""
+"""Determines which registered actions request a secret, for secrets that are bound to actions."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from pistage.master.state.queries import action_queries, run_queries
 
 
 async def askers_of(snapshot: Snapshot, row: Row, use: StepSecret) -> dict[str, bool]:
-    """The registered actions that ask for a secret, and whether each does so by its present version.
+    """Map each registered action that requests a secret to whether the run uses its newest version.
 
-    That is the action whose text names the secret, and the one whose text is that of the whole run.
+    These are the action whose source refers to the secret and, unless the use `is_exposed`, the action whose source is
+    the run's entire pipeline file.
     """
     pins, source = await run_queries.pinned_actions(snapshot, row["run_id"])
     texts = [pins.get(use.action)]

@@ -1,6 +1,7 @@
-"""RSA keys for identity tokens. No such key can follow from the cluster key, so the leader makes one and seals it.
+"""RSA keys for identity tokens.
 
-There is one for each cluster key: it is replaced with that, and is no longer used or published once that is gone.
+An RSA key cannot be derived from the cluster key, so the leader generates one and stores it encrypted. There is one per
+cluster key. It is rotated with that key, and is neither used nor published once that key is removed.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_BITS: Final = 2048  # what RFC 7518, section 3.3, asks for, and every cloud takes
+_BITS: Final = 2048  # required by RFC 7518, section 3.3, and accepted by every cloud
 _PROJECT: Final = "default"
 _OWNER: Final = "pistage"
 _LOOK_EVERY_S: Final = 1.0
 
 
 class RsaKeys:
-    """The keys that belong to these cluster keys. Run `serve` on every master."""
+    """Loads, and on the leader generates, the RSA signing key of each cluster key. Run `serve` on every master."""
 
     def __init__(self, replica: Replica, store: SecretStore, cluster_keys: Sequence[ClusterKey]) -> None:
         self._replica, self._store = replica, store
@@ -38,16 +39,19 @@ class RsaKeys:
 
     @property
     def loaded(self) -> list[RSAPrivateKey]:
-        """Those that this master has, the one of the current cluster key first."""
+        """Return the keys that this master has loaded, starting with that of the current cluster key."""
         return [key for key in self._keys.values() if key is not None]
 
     async def serve(self) -> None:
-        """Return once this master has the key of the current cluster key."""
+        """Wait until this master has loaded the RSA key of the current cluster key."""
         while not await self.load():  # noqa: ASYNC110 - it depends on the leader, the state and the other masters
             await asyncio.sleep(_LOOK_EVERY_S)
 
     async def load(self) -> bool:
-        """Read the keys from the state; the leader makes the current one if need be. False while that is missing."""
+        """Load the keys from the state, and on the leader generate the current one if needed.
+
+        Returns False while the current key is missing.
+        """
         current = next(iter(self._keys), None)
         if current is None:
             return True
@@ -74,7 +78,7 @@ class RsaKeys:
             if seal is None:
                 return
             sealed, new_key = seal(made)
-            if sealed.version == 1:  # else another leader was first, and its key may be known to clouds
+            if sealed.version == 1:  # otherwise another leader was first, and clouds may already know its key
                 await self._replica.propose(PutSecret(owner=_OWNER, secret=sealed, rule=SecretRule(), new_key=new_key))
 
 

@@ -1,4 +1,7 @@
-"""Secret values that runs were given: kept sealed for as long as a run or a definition names them."""
+"""Secret inputs: secret values that are submitted with a run, including registry passwords in pipeline files.
+
+They are stored encrypted for as long as a run or a pipeline file refers to them.
+"""
 
 from __future__ import annotations
 
@@ -24,22 +27,22 @@ log = logging.getLogger(__name__)
 
 _NAME: Final = re.compile(rf"(?:{KEPT_PASSWORD}|{SECRET_GIVEN})[0-9a-f]{{32}}")
 _LOOK_EVERY_S: Final = 3_600.0
-_KEPT_MS: Final = 86_400_000  # whatever names them: a run may be about to be made
+_KEPT_MS: Final = 86_400_000  # minimum retention even if unreferenced: a run may be about to be created
 
 
 class GivenValues:
-    """Keeps secret values that runs are given. Run `serve` on the leader."""
+    """Stores the secret values that are submitted with runs, and deletes unreferenced ones. Run `serve` on the leader."""
 
     def __init__(self, replica: Replica, store: SecretStore) -> None:
         self._replica, self._store = replica, store
-        self.has_passwords_left = True  # as far as is known, in definitions that were stored before
+        self.has_passwords_left = True  # whether stored pipeline files may still contain plaintext passwords
 
     def name(self, value: str) -> str:
-        """How the name of a value ends. PistageError `conflict` without a cluster key."""
+        """Return the suffix of the name under which `value` is stored. Raises PistageError `conflict` without a key."""
         return self._store.name_given(value)
 
     async def keep(self, project: str, values: Mapping[str, str], owner: str) -> None:
-        """Keep these values by their names, on the leader, before a run or a definition names them."""
+        """Store these values under their names. Call this on the leader, before a run or pipeline file refers to them."""
         if not values:
             return
         async with self._replica.reader.single() as snapshot:
@@ -48,9 +51,10 @@ class GivenValues:
             await self._store.keep_given(project, new, owner)
 
     async def take_passwords(self, text: str, project: str, owner: str) -> str:
-        """The text of a definition without the passwords of registries, which are kept, on the leader.
+        """Store a pipeline file's registry passwords encrypted, and return the file with references in their place.
 
-        They stay as long as a master or an agent is too old to know such names, or has no cluster key.
+        Call this on the leader. The file is returned unchanged while any master or agent is too old to understand the
+        references, or a master lacks the cluster key.
         """
         if not has_passwords(text):
             return text
@@ -70,14 +74,14 @@ class GivenValues:
         return changed
 
     async def may_take_passwords(self) -> bool:
-        """Whether every master and every agent knows the names that take their place."""
+        """Return whether all masters and agents support password references, and all masters have the cluster key."""
         if self._replica.command_version < versions.SINCE[KeepGiven] or not self._store.is_shared:
             return False
         async with self._replica.reader.single() as snapshot:
             return await agent_queries.all_have(snapshot, Feature.KEPT_PASSWORDS)
 
     async def serve(self) -> None:
-        """Forget what nothing names any more, until cancelled."""
+        """Periodically delete unreferenced values, until cancelled."""
         while True:
             await asyncio.sleep(_LOOK_EVERY_S)
             try:
@@ -86,7 +90,7 @@ class GivenValues:
                 log.info("secret values that nothing needs are forgotten later: %s", error)
 
     async def forget(self, since: int) -> None:
-        """Forget the values that nothing names, unless they were given after that time."""
+        """Delete the values that nothing refers to, except those submitted after `since`."""
         async with self._replica.reader.single() as snapshot:
             old = await secret_queries.given_until(snapshot, since)
         named = await asyncio.to_thread(_named_in, self._replica.reader.path) if old else set()
@@ -97,5 +101,5 @@ class GivenValues:
 
 
 def _named_in(state: Path) -> set[str]:
-    """The names that stand anywhere in a master's state."""
+    """Return the names of all secret inputs and stored passwords that are referenced anywhere in the state."""
     return {name for text in secret_queries.texts_naming_given(state) for name in _NAME.findall(text)}

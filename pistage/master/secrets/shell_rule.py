@@ -1,8 +1,9 @@
-"""A shell never meets a secret that its person could not use in a run of their own.
+"""Prevents a debug shell from reaching a secret that its user could not use in a run of their own.
 
-Whichever comes first keeps the other out. A shell reaches all that its task has, in any step, and what the tasks have
-that share a volume or a network with it. What it leaves behind may reach any later task, so the whole run is marked.
-Logins of registries and the credentials of a checkout stay with the agent, and are in no container.
+Whichever comes first, the shell or the secret, blocks the other. A shell can reach every secret of its task, in any
+step, and those of tasks that share a volume or a network with it. Whatever the shell leaves behind may affect any later
+task, so the whole run is marked as debugged. Registry and checkout credentials are not a concern, because they stay on
+the agent and never enter a container.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _ANEW: Final = (
 
 
 async def refuse_shell(snapshot: Snapshot, attempt: Row, person: str) -> None:
-    """PistageError `forbidden` if a shell of this person beside the attempt could reach such a secret."""
+    """Raise PistageError `forbidden` if a shell in this attempt could reach a secret that the user may not use."""
     for task in await shell_queries.begun_within_reach(snapshot, attempt["run_id"], attempt["position"]):
         for use in secret_uses_of(json.loads(task["spec"]), task["late"]):
             if what := await _closed_to(snapshot, attempt, use, person, given_since=task["began_at"]):
@@ -43,7 +44,7 @@ async def refuse_shell(snapshot: Snapshot, attempt: Row, person: str) -> None:
 
 
 async def refuse_if_debugged(snapshot: Snapshot, attempt: Row, uses: Sequence[StepSecret]) -> None:
-    """PistageError `forbidden` if an attempt asks for such a secret after somebody had a shell in its run."""
+    """Raise PistageError `forbidden` if any user who had a shell in the run may not use one of these secrets."""
     if (mark := mark_in(attempt["debugged"])) is None:
         return
     for use in uses:
@@ -55,10 +56,11 @@ async def refuse_if_debugged(snapshot: Snapshot, attempt: Row, uses: Sequence[St
 async def _closed_to(
     snapshot: Snapshot, run: Row, use: StepSecret, person: str, *, given_since: int | None = None
 ) -> str:
-    """The secret in words, if a run that this editor submits would not get it; else "".
+    """Describe the secret if a run that this editor submits would not get it. Otherwise return "".
 
-    A label of agents closes nothing: any task may ask for such an agent. If a task has had the secret since
-    `given_since`, a later change closes it: the rule of the value that the task got is not known any more.
+    An agent label does not count as a restriction, since any task can request such an agent. `given_since` is when a
+    task received the secret. A later change to the secret then blocks access, because the rule for the value that the
+    task received is unknown.
     """
     if use.name.startswith(ID_TOKEN):
         if run["repository_id"] is not None:

@@ -1,4 +1,4 @@
-"""Reads secrets that are kept outside of the state: in files, in variables of this master, in Vault or OpenBao."""
+"""External secret sources: files, the master's environment variables, and Vault or OpenBao."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _FORMS: Final = "write file:NAME, env:NAME or vault:MOUNT/PATH#FIELD"
 
 
 class SecretSources:
-    """The places outside of the state that this master's settings name. Nothing that it reads is remembered."""
+    """Reads secrets from the external sources that this master's settings allow. Values are never cached."""
 
     def __init__(self, settings: MasterConfig) -> None:
         self._settings = settings
@@ -33,10 +33,10 @@ class SecretSources:
         self._vault = VaultReader(settings)
 
     async def read_all(self, places: Mapping[str, str]) -> dict[str, str]:
-        """The values of secrets by name, each read from its place.
+        """Read each secret from its source in `places`, and return the values by name.
 
-        Fields of one secret in Vault are read together, so that they belong to each other. PistageError `unavailable`
-        if a place may answer later; others say what is wrong with it.
+        Fields of the same Vault secret are read in one request, so they are consistent with each other. Raises
+        PistageError `unavailable` if a source may recover, and other codes for permanent problems.
         """
         async with asyncio.TaskGroup() as group:
             documents = {_document(place) for place in places.values()}
@@ -50,11 +50,11 @@ class SecretSources:
         return values
 
     async def read(self, place: str) -> str:
-        """The value at a place such as `vault:team/app#password`. PistageError says why there is none."""
+        """Read the value from a source such as `vault:team/app#password`. Raises PistageError on failure."""
         return _value_in(await self._read(_document(place)), place)
 
     async def _read(self, document: str) -> str | Mapping[str, Any]:
-        """What is at a place; of a secret in Vault, all fields."""
+        """Read a source: the string in a file or variable, or all fields of a Vault secret."""
         kind, colon, rest = document.partition(":")
         if not colon or kind not in self._readers or not rest:
             raise PistageError(Code.INVALID, f"{document[:200]!r} is not a valid source of a secret", hint=_FORMS)
@@ -81,7 +81,7 @@ class SecretSources:
         return await self._vault.fields(place)
 
     async def _outcome(self, document: str) -> str | Mapping[str, Any] | PistageError:
-        """What was read, or why it could not be, so that one failure does not end the others."""
+        """Read a source, and return any error instead of raising it, so that the other reads are not cancelled."""
         try:
             return await self._read(document)
         except PistageError as error:
@@ -89,12 +89,12 @@ class SecretSources:
 
 
 def _document(place: str) -> str:
-    """A place without the field of a secret in Vault."""
+    """Strip the `#FIELD` suffix from a Vault source."""
     return place.partition("#")[0] if place.startswith("vault:") else place
 
 
 def _value_in(read: str | Mapping[str, Any] | PistageError, place: str) -> str:
-    """The value of a place, from what was read there. PistageError if it is none for a step."""
+    """Extract a source's value from the result of reading it. Raises PistageError if a step cannot use the value."""
     if isinstance(read, PistageError):
         raise read
     value = read if isinstance(read, str) else _field_in(read, place)
@@ -105,7 +105,7 @@ def _value_in(read: str | Mapping[str, Any] | PistageError, place: str) -> str:
 
 
 def _field_in(fields: Mapping[str, Any], place: str) -> str:
-    """The field that the place names, or the only one. What is no text becomes JSON."""
+    """Return the field that `place` names, or the only field. A non-string value is encoded as JSON."""
     document, _, name = place.partition("#")
     value = fields.get(name or (next(iter(fields)) if len(fields) == 1 else ""))
     if value is None:
@@ -115,7 +115,7 @@ def _field_in(fields: Mapping[str, Any], place: str) -> str:
 
 
 def _file_in(directory: Path, name: str) -> str:
-    """The text of a file below the directory. A single line loses its newline."""
+    """Read a file that must be inside `directory`. The trailing newline of a single line is removed."""
     if "\0" in name:
         raise PistageError(Code.INVALID, "no name of a file has the character U+0000")
     file = (directory / name).resolve()

@@ -1,6 +1,7 @@
-"""The store of secrets: seals values before they are proposed, and opens them for those who may use them.
+"""The secret store: encrypts values before they are proposed, and decrypts them for authorized callers.
 
-The log, the state and its copies have sealed values alone. A data key seals them, and the cluster key seals that.
+The Raft log, the state and its copies contain only ciphertext. This is envelope encryption: a data key encrypts the
+values, and the cluster key encrypts the data key.
 """
 
 from __future__ import annotations
@@ -32,21 +33,22 @@ _WRAPS: Final = "data keys"
 _NAMES: Final = "names of given values"
 _NO_RULE: Final = codec.to_json(SecretRule, SecretRule())
 
-#: Seals a value; also gives the data key, if it is a new one.
+#: Encrypts a value. It also returns the data key if a new one was created, which must be proposed with the value.
 Seal = Callable[[bytes], tuple[SealedSecret, DataKey | None]]
 
 
 class StoredSecret(Frozen, kw_only=False):
-    """A secret with its value, and the rule that says who may use it."""
+    """A decrypted secret, with the rule that restricts its use."""
 
     value: bytes
     rule: SecretRule
 
 
 class SecretStore:
-    """The secrets of the cluster. `keys` are the cluster keys of this master, the current one first.
+    """Stores and reads the cluster's encrypted secrets. `keys` are this master's cluster keys, the current one first.
 
-    What only the `lost` ones open, which are fingerprints, stays as it is until it is set again or removed.
+    `lost` contains the fingerprints of lost cluster keys. A secret that only such a key can decrypt is left untouched
+    until it is set again or removed.
     """
 
     def __init__(
@@ -60,23 +62,23 @@ class SecretStore:
         self._replica = replica
         self._keys = {key.fingerprint: key for key in keys}
         self._lost = sorted(set(lost) - self._keys.keys())
-        self._others_have = others_have  # whether every other master is known to have the key with this fingerprint
-        self._opened: dict[str, bytes] = {}  # data keys by id
-        self._changing = asyncio.Lock()  # so that a value is sealed with the newest key, for the next version
+        self._others_have = others_have  # whether all other masters are known to have the key with a fingerprint
+        self._opened: dict[str, bytes] = {}  # decrypted data keys, by id
+        self._changing = asyncio.Lock()  # ensures that a value is encrypted with the newest key and the next version
 
     @property
     def has_key(self) -> bool:
-        """Whether this master can seal and open secrets."""
+        """Return whether this master has a cluster key, and so can encrypt and decrypt secrets."""
         return bool(self._keys)
 
     @property
     def is_shared(self) -> bool:
-        """Whether every master is known to open what this one seals."""
+        """Return whether every master is known to be able to decrypt what this master encrypts."""
         is_known = self._replica.command_version > versions.FIRST
         return is_known and bool(self._keys) and self._others_have(next(iter(self._keys)))
 
     async def refuse_foreign_key(self) -> None:
-        """PistageError `usage` if the keys of this master do not open the secrets in its state. Having none is fine."""
+        """Raise PistageError `usage` if this master's keys cannot decrypt the stored secrets. Having no key is allowed."""
         if self._keys:
             async with self._replica.reader.single() as snapshot:
                 for row in await secret_queries.data_keys(snapshot):
@@ -93,9 +95,10 @@ class SecretStore:
         *,
         is_renewal: bool = False,
     ) -> None:
-        """Set a secret, on the leader. Without a `value` it keeps its own; `rule` changes its present rule.
+        """Create or update a secret. Call this on the leader.
 
-        PistageError `conflict` without a key, `not_found` if a new secret has no value.
+        If `value` is None, the existing value is retained. `rule` maps the current rule to the new one. Raises
+        PistageError `conflict` without a cluster key, and `not_found` if a new secret has no value.
         """
         self.refuse_unless_ready()
         keeps_value = value is None and self._replica.command_version >= versions.GUARDED_CODE_SINCE
@@ -123,9 +126,10 @@ class SecretStore:
             )
 
     async def delete(self, project: str, name: str, check: Callable[[SecretRule | None], None]) -> None:
-        """Delete a secret, on the leader, unless `check` raises for its rule; None is one that cannot be read.
+        """Delete a secret. Call this on the leader.
 
-        PistageError `not_found`.
+        `check` receives the secret's rule, or None if the rule is unreadable, and can raise to prevent the deletion.
+        Raises PistageError `not_found` if the secret does not exist.
         """
         async with self._changing:
             async with self._replica.reader.single() as snapshot:
@@ -135,7 +139,10 @@ class SecretStore:
             await self._replica.propose(DeleteSecret(project=project, name=name))
 
     async def keep_given(self, project: str, values: Mapping[str, str], owner: str) -> None:
-        """Keep `values` under names that follow from them, on the leader. PistageError `conflict` without a key."""
+        """Store secret inputs under names that are derived from their values (see `name_given`).
+
+        Call this on the leader. Raises PistageError `conflict` without a cluster key.
+        """
         self.refuse_unless_ready(since=versions.SINCE[KeepGiven])
         async with self._changing:
             async with self._replica.reader.single() as snapshot:
@@ -147,12 +154,17 @@ class SecretStore:
             await self._replica.propose(KeepGiven(owner=owner, secrets=sealed, new_key=new_key))
 
     async def forget_given(self, names: tuple[tuple[str, str], ...], since: int) -> None:
-        """Forget values by project and name unless they were given after that time, and never while one is sealed."""
+        """Delete secret inputs by (project, name), except those submitted after `since`.
+
+        The deletion never runs concurrently with the encryption of a value.
+        """
         async with self._changing:
             await self._replica.propose(ForgetGiven(names=names, since=since))
 
     def name_given(self, value: str) -> str:
-        """What follows from a value and from the cluster key, so that it can name the value and reveals nothing."""
+        """Return an HMAC of `value` under the cluster key, which can name the value without revealing anything about
+        it.
+        """
         if not self._keys:
             raise self.missing_key()
         key = next(iter(self._keys.values())).derive(_NAMES)
@@ -160,7 +172,10 @@ class SecretStore:
 
     @asynccontextmanager
     async def sealing(self, project: str, name: str) -> AsyncIterator[Seal | None]:
-        """Seals the next value of a secret, which the block proposes; None unless every master can open it."""
+        """Yield a function that encrypts the next version of a secret, which the block must then propose.
+
+        Yields None unless every master can decrypt the result.
+        """
         if not self.is_shared:
             yield None
             return
@@ -172,7 +187,10 @@ class SecretStore:
             yield self._next(known, floor, newest, project, name)
 
     def _next(self, known: Row | None, floor: int, newest: Row | None, project: str, name: str) -> Seal:
-        """Seals the value after the `known` one, and above `floor`, with the `newest` data key or a first one."""
+        """Return a function that encrypts the version after `known`, numbered above `floor`.
+
+        It uses the `newest` data key, or creates one if there is no usable key.
+        """
         version = max(0 if known is None else known["version"], floor) + 1
 
         def seal_next(value: bytes) -> tuple[SealedSecret, DataKey | None]:
@@ -182,7 +200,10 @@ class SecretStore:
         return seal_next
 
     async def rotate_key(self) -> int:
-        """Seal all secrets anew with a new data key and the current cluster key, on the leader; returns how many."""
+        """Re-encrypt all secrets with a new data key under the current cluster key, and return their number.
+
+        Call this on the leader.
+        """
         self.refuse_unless_ready()
         if not self.is_shared:
             raise PistageError(
@@ -199,7 +220,7 @@ class SecretStore:
             return count
 
     async def _sealed_anew(self, key_id: str) -> tuple[SealedSecret, ...]:
-        """The next secrets that another data key seals, sealed with this one."""
+        """Re-encrypt the next batch of secrets that use another data key with the data key `key_id`."""
         async with self._replica.reader.snapshot() as snapshot:
             rows = await secret_queries.sealed_by_others(snapshot, key_id, self._lost, limits.SECRETS_SEALED_AT_ONCE)
             return tuple(
@@ -216,11 +237,14 @@ class SecretStore:
             )
 
     async def read(self, snapshot: Snapshot, project: str, name: str) -> StoredSecret | None:
-        """A secret, None if there is none. PistageError `conflict` without a key."""
+        """Return a decrypted secret, or None if it does not exist.
+
+        Raises PistageError `conflict` without a cluster key.
+        """
         return (await self.read_all(snapshot, project, (name,))).get(name)
 
     async def read_all(self, snapshot: Snapshot, project: str, names: Iterable[str]) -> dict[str, StoredSecret]:
-        """Those of these secrets that there are, by name: one query for all of them."""
+        """Return the existing secrets among `names`, decrypted and keyed by name, using a single query."""
         found = {}
         for name, row in (await secret_queries.sealed(snapshot, project, names)).items():
             value = await self._value(snapshot, row, project, name)
@@ -229,7 +253,7 @@ class SecretStore:
         return found
 
     def refuse_unless_ready(self, since: int = versions.FIRST + 1) -> None:
-        """PistageError unless this master has a key, and every master knows secrets."""
+        """Raise PistageError unless this master has a cluster key and all masters support command version `since`."""
         if not self._keys:
             raise self.missing_key()
         if self._replica.command_version < since:
@@ -240,7 +264,7 @@ class SecretStore:
             )
 
     def missing_key(self) -> PistageError:
-        """The error of a master without a cluster key."""
+        """Build the error for a master that has no cluster key."""
         return PistageError(
             Code.CONFLICT,
             "this master has no cluster key, which encrypts and decrypts secrets",
@@ -258,7 +282,10 @@ class SecretStore:
         return DataKey(id=key_id, wrapped=wrapped, wrapped_by=wrapping.fingerprint)
 
     def _newest_key(self, newest: Row | None) -> tuple[str, DataKey | None]:
-        """The id of the data key that seals, opened; and the key itself if it is a new one."""
+        """Return the id of the data key for encrypting, and the key's record if it was newly created.
+
+        The key is decrypted and cached as a side effect.
+        """
         if newest is None or newest["wrapped_by"] in self._lost:
             made = self._made_key()
             return made.id, made
@@ -287,14 +314,14 @@ class SecretStore:
 
 
 def open_data_key(keys: dict[str, ClusterKey], key_id: str, wrapped: str, wrapped_by: str) -> bytes:
-    """A data key, opened by one of the cluster keys. PistageError `usage` names the fingerprint that is needed."""
+    """Decrypt a data key with one of the cluster keys. Raises PistageError `usage` with the needed fingerprint."""
     if wrapped_by not in keys:
         raise wrong_key("the secrets of this cluster are encrypted with", wrapped_by, keys)
     return unseal(keys[wrapped_by].derive(_WRAPS), wrapped, "data key", key_id)
 
 
 def _lost_secret(name: str, fingerprint: str) -> PistageError:
-    is_given = name.startswith(SECRET_GIVEN)  # such a name follows from the value, and is not shown
+    is_given = name.startswith(SECRET_GIVEN)  # such a name is derived from the value, so it is not displayed
     what = "a secret value of this run" if is_given else f"the secret {name!r}"
     hint = "submit it again, with that value" if is_given else "set it again"
     return PistageError(Code.CONFLICT, f"{what} was lost with the cluster key {fingerprint}", hint=hint)

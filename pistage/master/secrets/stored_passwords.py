@@ -1,4 +1,7 @@
-"""Takes passwords of registries out of texts that were stored when a master or an agent was too old for that."""
+"""Migrates plaintext registry passwords in stored pipeline files and tasks to encrypted storage.
+
+These passwords were stored while a master or an agent was too old to support password references.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +29,11 @@ log = logging.getLogger(__name__)
 
 _LOOK_EVERY_S: Final = 60.0
 _OWNER: Final = "pistage"
-_AT_ONCE: Final = 100  # texts in one command
+_AT_ONCE: Final = 100  # documents per Raft command
 
 
 class _Found(Mutable, kw_only=False):
-    """Texts without their passwords, these by project and name, and the last row that was looked at."""
+    """One batch of the migration: the rewritten documents, their passwords by project and name, and the last row read."""
 
     row: int
     texts: list[StoredText] = field(default_factory=list)
@@ -38,19 +41,22 @@ class _Found(Mutable, kw_only=False):
 
 
 class StoredPasswords:
-    """Looks through all that is stored, once it may take passwords out. Run `serve` on the leader."""
+    """Scans the state for plaintext registry passwords and encrypts them, once the whole cluster supports that.
+
+    Run `serve` on the leader.
+    """
 
     def __init__(self, replica: Replica, given: GivenValues) -> None:
         self._replica, self._given = replica, given
 
     async def serve(self) -> None:
-        """Look again whenever a definition was stored with a password in it, until cancelled."""
-        self._given.has_passwords_left = True  # another leader may have stored some
+        """Rescan whenever a pipeline file was stored with a plaintext password, until cancelled."""
+        self._given.has_passwords_left = True  # a previous leader may have stored some
         while True:
             try:
                 if self._given.has_passwords_left and await self._given.may_take_passwords():
                     self._given.has_passwords_left = False
-                    if await self._take_all():  # others may have been on their way
+                    if await self._take_all():  # more may have been in flight during the scan
                         self._given.has_passwords_left = True
             except PistageError as error:
                 self._given.has_passwords_left = True
@@ -58,7 +64,7 @@ class StoredPasswords:
             await asyncio.sleep(_LOOK_EVERY_S)
 
     async def _take_all(self) -> int:
-        """Take the passwords out of all texts; returns of how many."""
+        """Replace the passwords in all stored documents, and return how many documents were changed."""
         count = 0
         for of in TextOf:
             row = 0
@@ -67,18 +73,19 @@ class StoredPasswords:
                 if not found.texts:
                     continue
                 if not count:
-                    await self._replica.propose(ForgetLog())  # first: the next leader may find no password in the state
+                    # Purge first: a new leader may find no password left in the state.
+                    await self._replica.propose(ForgetLog())
                 for project, passwords in found.passwords.items():
                     await self._given.keep(project, passwords, _OWNER)
                 await self._replica.propose(ReplaceTexts(texts=tuple(found.texts)))
                 count += len(found.texts)
         if count:
             log.info("passwords were taken out of %d stored texts", count)
-            await self._replica.propose(ForgetLog())  # again for what came meanwhile, and to have the state written
+            await self._replica.propose(ForgetLog())  # purge the entries added meanwhile, and flush the state
         return count
 
     def _next(self, of: TextOf, after: int) -> _Found | None:
-        """What is found in the rows after that one; None if there are no more."""
+        """Return the next batch from the rows after `after`, or None if there are no more."""
         found, size = _Found(after), 0
         with closing(connect_reader(self._replica.reader.path)) as db:
             for row, text, owner, *key in secret_queries.texts_with_passwords(db, of, after):

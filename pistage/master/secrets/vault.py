@@ -1,4 +1,4 @@
-"""Reads secrets from Vault or OpenBao, where an engine of the kind KV, version 2, keeps them."""
+"""Reads secrets from a KV version 2 secrets engine of Vault or OpenBao."""
 
 from __future__ import annotations
 
@@ -22,22 +22,22 @@ from pistage.files import read_token_file, tls_trusting_file
 log = logging.getLogger(__name__)
 
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=10.0)
-_LOOK_EVERY_S: Final = 1.0  # at the token's file
-_RENEW_AGAIN_S: Final = 5.0  # after Vault did not answer
+_LOOK_EVERY_S: Final = 1.0  # poll interval for the token file
+_RENEW_AGAIN_S: Final = 5.0  # retry delay after Vault did not respond
 _RENEW_EVERY_MAX_S: Final = 3_600.0
 
 
 class VaultReader:
-    """Reads the Vault that this master's settings name. It remembers where engines are, but nothing that they keep."""
+    """A client for the Vault server in this master's settings. It caches engine mount paths, but never secret values."""
 
     def __init__(self, settings: MasterConfig) -> None:
         self._settings = settings
-        self._engines: set[str] = set()  # those whose path has several parts, each with a `/` at its end
+        self._engines: set[str] = set()  # known multi-segment mount paths, each ending in `/`
 
     async def fields(self, place: str) -> dict[str, Any]:
-        """The newest version of the secret at a place such as `team/app`.
+        """Return the fields of the newest version of the secret at a path such as `team/app`.
 
-        PistageError `unavailable` if Vault may answer later; others say what is wrong with the place.
+        Raises PistageError `unavailable` if Vault may recover, and other codes for problems with the path.
         """
         known = (engine for engine in self._engines if place.startswith(engine))
         engine = max(known, key=len, default=place.partition("/")[0] + "/")
@@ -50,7 +50,10 @@ class VaultReader:
         return await self._newest(found, place)
 
     async def keep_token(self) -> None:
-        """Renew the token until cancelled: reading with it does not. One that replaces it is renewed at once."""
+        """Renew the Vault token periodically, until cancelled, since reading secrets does not renew it.
+
+        A new token in the token file is renewed immediately.
+        """
         if not self._settings.vault or self._settings.vault_token_file is None:
             return
         renewed, due_s, trouble, told = None, 0.0, "", ""
@@ -69,18 +72,18 @@ class VaultReader:
             await asyncio.sleep(_LOOK_EVERY_S)
 
     async def _renew(self) -> tuple[float, str]:
-        """Renew the token; returns when to do it again, and what an operator should know."""
+        """Renew the token. Return the delay until the next renewal, and a warning for the administrator or ""."""
         status, body = await self._ask("auth/token/renew-self", method="POST")
         match status, body:
             case 200, {"auth": {"lease_duration": int(left_s)}}:
-                # Vault warns when it gives a token less time than asked. Two renewals in three may fail.
+                # Vault warns if it grants less time than requested. Renewing at a third of the TTL allows two failures.
                 trouble = (
                     "Vault limits its lifetime; a token created with -period can be renewed indefinitely"
                     if body.get("warnings")
                     else ""
                 )
                 return min(left_s / 3, _RENEW_EVERY_MAX_S), trouble
-            case 400, _:  # of a kind that cannot be renewed: it has no end, or somebody replaces the file
+            case 400, _:  # not renewable: the token never expires, or something else replaces the file
                 return _RENEW_EVERY_MAX_S, ""
             case 403, _:
                 return 60.0, "it has expired, or its policies do not allow auth/token/renew-self"
@@ -96,7 +99,10 @@ class VaultReader:
         raise PistageError(Code.INVALID, f"the Vault entry at {place} is not a secret with fields")
 
     async def _engine_of(self, place: str) -> str:
-        """The path of the engine to which a place belongs; "" if the token may not know. Any part may end it."""
+        """Return the mount path of the engine that contains `place`, or "" if the token may not query that.
+
+        A mount path can have any number of segments.
+        """
         status, body = await self._ask(f"sys/internal/ui/mounts/{place}")
         match body:
             case {"data": {"path": str(path), "type": str(kind), "options": options}} if status == 200:
@@ -112,7 +118,7 @@ class VaultReader:
         return ""
 
     async def _ask(self, path: str, *, method: str = "GET") -> tuple[int, dict[str, Any]]:
-        """The status and the body of an answer. A token that was replaced meanwhile is read again."""
+        """Send a request and return the status and JSON body. After a 403, retry if the token file has changed."""
         headers, tls = await asyncio.to_thread(lambda: (self._headers(), self._tls))
         answer = await self._send(method, path, headers, tls)
         if answer[0] == 403 and (newer := await asyncio.to_thread(self._headers)) != headers:
@@ -122,7 +128,10 @@ class VaultReader:
     async def _send(
         self, method: str, path: str, headers: Mapping[str, str], tls: ssl.SSLContext
     ) -> tuple[int, dict[str, Any]]:
-        """One request. A standby redirects it to the active node; as Vault's own client, follow once, and keep TLS."""
+        """Send one request. A standby node redirects to the active node.
+
+        Like Vault's own client, this follows one redirect and never downgrades from TLS.
+        """
         url = URL(self._settings.vault) / "v1" / path
         try:
             async with aiohttp.ClientSession(
@@ -143,14 +152,17 @@ class VaultReader:
             ) from None
 
     def _headers(self) -> dict[str, str]:
-        """The token is read at each request, so that whoever replaces it needs to write the file alone."""
+        """Return the request headers.
+
+        The token file is read every time, so rotating the token only requires writing it.
+        """
         file = self._settings.vault_token_file
         token = {} if file is None else {"X-Vault-Token": read_token_file(file, what="the token for Vault")}
         return {"X-Vault-Request": "true"} | token
 
     @cached_property
     def _tls(self) -> ssl.SSLContext:
-        """Reading the authorities that the system trusts takes some ten milliseconds."""
+        """Return the TLS context. It is cached because loading the system's CA certificates takes tens of milliseconds."""
         return tls_trusting_file(self._settings.vault_ca, what="vault_ca")
 
 
@@ -172,7 +184,7 @@ def _refusal(status: int, body: Mapping[str, Any], place: str) -> PistageError:
         case 404, _:
             hint = "leave out `data/`, which only its HTTP API has" if "/data/" in place else ""
             return PistageError(Code.NOT_FOUND, f"there is nothing in Vault at {place}", hint=hint)
-        case 400, _ if reason.startswith("Upgrading"):  # an engine of version 1, to version 2
+        case 400, _ if reason.startswith("Upgrading"):  # a KV engine is being upgraded from version 1 to 2
             pass
         case ((400 | 401 | 403), _):
             hint = "see vault_token_file of the masters, and the policies of that token"
@@ -181,7 +193,7 @@ def _refusal(status: int, body: Mapping[str, Any], place: str) -> PistageError:
 
 
 def _reason_in(body: Mapping[str, Any]) -> str:
-    """The errors of an answer in one line. Vault makes a list with bullets of several, and a heading for it."""
+    """Join the errors of a response into one line, removing the heading and bullets that Vault adds to multiple errors."""
     errors = body.get("errors")
     lines = [line.strip() for error in errors for line in str(error).splitlines()] if isinstance(errors, list) else []
     bullets = [line.removeprefix("* ") for line in lines if line.startswith("* ")]

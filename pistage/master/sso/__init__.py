@@ -1,1 +1,8 @@
-"""Single sign-on: the masters as a client of a provider of OpenID Connect."""
+"""Single sign-on (SSO): the masters act as an OpenID Connect (OIDC) client of an identity provider.
+
+`flows` protects a login from the redirect to the callback. `provider` makes the requests, caching `documents`, and
+`id_token` validates the result. `claims` extracts the user, and `roles` maps the user's groups to roles. `refusal_page`
+displays errors in the browser.
+
+See docs/operations/sso.md.
+"""

@@ -1,4 +1,4 @@
-"""Reads who has logged in from the claims of an ID token and of userinfo (OpenID Connect Core 1.0, section 5.1)."""
+"""Extracts the user's identity from the claims of an ID token and userinfo (OpenID Connect Core 1.0, section 5.1)."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ from pistage.config.services import SingleSignOn
 from pistage.value import Frozen
 
 _EMAIL, _VERIFIED = "email", "email_verified"
-#: Forges that are providers have their login in one of these.
+#: A Git provider that acts as the identity provider puts the user's login name in one of these claims.
 _LOGIN_CLAIMS: Final = ("preferred_username", "nickname")
 
 
 class ProviderUser(Frozen):
-    """Who has logged in, as the provider says. Only `subject` tells people apart."""
+    """A user as described by the identity provider. Only `subject` uniquely identifies the user."""
 
     subject: str
-    name: str  # "" if the claim is missing, or is an address that is not verified
+    name: str  # "" if the claim is missing or is an unverified email address
     groups: tuple[str, ...]
-    address: str = ""  # only one that is verified
-    logins: tuple[str, ...] = ()  # all that the provider calls the user, without unverified addresses
+    address: str = ""  # the email address, only if it is verified
+    logins: tuple[str, ...] = ()  # all of the user's names at the provider, except unverified addresses
     why_no_name: str = ""
-    why_no_groups: str = ""  # not "" if the groups are unknown, which differs from having none
+    why_no_groups: str = ""  # set if the groups are unknown, which differs from having none
 
 
 def lacks_claims(settings: SingleSignOn, claims: Mapping[str, Any]) -> bool:
-    """Whether userinfo may tell something that a login needs."""
+    """Return whether the ID token lacks a claim that a login needs, which userinfo might provide."""
     needed = {settings.name_claim, settings.groups_claim, *([_VERIFIED] if settings.name_claim == _EMAIL else [])}
     return not needed <= claims.keys()
 
@@ -34,10 +34,10 @@ def lacks_claims(settings: SingleSignOn, claims: Mapping[str, Any]) -> bool:
 def user_in(
     settings: SingleSignOn, token: Mapping[str, Any], userinfo: Mapping[str, Any], failure: str = ""
 ) -> ProviderUser:
-    """The user of an ID token. `failure` says why userinfo is empty, if it was asked for."""
+    """Build the user from an ID token's claims and userinfo. `failure` is the error of the userinfo request, if any."""
     claims = {**userinfo, **token}
     email, name = _text(claims, _EMAIL), _text(claims, settings.name_claim)
-    # A verdict counts only for the address that stands beside it. Some providers send it as a string.
+    # `email_verified` applies only to the address in the same set of claims. Some providers send it as a string.
     verdicts = {str(one.get(_VERIFIED)).lower() for one in (token, userinfo) if _text(one, _EMAIL) == email}
     address = email if "true" in verdicts and "false" not in verdicts else ""
     is_doubted = not address and ("false" in verdicts or settings.name_claim == _EMAIL)
@@ -63,7 +63,7 @@ def user_in(
 def _why_no_groups(claim: str, claims: Mapping[str, Any], failure: str) -> str:
     if claim in claims:
         return f"the claim {claim!r} is not a list of strings" if claims[claim] else ""
-    elsewhere = claims.get("_claim_names")  # section 5.6.2; Entra ID does so above 200 groups
+    elsewhere = claims.get("_claim_names")  # distributed claims (section 5.6.2); Entra ID uses them above 200 groups
     if (isinstance(elsewhere, dict) and claim in elsewhere) or claims.get("hasgroups"):
         return "the provider has left them out of the ID token, as it does when they are too many"
     return failure

@@ -1,4 +1,4 @@
-"""What a provider publishes, and a cache that asks for it at a bounded rate."""
+"""The documents that an OIDC provider returns (discovery, keys, tokens), and a cache that rate limits fetching them."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from pistage.errors import PistageError
 from pistage.validation import Model
 from pistage.value import Hidden
 
-_PAUSE_S: Final = 1.0  # between two requests for the same document; who needs a newer one waits
+_PAUSE_S: Final = 1.0  # minimum interval between fetches of a document; callers that need a newer copy wait
 _KEYS_MAX: Final = 100
 
 Content = TypeVar("Content")
 
 
 class ProviderMetadata(Model):
-    """The parts of /.well-known/openid-configuration that a login needs (OpenID Connect Discovery 1.0, section 3)."""
+    """The fields of /.well-known/openid-configuration that a login needs (OpenID Connect Discovery 1.0, section 3)."""
 
     issuer: str
     authorization_endpoint: Annotated[str, Meta(max_length=2_000)]
@@ -38,24 +38,27 @@ class ProviderKeys(Model):
 
 
 class ProviderTokens(Model):
-    """The answer of the token endpoint (OpenID Connect Core 1.0, section 3.1.3.3)."""
+    """The response of the token endpoint (OpenID Connect Core 1.0, section 3.1.3.3)."""
 
     id_token: Hidden[str]
     access_token: Hidden[Annotated[str, Meta(pattern=r"^[ -~]+$")]]
 
 
 class CachedDocument(Generic[Content]):
-    """The newest copy of a document. Callers that wait together share one request, and its failure."""
+    """A cached copy of one of the provider's documents. Concurrent callers share one request, including its failure."""
 
     def __init__(self, fetch: Callable[[], Awaitable[Content]]) -> None:
         self._fetch = fetch
         self._lock = asyncio.Lock()
         self._tried_s = -math.inf
-        self._copy: tuple[float, Content] | None = None  # with the time at which it was asked for
-        self._failure: tuple[float, PistageError] | None = None  # with the time at which it came
+        self._copy: tuple[float, Content] | None = None  # with the time of the request
+        self._failure: tuple[float, PistageError] | None = None  # with the time of the failure
 
     async def get(self, oldest_s: float) -> Content:
-        """A copy that was fetched since this monotonic time. Raises the PistageError of the request."""
+        """Return a copy fetched at or after the monotonic time `oldest_s`.
+
+        Raises the request's PistageError on failure.
+        """
         asked_s = time.monotonic()
         if (content := self._copy_since(oldest_s)) is not None:
             return content

@@ -1,8 +1,9 @@
-"""Logins that are under way at the provider. The browser carries them: no master stores one, and any can finish it.
+"""The state of OIDC logins in progress: the `state` parameter (CSRF protection), the nonce and PKCE.
 
-The browser has a secret in a cookie. `state` holds the end of the flow and its page, signed together with that secret.
-The nonce and the verifier of PKCE follow from both, so whoever sees only the addresses of a flow cannot finish it. One
-secret serves all tabs of a browser.
+The browser carries all of it, so no master stores a flow and any master can complete one. The browser has a secret in a
+cookie. `state` contains the flow's expiry and target page, signed together with that secret. The nonce and the PKCE
+verifier are derived from both, so an attacker who sees only the flow's URLs cannot complete it. All tabs of a browser
+share one secret.
 """
 
 from __future__ import annotations
@@ -21,41 +22,44 @@ from pistage.errors import Code, PistageError
 from pistage.value import Frozen, Hidden
 
 CALLBACK_PATH: Final = "/api/v1/sso/callback"
-FLOW_S: Final = 15 * 60  # time enough to find a password and a second factor
+FLOW_S: Final = 15 * 60  # enough time to find a password and a second factor
 _SECRET_BYTES: Final = 32
 _SECRET: Final = re.compile(r"[A-Za-z0-9_-]{43}")
 _STATE: Final = re.compile(r"(?P<said>[A-Za-z0-9_-]+)\.(?P<signature>[A-Za-z0-9_-]{43})")
 _PAGE: Final = re.compile(r"/(?!/)[^\x00-\x1f\x7f\\]*")
-_AS_THEY_ARE: Final = "%/?#[]@!$&'*+,;=:()"  # in a URL
+_AS_THEY_ARE: Final = "%/?#[]@!$&'*+,;=:()"  # characters that are not escaped in a URL
 
 
 class SsoFlow(Frozen):
-    """One login, from the redirect to the provider until the callback."""
+    """One SSO login, from the redirect to the provider until the callback."""
 
-    page: str  # the path to open afterwards
+    page: str  # the path to open after the login
     state: str
     nonce: str
     verifier: Hidden[str]
 
     @property
     def challenge(self) -> str:
-        """The verifier's S256 (RFC 7636, section 4.2)."""
+        """Return the S256 code challenge for the PKCE verifier (RFC 7636, section 4.2)."""
         return _encoded(hashlib.sha256(self.verifier.encode()).digest())
 
 
 class SsoFlows:
-    """Begins flows, and recognizes those of all masters that have the same `key`."""
+    """Starts SSO login flows, and verifies flows that were started by any master with the same `key`."""
 
     def __init__(self, key: str, now_ms: Callable[[], int]) -> None:
         self._key, self._now_ms = key.encode(), now_ms
 
     def begin(self, secret: str, page: str) -> SsoFlow:
-        """A new flow for the browser with this secret, to a page that `checked_page` gave."""
+        """Start a flow for the browser with this secret. `page` must come from `checked_page`."""
         said = f"{self._now_ms() + 1000 * FLOW_S} {secrets.token_urlsafe(16)} {page}"
         return self._flow(secret, _encoded(said.encode()), page)
 
     def resume(self, secret: str, state: str) -> SsoFlow:
-        """The flow of a callback. PistageError `unauthenticated` unless this browser began it, and not long ago."""
+        """Verify a callback's `state` and return its flow.
+
+        Raises PistageError `unauthenticated` unless this browser started the flow and it has not expired.
+        """
         parts = _STATE.fullmatch(state)
         if not (
             parts
@@ -87,12 +91,15 @@ class SsoFlows:
 
 
 def secret_for(cookie: str) -> str:
-    """The secret of a browser: that of its cookie, else a new one."""
+    """Return the browser's secret from its cookie, or a new one if the cookie is missing or malformed."""
     return cookie if _SECRET.fullmatch(cookie) else secrets.token_urlsafe(_SECRET_BYTES)
 
 
 def checked_page(path: str) -> str:
-    """The path, ready to be put behind `public_url`. PistageError `usage` if it could lead anywhere else."""
+    """Validate and escape the path to open after a login, so that it can be appended to `public_url`.
+
+    Raises PistageError `usage` if it could lead anywhere else, which prevents open redirects.
+    """
     page = quote(path, safe=_AS_THEY_ARE, errors="replace")
     parts = unquote(re.split("[?#]", page)[0]).split("/")
     if not _PAGE.fullmatch(path) or ".." in parts or len(page) > limits.LOGIN_TARGET_CHARS_MAX:

@@ -1,4 +1,7 @@
-"""Checks an ID token as OpenID Connect Core 1.0, section 3.1.3.7, asks. PyJWT checks the signature and usual claims."""
+"""Validates an OIDC ID token (OpenID Connect Core 1.0, section 3.1.3.7).
+
+PyJWT verifies the signature and the standard claims.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,8 @@ from pistage.core.limits import SSO_SUBJECT_CHARS_MAX
 from pistage.core.values.text import beginning_of
 from pistage.errors import Code, PistageError
 
-#: Asymmetric ones alone: `none` is no signature, and with HS256 a public key could be taken for the secret.
+#: Only asymmetric algorithms are allowed: `none` is no signature, and with HS256 a public key could be misused as the
+#: secret.
 ALGORITHMS: Final = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA")
 _CLOCK_SKEW_S: Final = 60
 _CLOCKS: Final = "compare the clocks of the masters and the provider"
@@ -26,7 +30,10 @@ _REASONS: Final[tuple[tuple[type[jwt.PyJWTError], str, str], ...]] = (
 def verified_claims(
     token: str, keys: Sequence[Mapping[str, Any]], *, issuer: str, client_id: str, nonce: str
 ) -> dict[str, Any] | None:
-    """The claims of a token; None if none of these keys has signed it. PistageError `unauthenticated` for a bad one."""
+    """Return a token's verified claims, or None if none of `keys` signed it.
+
+    Raises PistageError `unauthenticated` if the token is invalid.
+    """
     try:
         for key in _keys_for(jwt.get_unverified_header(token), keys):
             try:
@@ -50,12 +57,15 @@ def verified_claims(
 
 
 def refusal(reason: str, hint: str = "") -> PistageError:
-    """The error for an ID token that logs in nobody."""
+    """Build the error for a rejected ID token."""
     return PistageError(Code.UNAUTHENTICATED, f"the provider's ID token is refused: {reason}", hint=hint or None)
 
 
 def _keys_for(header: Mapping[str, Any], keys: Sequence[Mapping[str, Any]]) -> Iterator[jwt.PyJWK]:
-    """The keys that may have signed a token with this header. Keys and addresses in the header itself are ignored."""
+    """Yield the provider's keys that may have signed a token with this header.
+
+    Keys and key URLs embedded in the header itself are ignored.
+    """
     algorithm = header.get("alg")
     if algorithm not in ALGORITHMS:
         reason = "it is not signed" if algorithm == "none" else f"it is signed with {str(algorithm)[:20]!r}"
@@ -70,7 +80,10 @@ def _keys_for(header: Mapping[str, Any], keys: Sequence[Mapping[str, Any]]) -> I
 
 
 def _refuse_foreign(claims: Mapping[str, Any], client_id: str, nonce: str) -> None:
-    """What OpenID Connect adds to a JWT. Further audiences are trusted only if the token was issued to this client."""
+    """Check the claims that OpenID Connect adds to JWT validation: `azp`, `nonce` and `sub`.
+
+    Additional audiences are accepted only if `azp` shows that the token was issued to this client.
+    """
     is_ours_alone = claims["aud"] in (client_id, [client_id])
     if claims.get("azp", client_id if is_ours_alone else None) != client_id:
         raise refusal("it was issued to another client", "see sso.client_id of the masters")

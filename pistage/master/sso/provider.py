@@ -1,4 +1,4 @@
-"""The requests to the provider: discovery, its keys, and the exchange of a code for who has logged in."""
+"""The OIDC client: requests to the identity provider for discovery, signing keys, and redeeming a login's code."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from pistage.master.sso.documents import CachedDocument, ProviderKeys, ProviderM
 from pistage.master.sso.flows import CALLBACK_PATH, SsoFlow
 from pistage.validation import InvalidValueError, validated_json
 
-_ANSWER_S: Final = 10.0  # a login makes up to five requests, and the proxy to the leader waits for a minute
+_ANSWER_S: Final = 10.0  # a login makes up to five requests, and forwarding to the leader times out after a minute
 _ANSWER_BYTES_MAX: Final = limits.MIB
-_REQUESTS_AT_ONCE: Final = 20  # others wait for a connection, within their time
-_ALIVE_S: Final = 5.0  # nobody is sent to a provider that has not answered within this time
-_KEPT_S: Final = 600.0  # a key that the provider has withdrawn is good for this long at most
+_REQUESTS_AT_ONCE: Final = 20  # further requests wait for a connection, within their timeout
+_ALIVE_S: Final = 5.0  # users are redirected only to a provider that responded this recently
+_KEPT_S: Final = 600.0  # cache lifetime, which bounds how long a revoked key is accepted
 _BASIC, _POST = "client_secret_basic", "client_secret_post"
 _MEANWHILE: Final = "try again later; existing logins and tokens continue to work"
 
@@ -35,10 +35,10 @@ Answer = TypeVar("Answer")
 
 
 class IdentityProvider:
-    """The provider that the settings name. It is not asked before the first login; close it at the end.
+    """A client for the configured OIDC identity provider. It sends no request before the first login.
 
-    PistageError `usage` if a file of the settings cannot be used. Requests raise `unavailable` if the provider does not
-    answer as one, and `unauthenticated` if a login fails.
+    Call `close` when done. The constructor raises PistageError `usage` if a configured file is unusable. Requests raise
+    `unavailable` if the provider gives no valid response, and `unauthenticated` if a login fails.
     """
 
     def __init__(self, settings: SingleSignOn, public_url: str) -> None:
@@ -48,7 +48,7 @@ class IdentityProvider:
         self._session: aiohttp.ClientSession | None = None
         self._metadata = CachedDocument(self._fetch_metadata)
         self._keys = CachedDocument(self._fetch_keys)
-        self._methods = [_BASIC, _POST]  # the one that worked last comes first
+        self._methods = [_BASIC, _POST]  # client authentication methods, the last successful one first
 
     async def close(self) -> None:
         """Close the connections."""
@@ -56,7 +56,7 @@ class IdentityProvider:
             await self._session.close()
 
     async def login_url(self, flow: SsoFlow) -> str:
-        """Where a browser logs in (OpenID Connect Core 1.0, section 3.1.2.1)."""
+        """Return the authorization URL to redirect the browser to (OpenID Connect Core 1.0, section 3.1.2.1)."""
         metadata = await self._metadata.get(time.monotonic() - _ALIVE_S)
         asked = {
             "response_type": "code",
@@ -71,7 +71,10 @@ class IdentityProvider:
         return str(URL(metadata.authorization_endpoint).update_query(asked))
 
     async def fetch_user(self, flow: SsoFlow, answer: Mapping[str, str]) -> ProviderUser:
-        """Who has logged in, by the query of the callback. Claims that the ID token lacks are taken from userinfo."""
+        """Redeem the code in the callback's query `answer`, and return the user who logged in.
+
+        Claims that the ID token lacks are taken from the userinfo endpoint.
+        """
         settings, code = self.settings, self._code_in(answer)
         metadata = await self._metadata.get(time.monotonic() - _KEPT_S)
         tokens = await self._redeem(metadata, flow, code)
@@ -81,7 +84,7 @@ class IdentityProvider:
         headers = {"Authorization": f"Bearer {tokens.access_token}"}
         try:
             more = await self._ask(dict[str, Any], "userinfo", metadata.userinfo_endpoint, headers)
-        except PistageError as error:  # AD FS refuses ordinary clients there; the login may need nothing of it
+        except PistageError as error:  # AD FS rejects ordinary clients here, and the login may not need userinfo
             return user_in(settings, claims, {}, error.message)
         if more.get("sub") != claims["sub"]:  # section 5.3.2
             raise PistageError(Code.UNAUTHENTICATED, "the provider's userinfo is not about the user of its ID token")
@@ -103,7 +106,7 @@ class IdentityProvider:
             "redirect_uri": self._redirect_uri,
             "code_verifier": flow.verifier,
         }
-        # Discovery lists what the provider can do, while a client is registered for one method (section 9).
+        # Discovery lists all methods that the provider supports, but a client is registered for only one (section 9).
         listed = metadata.token_endpoint_auth_methods_supported or ()
         *first, last = [one for one in self._methods if one in listed] or self._methods
         for method in first:
@@ -111,7 +114,7 @@ class IdentityProvider:
                 return await self._redeem_by(method, metadata.token_endpoint, form)
             except PistageError as error:
                 if error.code is not Code.UNAUTHENTICATED or "invalid_grant" in error.message:
-                    raise  # the provider may have accepted the client, and a code is good once
+                    raise  # the provider may have accepted the client, and a code is single-use
         return await self._redeem_by(last, metadata.token_endpoint, form)
 
     async def _redeem_by(self, method: str, url: str, form: dict[str, str]) -> ProviderTokens:
@@ -122,11 +125,15 @@ class IdentityProvider:
             pair = f"{quote(client_id, safe='')}:{quote(self._secret, safe='')}"
             headers = {"Authorization": f"Basic {b64encode(pair.encode()).decode()}"}
         tokens = await self._ask(ProviderTokens, "tokens", url, headers, form)
-        self._methods.sort(key=lambda one: one != method)  # some providers count refusals, and lock the client out
+        self._methods.sort(key=lambda one: one != method)  # some providers lock a client out after repeated failures
         return tokens
 
     async def _verified(self, token: str, nonce: str) -> dict[str, Any]:
-        """The claims of an ID token. If no known key has signed it, the provider may have new ones (section 10.1.1)."""
+        """Verify an ID token and return its claims.
+
+        If no cached key signed it, the keys are fetched again, since the provider may have rotated them (section
+        10.1.1).
+        """
         from pistage.master.sso import id_token  # noqa: PLC0415 - takes long to import
 
         settings, began_s = self.settings, time.monotonic()
@@ -143,7 +150,7 @@ class IdentityProvider:
         return await self._ask(ProviderKeys, "keys", (await self._metadata.get(time.monotonic() - _KEPT_S)).jwks_uri)
 
     async def _fetch_metadata(self) -> ProviderMetadata:
-        """OpenID Connect Discovery 1.0, section 4."""
+        """Fetch and validate the provider's discovery document (OpenID Connect Discovery 1.0, section 4)."""
         issuer = self.settings.issuer
         url = issuer.removesuffix("/") + "/.well-known/openid-configuration"
         found = await self._ask(ProviderMetadata, "its configuration", url)
@@ -170,7 +177,10 @@ class IdentityProvider:
         headers: Mapping[str, str] | None = None,
         form: Mapping[str, str] | None = None,
     ) -> Answer:
-        """One request for JSON of this kind. A redirect is not followed: it could take a credential anywhere."""
+        """Send one request and parse the JSON response as `kind`.
+
+        Redirects could leak credentials, so none is followed.
+        """
         try:
             async with self._client().request(
                 "GET" if form is None else "POST", url, headers=headers, data=form, allow_redirects=False
@@ -203,7 +213,7 @@ class IdentityProvider:
             reason = "its host could not be connected to"
         elif isinstance(error, TimeoutError):
             reason = f"no answer within {_ANSWER_S:g} s"
-        elif isinstance(error, aiohttp.ClientError):  # its text may name a proxy, or quote the answer
+        elif isinstance(error, aiohttp.ClientError):  # its message may name a proxy or quote the response
             reason = "the connection broke, or what came was no HTTP"
         return PistageError(
             Code.UNAVAILABLE, f"the provider {self.settings.issuer} does not answer: {reason}", hint=hint
@@ -211,7 +221,7 @@ class IdentityProvider:
 
     def _client(self) -> aiohttp.ClientSession:
         if self._session is None:
-            # A code is good once, so its request must not meet a connection that the provider has closed meanwhile.
+            # A code is single-use, so connections are never reused: the provider may have closed an idle one.
             self._session = aiohttp.ClientSession(
                 connector=aiohttp.TCPConnector(ssl=self._tls, force_close=True, limit=_REQUESTS_AT_ONCE),
                 timeout=aiohttp.ClientTimeout(total=_ANSWER_S),
@@ -224,7 +234,10 @@ class IdentityProvider:
 
 
 def provider_of(settings: MasterConfig, *, has_token: bool) -> IdentityProvider | None:
-    """The provider of a master, if it has one. PistageError `usage` if its settings cannot work."""
+    """Create the master's identity provider, or return None without SSO.
+
+    Raises PistageError `usage` if the settings are unusable.
+    """
     if settings.sso is None:
         return None
     if not settings.public_url:
@@ -246,7 +259,7 @@ async def _bounded_body(response: aiohttp.ClientResponse) -> bytes:
 
 
 def _is_protected(endpoint: str, issuer: str) -> bool:
-    """Whether nobody on a network can read what goes there. Only a provider on loopback may do without TLS."""
+    """Return whether an endpoint is safe from eavesdropping. Only a provider on loopback may omit TLS."""
     try:
         url = URL(endpoint)
         host = url.host or ""
@@ -268,6 +281,6 @@ def _refused_code(body: bytes) -> PistageError:
 
 
 def _reason_in(answer: Mapping[str, Any]) -> str:
-    """The error of an answer of OAuth, in one line."""
+    """Format the error in an OAuth response as one printable line."""
     said = ": ".join(str(answer[key]) for key in ("error", "error_description") if answer.get(key))
     return "".join(char if char.isprintable() else " " for char in beginning_of(said, 300))

@@ -1,4 +1,4 @@
-"""The page that tells a person why a login has failed."""
+"""The HTML error page that explains to a user why an SSO login failed."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ _PAGE: Final = """\
   </body>
 </html>
 """
-#: The address of a callback holds a code.
+#: A callback URL contains an authorization code, which must not leak through referrers or caches.
 _HEADERS: Final = {"Content-Security-Policy": POLICY, "Referrer-Policy": "no-referrer", "Cache-Control": "no-store"}
 
 
 @web.middleware
 async def explain_to_people(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Middleware: a browser gets the errors of single sign-on as a page, since no script is there to show them."""
+    """Render SSO errors as an HTML page for browsers, since no console script is running to display them."""
     try:
         return await handler(request)
     except PistageError as error:

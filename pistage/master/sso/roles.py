@@ -1,4 +1,4 @@
-"""What a user of the provider is in this cluster: a name, groups, and the roles that the settings give to those."""
+"""Maps a user of the identity provider to a Pistage user name, groups, and the roles configured for those groups."""
 
 from __future__ import annotations
 
@@ -14,21 +14,23 @@ from pistage.core.commands import SyncSsoUser
 from pistage.errors import Code, PistageError
 from pistage.master.sso.claims import ProviderUser
 
-#: Latin letters that Unicode does not split into a plain one and an accent.
+#: Latin letters that Unicode does not decompose into a base letter and an accent.
 _LETTERS: Final = str.maketrans(dict(zip("æðđıłøœþ", ("ae", "d", "d", "i", "l", "o", "oe", "th"), strict=True)))
 
 
 def sync_command(settings: SingleSignOn, user: ProviderUser, projects: Container[str]) -> SyncSsoUser:
-    """The command for a login. Of several roles in a project the highest holds; unknown projects are left out.
+    """Build the Raft command that synchronizes a user at login.
 
-    PistageError `forbidden` if the groups are too many to keep.
+    The highest of several roles in a project applies, and unknown projects are ignored. Raises PistageError `forbidden`
+    if the user has too many groups to store.
     """
     roles: dict[str, Role] = {}
     for group in user.groups:
         for project, role in settings.groups.get(group, {}).items():
             if project in projects and role.includes(roles.get(project, role)):
                 roles[project] = role
-    # The others have given their roles, and no `group:` of an approval can name them.
+    # Groups with invalid names are not stored. Their roles were applied above, and no approval's `group:` can name
+    # them.
     groups = {group for group in user.groups if 0 < len(group) <= limits.NAME_CHARS_MAX and group.isprintable()}
     if sum(map(len, groups)) > limits.USER_GROUPS_CHARS_MAX:
         most = f"{limits.USER_GROUPS_CHARS_MAX:,} characters"
@@ -45,17 +47,23 @@ def sync_command(settings: SingleSignOn, user: ProviderUser, projects: Container
 
 
 def subject_of(settings: SingleSignOn, sub: str) -> str:
-    """By what the state knows a user: a `sub` is unique for its issuer alone (OpenID Connect Core 1.0, section 5.7)."""
+    """Return the key that identifies an SSO user in the state.
+
+    It includes the issuer, because a `sub` is unique only per issuer (OpenID Connect Core 1.0, section 5.7).
+    """
     return f"{settings.issuer} {sub}"
 
 
 def names_for(user: ProviderUser) -> list[str]:
-    """The names that a new user may get, the better one first: that of the claim, and the verified address."""
+    """Return the candidate names for a new user, best first: the name claim, then the verified email address."""
     return [name for name in dict.fromkeys(map(_user_name, (user.name, user.address))) if is_user_name(name)]
 
 
 def _user_name(given: str) -> str:
-    """The nearest name: "Zoë Berg" becomes zoe-berg. "" if letters would be lost, or an address become another."""
+    """Convert a name to the closest valid user name, so that "Zoë Berg" becomes zoe-berg.
+
+    Returns "" if letters would be lost, or if an email address would turn into a different one.
+    """
     decomposed = unicodedata.normalize("NFKD", given[:1000]).casefold().translate(_LETTERS)
     if "@" in decomposed:
         return given.lower() if given.isascii() else ""

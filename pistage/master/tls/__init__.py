@@ -1,1 +1,7 @@
-"""TLS of the masters: an authority that each derives from the cluster key, and the certificates it signs."""
+"""TLS for the masters.
+
+`authority` derives the cluster's CA from the cluster key. `certificates` uses it to issue and renew each master's
+certificate, and loads an optional certificate for browsers.
+
+See docs/internals/decisions/0021-tls.md.
+"""

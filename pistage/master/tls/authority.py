@@ -1,7 +1,9 @@
-"""The certificate authority of a cluster: every master makes the same one from the cluster key, and signs for itself.
+"""The cluster's certificate authority (CA), which every master derives from the cluster key to sign its own
+certificate.
 
-So nobody makes, copies or renews certificates, and masters trust each other from the first packet. The certificate of
-the authority is the same on every master, to the byte: its serial number, dates and signature follow from the key.
+Certificates therefore never have to be created, copied or renewed by hand, and masters trust each other from the first
+connection. The CA certificate is byte-identical on every master, because its serial number, dates and signature are
+deterministic.
 """
 
 from __future__ import annotations
@@ -21,14 +23,14 @@ from pistage.client.tls import MASTERS_NAME
 from pistage.master.secrets.cluster_key import ClusterKey
 from pistage.master.secrets.derived_keys import signing_key
 
-#: For how long a master's certificate is good. A new one is made after two thirds of it.
+#: The lifetime of a master's certificate. It is renewed after two thirds of this time.
 VALID: Final = timedelta(days=30)
 _CLOCKS_DIFFER: Final = timedelta(hours=1)
 _BEGIN, _END = datetime(2020, 1, 1, tzinfo=UTC), datetime(2119, 12, 31, tzinfo=UTC)
 
 
 class ClusterAuthority:
-    """The authority that follows from a cluster key."""
+    """The certificate authority that is derived from one cluster key."""
 
     def __init__(self, key: ClusterKey) -> None:
         self._key = signing_key(key, "authority")
@@ -43,7 +45,8 @@ class ClusterAuthority:
             .serial_number(int.from_bytes(sha256(self._identifier.digest).digest()[:16], "big") >> 1 | 1)
             .not_valid_before(_BEGIN)
             .not_valid_after(_END)
-            .add_extension(x509.BasicConstraints(ca=True, path_length=1), critical=True)  # 1: see `vouch_for`
+            # Path length 1 allows `vouch_for`.
+            .add_extension(x509.BasicConstraints(ca=True, path_length=1), critical=True)
             .add_extension(_usage(signs_certificates=True), critical=True)
             .add_extension(self._identifier, critical=False)
             .sign(self._key, hashes.SHA256(), ecdsa_deterministic=True)
@@ -51,11 +54,14 @@ class ClusterAuthority:
 
     @property
     def certificate(self) -> bytes:
-        """The certificate of the authority, in DER."""
+        """Return the CA certificate in DER format."""
         return self._certificate.public_bytes(serialization.Encoding.DER)
 
     def sign_master(self, hosts: Iterable[str], now: datetime) -> bytes:
-        """A new key of a master and its certificate, in PEM. `hosts` are names and addresses for browsers."""
+        """Generate a master's private key and certificate, as PEM.
+
+        `hosts` are the names and addresses that browsers use.
+        """
         key = ec.generate_private_key(ec.SECP256R1())
         names = [x509.DNSName(MASTERS_NAME), *(_name_of(host) for host in hosts)]
         certificate = (
@@ -81,7 +87,10 @@ class ClusterAuthority:
         return private + certificate.public_bytes(serialization.Encoding.PEM)
 
     def vouch_for(self, successor: ClusterAuthority, now: datetime) -> bytes:
-        """A certificate, in PEM, by which those who trust this authority alone accept what `successor` signs."""
+        """Cross-sign the `successor` CA, and return the certificate as PEM.
+
+        Clients that trust only this CA then accept the certificates that `successor` issues.
+        """
         certificate = (
             x509.CertificateBuilder()
             .subject_name(successor._certificate.subject)

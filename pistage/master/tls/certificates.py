@@ -1,4 +1,4 @@
-"""The certificates of one master: its own, which it renews by itself, and one for browsers if there is one."""
+"""A master's TLS certificates: the self-renewing one from the cluster CA, and an optional one for browsers."""
 
 from __future__ import annotations
 
@@ -23,15 +23,16 @@ from pistage.master.tls.authority import VALID, ClusterAuthority
 
 log = logging.getLogger(__name__)
 
-_LOOK_S: Final = 60.0  # for a new certificate for browsers
+_LOOK_S: Final = 60.0  # poll interval for renewal and for a changed browser certificate
 _RENEWED_AFTER: Final = VALID * 2 / 3
 
 
 class MasterCertificates:
-    """The contexts for connections to this master, and from it to others. Run `serve` to keep them good.
+    """The TLS contexts for a master's incoming and outgoing connections. Run `serve` to renew their certificates.
 
-    While the cluster key is replaced, the new authority signs and the one before it vouches for that: those who trust
-    only one of the two, whichever it is, can connect. Masters that have removed the old key are among them.
+    During a cluster key rotation, the new CA signs the certificate and the old CA cross-signs the new one. A client
+    that trusts only one of the two CAs can therefore still connect. That includes masters that have already removed the
+    old key.
     """
 
     def __init__(self, settings: MasterConfig, url: str) -> None:
@@ -58,19 +59,19 @@ class MasterCertificates:
         self.renew(datetime.now(UTC))
 
     async def serve(self) -> None:
-        """Renew the master's certificate before it ends, and read that for browsers when it changes."""
+        """Renew the master's certificate before it expires, and reload the browser certificate when its files change."""
         while True:
             await asyncio.sleep(_LOOK_S)
             if datetime.now(UTC) - self._made_at > _RENEWED_AFTER:
                 try:
                     self.renew(datetime.now(UTC))
                     log.info("the certificate of this master was renewed")
-                except OSError as error:  # no more files can be opened now; the old one is good for days
+                except OSError as error:  # out of file descriptors; the old certificate is valid for days
                     log.error("the certificate of this master cannot be renewed now: %s", error.strerror)
             if self._files is not None and self._changed_at != _changes_of(self._files):
                 try:
                     self.read_files()
-                except PistageError as error:  # the last one stays until both files fit again
+                except PistageError as error:  # the previous certificate is used until both files match again
                     log.error("%s", error)
 
     def _choose(self, connection: ssl.SSLObject | ssl.SSLSocket, name: str | None, _: ssl.SSLContext) -> None:
@@ -78,7 +79,7 @@ class MasterCertificates:
             connection.context = self._for_browsers
 
     def renew(self, now: datetime) -> None:
-        """Make a new certificate. Connections that are open keep the old one."""
+        """Issue a new certificate for this master. Open connections continue with the old one."""
         current, *former = self._authorities
         vouchers = b"".join(one.vouch_for(current, now) for one in former)
         with_key = current.sign_master(self._hosts, now)
@@ -86,11 +87,11 @@ class MasterCertificates:
         self._made_at = now
 
     def read_files(self) -> None:
-        """Read the certificate for browsers. PistageError `usage` if it is of no use: the last one stays then."""
+        """Load the browser certificate. Raises PistageError `usage` if it is unusable, leaving the previous one active."""
         assert self._files is not None, "there are none"
         self._changed_at = _changes_of(self._files)
         certificate, key = self._files
-        context = _server_context()  # a new one: OpenSSL drops the old key for a certificate that it does not fit
+        context = _server_context()  # a new context, since OpenSSL drops the old key if a certificate does not match it
         try:
             load_key_pair(context, certificate.read_bytes(), key.read_bytes())
         except (OSError, ssl.SSLError) as error:
@@ -104,7 +105,7 @@ class MasterCertificates:
 
 
 def read_authorities(cluster_key_file: Path) -> str:
-    """What `tls_ca` of agents and clients is set to: a certificate in base64 for each cluster key in the file."""
+    """Return the `tls_ca` value for agents and clients: a base64 CA certificate for each cluster key in the file."""
     return _text_of([ClusterAuthority(key) for key in read_cluster_keys(cluster_key_file)])
 
 
@@ -142,22 +143,25 @@ def _changes_of(files: tuple[Path, Path]) -> Sequence[int]:
 
 
 class LastKeys:
-    """Compares the `fingerprints` of a master's keys with those in its directory, which the caller has locked."""
+    """Detects a wrong cluster key, by comparing `fingerprints` with those recorded in the master's data directory.
+
+    The caller must hold the directory's lock.
+    """
 
     def __init__(self, settings: MasterConfig, fingerprints: Sequence[str]) -> None:
         self._file = MasterPath.KEY_FINGERPRINTS.within(settings.data_dir)
         self._present, self._lost = list(fingerprints), settings.lost_cluster_keys
 
     def refuse_others(self) -> None:
-        """PistageError `usage` if none of the last keys is present, and none is said to be lost."""
+        """Raise PistageError `usage` if none of the previously recorded keys is present or declared lost."""
         last = self._load()
         if last and set(last).isdisjoint([*self._present, *self._lost]):
             raise wrong_key("the certificates of this cluster are made of", last[0], self._present)
 
     def remember(self) -> None:
-        """Write down the present keys, once the master has accepted them."""
+        """Record the fingerprints of the current keys. Call this after the master has accepted them."""
         if self._load() != self._present:
-            with suppress(OSError):  # a master starts on a full disk, too
+            with suppress(OSError):  # a master must be able to start on a full disk
                 self._file.write_text(" ".join(self._present) + "\n", encoding="ascii")
 
     def _load(self) -> list[str]:

@@ -28,7 +28,7 @@ class SupervisorOrder(StrEnum):
     USER = "U"  # USER: execute the following requests as this user
     START = "S"  # COUNT VARIABLE… KEY NONCE DIRECTORY INPUT WORD…: start a command at most once
     RUN = "R"  # under `keep`: START, then WATCH; a byte signals more output
-    WATCH = "Z"  # under `keep`, KEY: responds with BEGUN, then single bytes until the command's runner exits
+    WATCH = "Z"  # under `keep`, KEY: responds with `BEGUN`, then single bytes until the runner exits
     FOLLOW = "F"  # KEY OFFSET OFFSET: stream a command's output
     SIGNAL = "T"  # SIGNAL KEY, as for `tell`
     VERB = "V"  # VERB WORD…: switch to the `list`, `contents` or `who` command

@@ -1,4 +1,7 @@
-"""Backups with output and artifacts: taken over the API, and restored into the directory of a stopped master.
+"""Backup and restore of a cluster's state, logs and artifacts.
 
-A backup is a directory with the snapshot `state.backup`, and `logs/` and `files/` as a master has them.
+A backup is a directory with the snapshot `state.backup`, and with `logs/` and `files/` laid out as on a master.
+`create` takes a backup over the API, and `restore` puts its files into a stopped master's data directory. Both use
+`copies` to copy and verify files. `reverted_changes` explains what a restore has undone. See
+docs/internals/decisions/0023-backups.md.
 """

@@ -1,4 +1,4 @@
-"""Copies of output and of blocks in a directory: whether they are whole, and how they are made."""
+"""Copies and verifies the run logs and content blocks in a backup or a master's data directory."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from pistage.master.state.queries.backup_queries import RunWithOutput
 from pistage.value import Frozen
 from pistage.wire.bundles import unpack_root
 
-#: The snapshot in a backup.
+#: The file name of the state snapshot in a backup.
 STATE: Final = "state.backup"
-#: The suffix of an empty file in place of the output of a run that lost it while the backup was taken.
+#: The suffix of an empty marker file for a run whose logs were deleted while the backup was being taken.
 DROPPED: Final = ".dropped"
 
 
 class Unreadable(Frozen, kw_only=False):
-    """Output or an artifact that cannot be read, and why."""
+    """A run's logs or an artifact that could not be read, with the reason."""
 
     what: str
     why: str
@@ -37,13 +37,16 @@ class Unreadable(Frozen, kw_only=False):
 
 
 def flaw_of_output(directory: Path, run: RunWithOutput) -> str:
-    """Why `directory` does not hold all output of the run; "" if it does. Reads all of it, but not the archive."""
+    """Verify a run's logs in `directory`, and return a description of the problem, or "" if they are complete.
+
+    This reads all local logs, but not the archive.
+    """
     kept: Counter[StreamKey] = Counter()
     with_gaps: set[StreamKey] = set()
     try:
         for record in run_index.all_records(directory / "index"):
             if not record.is_sound:
-                break  # left by a crash; a master cuts it off
+                break  # incomplete record left by a crash; a master truncates it
             kept[record.key] += record.kept
             with_gaps.update([record.key] if record.gap else [])
         if lacking := sum(max(0, length - kept[key]) for key, (length, _) in run.streams.items()):
@@ -76,7 +79,10 @@ def _is_whole(directory: Path, key: StreamKey, length: int, sha256: str) -> bool
 
 
 def try_stubs(directory: Path, *, reads_all: bool) -> None:
-    """PistageError unless the archive has the output for which this directory has stubs: its end, or all of it."""
+    """Raise PistageError unless the archive has the logs that this directory's stub files refer to.
+
+    Reads only the end of each file, unless `reads_all` is set.
+    """
     for path in directory.glob("*.stub"):
         if _is_archived(directory, path.stem):
             file = SealedFile.open(path)
@@ -88,12 +94,12 @@ def try_stubs(directory: Path, *, reads_all: bool) -> None:
 
 
 def block_path(directory: Path, digest: bytes) -> Path:
-    """Where a master or a backup in `directory` has a block."""
+    """Return the path of a content block in a master's data directory or a backup."""
     return MasterPath.BLOCKS.within(directory) / digest.hex()[:2] / digest.hex()
 
 
 def whole_block(directory: Path, digest: bytes) -> bytes | None:
-    """The content of a block of a master or a backup; None if it is missing or damaged."""
+    """Read a content block from a data directory or a backup. Return None if it is missing or corrupt."""
     try:
         data = block_path(directory, digest).read_bytes()
     except OSError:
@@ -102,28 +108,31 @@ def whole_block(directory: Path, digest: bytes) -> bytes | None:
 
 
 def write_block(directory: Path, digest: bytes, data: bytes) -> None:
-    """Store a block in `directory`, durably."""
+    """Write a content block to `directory` and sync it to disk."""
     path = block_path(directory, digest)
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    path.unlink(missing_ok=True)  # a damaged one may be a link to that of another backup
+    path.unlink(missing_ok=True)  # a corrupt block may be a hard link into another backup
     path.write_bytes(data)
     _sync_file(path)
 
 
 def blocks_of(packed_root: bytes) -> list[bytes]:
-    """The digests of the blocks that a root lists. PistageError `invalid` if it is none."""
+    """Return the digests of the blocks listed in a bundle's root block.
+
+    Raise PistageError `invalid` if the data is not a root block.
+    """
     root = unpack_root(packed_root)
     return list(dict.fromkeys(block.digest for block in (*root.contents, *root.entries)))
 
 
 def copy_file(source: Path | str, target: Path | str) -> None:
-    """Copy a file, durably."""
+    """Copy a file and sync the copy to disk."""
     shutil.copyfile(source, target)
     _sync_file(Path(target))
 
 
 def link_file(source: Path | str, target: Path | str) -> None:
-    """Give a file that never changes a second name, or copy it where the file system cannot do that."""
+    """Hard-link an immutable file, or copy it if the file system cannot link it."""
     try:
         os.link(source, target)
     except OSError:
@@ -131,7 +140,10 @@ def link_file(source: Path | str, target: Path | str) -> None:
 
 
 def copy_readable(source: Path, target: Path) -> None:
-    """Copy what can be read of a directory, so check the copy afterwards. OSError if the disk is full."""
+    """Copy the readable files of a directory and skip the others, so the caller must verify the copy.
+
+    Raise OSError if the disk is full.
+    """
     for below, _, names in os.walk(source):
         into = target / Path(below).relative_to(source)
         into.mkdir(parents=True, exist_ok=True)
@@ -144,7 +156,7 @@ def copy_readable(source: Path, target: Path) -> None:
 
 
 def sync_tree(directory: Path) -> None:
-    """Make the names of all files below a directory durable."""
+    """Sync a directory and all its subdirectories, so that their entries survive a crash."""
     for below, _, _ in os.walk(directory):
         sync_directory(Path(below))
 

@@ -1,7 +1,8 @@
-"""Takes a backup over the API, as a new directory beside the earlier ones, which it never changes.
+"""Creates a backup over the API, as a new directory alongside earlier backups, which are never modified.
 
-The state is saved first; output and blocks are those that it names. What the previous backup has whole is linked, not
-fetched, so each backup is complete by itself and takes only the space of what is new.
+The state is saved first, followed by the logs and content blocks that it refers to. Files that are intact in the
+previous backup are hard-linked instead of downloaded. Each backup is therefore self-contained, but needs disk space
+only for new data.
 """
 
 from __future__ import annotations
@@ -36,7 +37,9 @@ _UNFINISHED: Final = "unfinished"
 
 
 class TakenBackup(Mutable, kw_only=False):
-    """A backup at `path`, with the output of so many `runs` and so many `artifacts`, but for what is `unreadable`."""
+    """A summary of a finished backup: its path, how many runs and artifacts it covers, and which of them were
+    unreadable.
+    """
 
     path: Path
     runs: int = 0
@@ -46,16 +49,16 @@ class TakenBackup(Mutable, kw_only=False):
 
 
 def newest_backup(directory: Path) -> Path | None:
-    """The newest of the backups in a directory; None if it has none."""
+    """Return the path of the newest backup in a directory, or None if there is none."""
     return max(
         (path.parent for path in directory.glob(f"*/{STATE}") if _NAME.fullmatch(path.parent.name)), default=None
     )
 
 
 async def take_backup(client: Client, directory: Path) -> TakenBackup:
-    """Add a backup to `directory`. Blocks while it writes, so run it without an event loop, or in a thread's own.
+    """Create a new backup in `directory`. Disk writes block, so run this on a dedicated event loop.
 
-    PistageError `conflict` if the directory has backups of another cluster, `storage` if its disk refuses.
+    Raise PistageError `conflict` if the directory holds backups of another cluster, or `storage` if writing fails.
     """
     try:
         with _alone_in(directory):
@@ -72,7 +75,10 @@ async def take_backup(client: Client, directory: Path) -> TakenBackup:
 
 
 async def _record(client: Client) -> None:
-    """The backup is good even if the masters cannot record it: they may be older, a test restore, or gone."""
+    """Report the finished backup to the masters, without failing on errors.
+
+    The backup is valid even if the masters are older, a test restore, or unreachable.
+    """
     try:
         await BackupCalls(client).record_backup()
     except PistageError as error:
@@ -92,7 +98,7 @@ def _alone_in(directory: Path) -> Iterator[None]:
 
 
 class _Backup:
-    """One backup while it is written to `path`. The blocks that a broken try has left there are used."""
+    """A backup that is being written to `path`. It reuses the blocks that an interrupted attempt left there."""
 
     def __init__(self, client: Client, path: Path, previous: Path | None) -> None:
         self._client, self._calls = client, BackupCalls(client)
@@ -102,13 +108,14 @@ class _Backup:
     async def take(self) -> TakenBackup:
         self._path.mkdir(mode=0o700, exist_ok=True)
         shutil.rmtree(self._path / "logs", ignore_errors=True)
-        for part in self._path.glob(f".{STATE}.*"):  # of a command that was killed
+        for part in self._path.glob(f".{STATE}.*"):  # left by a backup process that was killed
             part.unlink()
         self._taken.fetched_bytes += await self._client.save_snapshot(self._path / STATE)
         with closing(backup_queries.open_snapshot(self._path / STATE)) as db:
             ended = self._ended_earlier(meta.get(db, "cluster_id"))
             flaws: dict[str, str] = {}
-            for title, bundle in backup_queries.artifacts(db):  # first: a checkpoint is soon replaced
+            # Artifacts first, because checkpoints are replaced quickly.
+            for title, bundle in backup_queries.artifacts(db):
                 if bundle not in flaws:
                     flaws[bundle] = await self._save_bundle(bundle)
                 self._note(f"the artifact {title}", flaws[bundle])
@@ -123,7 +130,10 @@ class _Backup:
             self._taken.unreadable.append(Unreadable(what, flaw))
 
     def _ended_earlier(self, cluster_id: str | None) -> set[str]:
-        """The runs that had ended at the previous backup. A cluster that began anew must not displace its backups."""
+        """Return the ids of the runs that were already finished in the previous backup.
+
+        Reject a backup of another cluster, so that a recreated cluster cannot displace the old one's backups.
+        """
         if self._previous is None:
             return set()
         with suppress(sqlite3.Error), closing(backup_queries.open_snapshot(self._previous / STATE)) as db:
@@ -134,7 +144,7 @@ class _Backup:
                     hint="if the masters have lost their data, restore it; else name another directory",
                 )
             return backup_queries.ended_runs(db)
-        return set()  # it is damaged
+        return set()  # the previous snapshot is corrupt
 
     async def _save_output(self, run: RunWithOutput, *, is_known: bool) -> str:
         target = self._path / "logs" / run.id
@@ -143,14 +153,15 @@ class _Backup:
             if known.is_dir() and not copies.flaw_of_output(known, run):
                 shutil.copytree(known, target, copy_function=copies.link_file)
                 return ""
-        # Output that is dropped while it is sent arrives in part. The master says so when it is asked again.
+        # Logs that are deleted during the download arrive incomplete. On the second request, the master reports the
+        # deletion.
         return await self._fetch_output(run, target) and await self._fetch_output(run, target)
 
     async def _fetch_output(self, run: RunWithOutput, target: Path) -> str:
         packed = self._path / "run.tar"
         shutil.rmtree(target, ignore_errors=True)
         try:
-            if not await self._calls.save_output(run.id, packed):  # dropped since the state was saved
+            if not await self._calls.save_output(run.id, packed):  # deleted since the state was saved
                 target.parent.mkdir(exist_ok=True)
                 target.with_suffix(copies.DROPPED).touch()
                 return ""
@@ -161,7 +172,7 @@ class _Backup:
         return copies.flaw_of_output(target, run)
 
     async def _save_bundle(self, bundle: str) -> str:
-        """Save as much of a bundle as there is. Returns why it is not whole, or ""."""
+        """Save all available blocks of a bundle. Return the reason if it is incomplete, otherwise ""."""
         try:
             root = await self._save_block(bytes.fromhex(bundle))
             digests = [] if root is None else copies.blocks_of(root)

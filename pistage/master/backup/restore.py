@@ -1,6 +1,6 @@
-"""Puts the output and the artifacts that a restored state names into a master's directory, and finds what is lost.
+"""Restores the logs and artifacts that a restored state refers to, and reports which ones are lost.
 
-Each is taken from the first that has it whole: the directory itself, the backup, the archive.
+Each is taken from the first source that has an intact copy: the data directory itself, the backup, or the archive.
 """
 
 from __future__ import annotations
@@ -30,19 +30,22 @@ from pistage.master.state.queries import backup_queries
 from pistage.master.state.queries.backup_queries import RunWithOutput
 from pistage.value import Frozen
 
-_THREADS: Final = 8  # an archive answers slowly
+_THREADS: Final = 8  # parallel requests hide the archive's latency
 _RUNS_AT_ONCE: Final = 500
 
 
 class BackupSource(Frozen, kw_only=False):
-    """What to restore: a snapshot, and the `directory` of its backup if it has one."""
+    """The input of a restore: a state snapshot, and its backup `directory` if it is part of a full backup."""
 
     snapshot: Path
     directory: Path | None = None
 
 
 def find_backup(path: Path) -> BackupSource:
-    """The snapshot or backup at `path`, or the newest backup in that directory. PistageError `usage` without one."""
+    """Return the snapshot or backup at `path`, or the newest backup in that directory.
+
+    Raise PistageError `usage` if there is none.
+    """
     if not path.is_dir():
         return BackupSource(path, path.parent if path.name == STATE and (path.parent / "logs").is_dir() else None)
     found = path if (path / STATE).exists() else newest_backup(path)
@@ -56,21 +59,23 @@ def find_backup(path: Path) -> BackupSource:
 
 
 class RestoredContents:
-    """Call `bring_back` with the state, before a master opens it. `url` is that of the archive, "" without one.
+    """Restores run logs and artifacts into a master's data directory, and collects what is missing.
 
-    Output that stays in the archive is only looked for there, unless `reads_all`.
+    Call `bring_back` before a master opens the state. `url` is the archive's URL, or "" if there is no archive. Logs
+    that stay in the archive are only checked for existence, unless `reads_all` is set.
     """
 
     def __init__(self, data_dir: Path, backup: Path | None, url: str, *, reads_all: bool = False) -> None:
         self._data_dir, self._backup, self._url, self._reads_all = data_dir, backup, url, reads_all
         self._cluster_id = ""
-        self._silent: PistageError | None = None  # an archive that did not answer is not asked for every run
+        # After the archive has failed once, it is not contacted again for each run.
+        self._silent: PistageError | None = None
         self.unreadable: list[Unreadable] = []
         self.runs = self.artifacts = 0
-        self.later_runs = 0  # that the state does not know, but whose output is here or in the archive
+        self.later_runs = 0  # runs missing from the state whose logs are on disk or in the archive
 
     def bring_back(self, db: sqlite3.Connection) -> None:
-        """Fill the directory. PistageError `storage` if its disk refuses."""
+        """Restore all logs and artifacts into the data directory. Raise PistageError `storage` if writing fails."""
         self._cluster_id = meta.get(db, "cluster_id") or ""
         try:
             self._bring_output(db)
@@ -103,7 +108,10 @@ class RestoredContents:
                         restores.note_archived(db, run.id, self._url, place)
 
     def _bring_run(self, run: RunWithOutput, archived: tuple[str, str] | None) -> tuple[str, str]:
-        """Returns why the output is not whole, and its place in the archive if the state does not know of that."""
+        """Restore one run's logs.
+
+        Return the reason if they are incomplete, and their archive location if the state does not have it yet.
+        """
         target = MasterPath.OUTPUT.within(self._data_dir) / run.id
         saved = None if self._backup is None else self._backup / "logs" / run.id
         flaw = copies.flaw_of_output(target, run)
@@ -129,7 +137,10 @@ class RestoredContents:
         return flaw, place
 
     def _place_in_archive(self, run_id: str) -> tuple[str, str] | None:
-        """Where a run was archived after the state was saved. Its index is stored last."""
+        """Find the archive location of a run that was archived after the state was saved.
+
+        The index is uploaded last, so it marks a complete copy.
+        """
         if not self._url:
             return None
         self._refuse_if_silent()
@@ -150,7 +161,7 @@ class RestoredContents:
     def _count_later_runs(self, db: sqlite3.Connection) -> None:
         found = {path.name for path in MasterPath.OUTPUT.within(self._data_dir).glob("*")}
         if self._url and self._silent is None:
-            with suppress(PistageError):  # it only tells more
+            with suppress(PistageError):  # the count is only informational
                 found.update(archive_at(self._url).directories_below(self._cluster_id))
         self.later_runs = sum(map(ids.is_id, found - backup_queries.known_runs(db)))
 
@@ -167,7 +178,7 @@ class RestoredContents:
         restores.forget_caches(db, [one for one in caches if not (blocks / one[:2] / one).exists()])
 
     def _bring_bundle(self, bundle: str) -> str:
-        """Bring back as much of a bundle as there is. Returns why it is not whole, or ""."""
+        """Restore all available blocks of a bundle. Return the reason if it is incomplete, otherwise ""."""
         try:
             root = self._bring_block(bytes.fromhex(bundle))
             digests = [] if root is None else copies.blocks_of(root)
@@ -196,7 +207,7 @@ class RestoredContents:
 
 
 def _is_better(saved: Path, here: Path, run: RunWithOutput, *, has_flaw: bool) -> bool:
-    """Whether the backup's copy of a run is to replace what is here."""
+    """Return whether the backup's copy of a run's logs should replace the local copy."""
     if not here.exists():
         return True
     is_longer = run_index.extent(saved / "index")[0] > run_index.extent(here / "index")[0]
@@ -204,7 +215,7 @@ def _is_better(saved: Path, here: Path, run: RunWithOutput, *, has_flaw: bool) -
 
 
 def _put_in_place(fresh: Path, target: Path) -> None:
-    """Rename a directory to that of a run. One that is there stays beside it."""
+    """Rename a directory to a run's log directory. An existing directory is moved aside, not deleted."""
     if target.exists():
         target.rename(target.with_name(f"{target.name}.{wire.new_id()}.aside"))
     fresh.rename(target)

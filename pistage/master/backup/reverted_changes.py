@@ -1,4 +1,4 @@
-"""Tells what a restore or a recovery has undone, as far as the older state shows it."""
+"""Explains to the administrator which changes a restore or recovery has undone, as far as the older state shows."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ _NAMED_MAX: Final = 50
 
 
 def undone(db: sqlite3.Connection) -> Iterator[str]:
-    """A heading, and a line for each consequence, of a state that `restores.begin_again` has marked."""
+    """Yield a heading and one line for each consequence of a restore.
+
+    The state must have been marked by `restores.begin_again`.
+    """
     mark = restores.mark_of(db)
     assert mark is not None, "the state was restored"
     effects = backup_queries.restore_effects(db, mark)

@@ -1,1 +1,7 @@
-"""The replicated state on disk: the database, its snapshots and check sums, and its queries."""
+"""A master's on-disk copy of the replicated state.
+
+`database` applies Raft entries to `state.db` and provides readers, which `read_connection` and `step_budget` stop from
+blocking the event loop. `queries` holds the SQL that reads the state. `checksums` detects disk corruption, `snapshots`
+copies the state for other masters and backups, and `layout` defines the data directory. See
+docs/internals/decisions/0003-log-state-and-output.md and docs/internals/decisions/0027-the-short-way.md.
+"""

@@ -1,9 +1,9 @@
-"""Check sums of the pages of a SQLite file, kept beside it: the next start detects a byte that changed on the disk.
+"""Page checksums for a SQLite database, stored in a separate file, to detect disk corruption at the next start.
 
-SQLite checks its write-ahead log (WAL), but not the database file. That file changes only in a checkpoint, and only its
-owner makes one, through `checkpoint` here. The sums are written before the WAL is emptied, so at every moment each page
-either has its sum or is in the WAL. A page counts as in the WAL if SQLite will read it from there: its frame belongs to
-a transaction that was committed before the first damaged frame.
+SQLite verifies its write-ahead log (WAL), but not the database file. That file changes only during a checkpoint, which
+only its owner runs, through `PageSums.checkpoint`. Checksums are written before the WAL is truncated, so at any moment
+each page either has a valid checksum or is in the WAL. A page counts as being in the WAL if SQLite will read it from
+there: its frame belongs to a transaction that was committed before the first corrupt frame.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ from tempfile import TemporaryFile
 from pistage.errors import Code, PistageError
 from pistage.master.state.directories import sync_directory
 
-_HEAD = struct.Struct("<8sIQI")  # magic, page size, mark, number of pages; then a sum a page, then the sum of all that
+# Header: magic, page size, mark, page count. It is followed by one checksum per page and a checksum of the whole file.
+_HEAD = struct.Struct("<8sIQI")
 _MAGIC = b"pistage1"
 _WAL_MAGIC, _WAL_HEAD, _FRAME_HEAD = 0x377F0682, 32, 24  # https://www.sqlite.org/fileformat2.html#walformat
 _NOT_DAMAGE = {
@@ -34,9 +35,10 @@ _NOT_DAMAGE = {
 }
 _NO_SHARED_MEMORY = {sqlite3.SQLITE_IOERR_SHMOPEN, sqlite3.SQLITE_IOERR_SHMSIZE, sqlite3.SQLITE_IOERR_SHMMAP}
 _NO_SPACE = {errno.ENOSPC, errno.EDQUOT}
-#: Errors of writes that had no effect. After a failed sync, in contrast, nobody knows what was written.
+#: Errors of writes that had no effect. After a failed sync, in contrast, it is unknown what was written.
 _REFUSED_WRITES = {sqlite3.SQLITE_IOERR_WRITE, *_NO_SHARED_MEMORY}
-_PROBE_BYTES = 16 << 20  # more than any write needs, so that a little space that others free makes no difference
+# Larger than any write, so that a little space freed by other processes does not change the result.
+_PROBE_BYTES = 16 << 20
 REPLACE_HINT = (
     "this master cannot vote with damaged data; the others continue. `pistage cluster join` with "
     "this master's configuration moves the damaged files aside and adds it as a new member; a "
@@ -45,14 +47,15 @@ REPLACE_HINT = (
 
 
 class ChecksummedConnection(sqlite3.Connection):
-    """A connection to a file with check sums. It deletes them when it ends without `PageSums.close`.
+    """A connection to a checksummed database, which deletes the checksums unless it is closed by `PageSums.close`.
 
-    When the last connection ends, SQLite makes a checkpoint by itself. The old sums would then report every page that
-    it moved as damaged. Without sums, the next start makes new ones, since the file was whole when it was opened.
+    SQLite runs its own checkpoint when the last connection closes, after which the old checksums would report every
+    moved page as corrupt. Without them, the next start computes new ones. That is safe because the file was intact when
+    it was opened.
     """
 
-    sums_path: Path | None = None  # the sums to delete at the end; None if they are right
-    file = -1  # a descriptor of the database file, to read it beside SQLite; see `PageSums.opened`
+    sums_path: Path | None = None  # checksum file to delete on close; None if it is up to date
+    file = -1  # descriptor for reading the database file directly; see `PageSums.opened`
 
     def close(self) -> None:
         self._drop_sums()
@@ -71,16 +74,19 @@ class ChecksummedConnection(sqlite3.Connection):
     def _drop_sums(self) -> None:
         if self.sums_path is not None:
             self.sums_path.unlink(missing_ok=True)
-            self.sums_path = None  # a later file at that path belongs to another connection
+            self.sums_path = None  # a later file at that path would belong to another connection
 
 
 def open_read_only(path: Path) -> sqlite3.Connection:
-    """A connection that changes nothing, not even when it closes: to check a file before it is opened for writing."""
+    """Open a connection that never modifies the file, not even on close.
+
+    Use it to check a database before opening it for writing.
+    """
     return sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True, isolation_level=None)
 
 
 class PageSums:
-    """The check sums of one database file. Not thread-safe: call it from the thread that owns the connection."""
+    """The page checksums of one database file. Not thread-safe: use it from the thread that owns the connection."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -90,9 +96,11 @@ class PageSums:
         self._page_size = 0
 
     def verify(self) -> int:
-        """Check every page before the file is opened. Returns the mark of the newest checkpoint, 0 if there was none.
+        """Verify every page before the database is opened.
 
-        DamagedError names the file and says what to do.
+        Return the mark of the latest checkpoint, or 0 if there was none.
+
+        Raise DamagedError, with the file name and a remedy, if a page is corrupt.
         """
         if not self._sums_path.exists():
             return 0
@@ -109,11 +117,11 @@ class PageSums:
         return mark
 
     def opened(self, *, timeout_s: float = 5.0, cached_statements: int = 128) -> ChecksummedConnection:
-        """A connection for writing. Call `verify` first, and end it with `close`.
+        """Open a connection for writing. Call `verify` first, and close the connection with `close`.
 
-        The file is locked against other processes (unix-excl): the last one to close it would empty the WAL under us.
-        It also keeps the index of the WAL in memory. As a mapped file, that index would kill this process with SIGBUS
-        once the disk is full.
+        The `unix-excl` VFS locks out other processes, which could otherwise empty the WAL when they close the file. It
+        also keeps the WAL index in memory: as a memory-mapped file, the index would crash this process with SIGBUS when
+        the disk is full.
         """
         db = sqlite3.connect(
             f"{self.path.absolute().as_uri()}?vfs=unix-excl",
@@ -125,19 +133,23 @@ class PageSums:
             factory=ChecksummedConnection,
         )
         db.sums_path = self._sums_path
-        # Closing any descriptor of a file releases the process's locks on it. So this one stays open for as long.
+        # Closing any descriptor of a file releases the process's locks on it, so this one stays open as long as the
+        # connection.
         db.file = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
         return db
 
     def checkpoint(self, db: ChecksummedConnection, mark: int) -> bool:
-        """Move the WAL into the database file. Returns False if a reader blocks that.
+        """Checkpoint the WAL into the database file and update the checksums.
 
-        `mark` says how far the database is: `verify` returns it, and a file that is behind it has lost data.
+        Return False if a reader blocks the checkpoint.
+
+        `mark` records the database's progress. `verify` returns it, and a database that is behind its mark has lost
+        data.
         """
         self._page_size = self._page_size or int(db.execute("PRAGMA page_size").fetchone()[0])
         changed = self._pages_in_log()
-        if self._sums:  # before the first checkpoint there is nothing to compare with
-            # The mark must not be durable before the data that it counts, and SQLite syncs the WAL only later.
+        if self._sums:  # there are no checksums before the first checkpoint
+            # The mark must not become durable before the data that it covers, and SQLite syncs the WAL only later.
             self._sync_log()
             self._write(mark)
         busy, in_log, moved = db.execute("PRAGMA wal_checkpoint(FULL)").fetchone()
@@ -145,14 +157,14 @@ class PageSums:
             return False
         pages, known = os.fstat(db.file).st_size // self._page_size, len(self._sums)
         self._sums.extend([0] * (pages - known))
-        # A frame that SQLite dropped after a power loss may name a page that never reached the file.
+        # A frame that SQLite discarded after a power loss may refer to a page that never reached the file.
         for number in {number for number in changed if 0 < number <= pages} | set(range(known + 1, pages + 1)):
             self._sums[number - 1] = zlib.crc32(os.pread(db.file, self._page_size, (number - 1) * self._page_size))
         try:
             self._write(mark)
             sync_directory(self.path.parent)  # some file systems make later writes durable before an earlier rename
         except OSError:
-            # The old sums are wrong now, and the next write overwrites the frames that made up for that.
+            # The old checksums are stale, and the next write will overwrite the WAL frames that compensated for them.
             self._sums_path.unlink(missing_ok=True)
             raise
         db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
@@ -160,14 +172,14 @@ class PageSums:
 
     @property
     def log_bytes(self) -> int:
-        """The size of the WAL."""
+        """Return the size of the WAL in bytes."""
         try:
             return self._wal_path.stat().st_size
         except FileNotFoundError:
             return 0
 
     def close(self, db: ChecksummedConnection, mark: int) -> None:
-        """Close the last connection, after a checkpoint: so the one that SQLite makes then has nothing to do."""
+        """Checkpoint and close the last connection, so that SQLite's own checkpoint on close changes nothing."""
         try:
             is_done = self.checkpoint(db, mark)
         except (OSError, sqlite3.OperationalError):  # a full disk
@@ -184,7 +196,7 @@ class PageSums:
             pass
 
     def _pages_in_log(self) -> set[int]:
-        """Every page named in the WAL, including frames of earlier rounds that SQLite ignores."""
+        """Return the numbers of all pages in the WAL, including stale frames that SQLite ignores."""
         pages: set[int] = set()
         try:
             with self._wal_path.open("rb", buffering=0) as file:
@@ -220,7 +232,9 @@ class PageSums:
 
 
 def _pages_sqlite_reads(wal_path: Path) -> set[int]:
-    """The pages that SQLite will read from the WAL: those of whole transactions before the first damaged frame."""
+    """Return the pages that SQLite will read from the WAL: those of complete transactions before the first corrupt
+    frame.
+    """
     try:
         raw = wal_path.read_bytes()
     except FileNotFoundError:
@@ -260,16 +274,19 @@ def _wal_checksum(before: tuple[int, int], data: bytes, is_big: bool) -> tuple[i
 
 
 class DamagedError(PistageError):
-    """A master's files are not what it wrote. It must not start or continue with any of them."""
+    """A master's data files are corrupt. The master must not start or continue with any of them."""
 
 
 def damaged(path: Path, what: str) -> DamagedError:
-    """The error for a damaged file, with what to do."""
+    """Return the error for a corrupt file, with a hint on how to recover."""
     return DamagedError(Code.STORAGE, f"{path} is damaged: {what}", hint=REPLACE_HINT)
 
 
 def open_error(path: Path, error: sqlite3.DatabaseError) -> PistageError:
-    """The error for a file that SQLite cannot open: a full disk, wrong permissions or another user, else damage."""
+    """Return the error for a file that SQLite cannot open.
+
+    It distinguishes a full disk, wrong permissions or a lock, and corruption.
+    """
     if is_disk_full(error, path):
         return PistageError(Code.STORAGE, f"{path} cannot be opened: its disk is full", hint="free some space on it")
     code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
@@ -280,7 +297,7 @@ def open_error(path: Path, error: sqlite3.DatabaseError) -> PistageError:
 
 
 def is_disk_full(error: Exception, path: Path) -> bool:
-    """Whether the error means that there is no space left. A master cannot continue after any other disk error."""
+    """Return whether an error means that the disk is full. A master cannot continue after any other disk error."""
     if isinstance(error, sqlite3.OperationalError):
         code = error.sqlite_errorcode
         return code == sqlite3.SQLITE_FULL or (code in _REFUSED_WRITES and _has_no_space(path))
@@ -288,9 +305,12 @@ def is_disk_full(error: Exception, path: Path) -> bool:
 
 
 def _has_no_space(beside: Path) -> bool:
-    """Try to allocate space: SQLite reports an exhausted quota as an I/O error, without the system's reason."""
+    """Check for a full disk by trying to allocate space.
+
+    SQLite reports an exhausted quota as a generic I/O error, without the errno.
+    """
     try:
-        # Where a file system has no nameless files, a kill may leave it. So it is named after the database.
+        # Without support for unnamed files, a killed process may leave this file behind, so name it after the database.
         with TemporaryFile(dir=beside.parent, prefix=f"{beside.name}-probe-") as file:
             os.posix_fallocate(file.fileno(), 0, _PROBE_BYTES)
     except OSError as error:

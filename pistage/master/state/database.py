@@ -1,4 +1,7 @@
-"""The replicated state on disk, `state.db`: one writer applies commands, and any task reads through `Reader`."""
+"""The SQLite database of the replicated state, `state.db`.
+
+`StateDatabase` is the only writer, and applies committed Raft entries. Any asyncio task can read through `Reader`.
+"""
 
 from __future__ import annotations
 
@@ -29,36 +32,40 @@ from pistage.wire.entries import unpack_entry
 
 log = logging.getLogger(__name__)
 
-_CHECKPOINT_BYTES = 8 << 20  # of the write-ahead log
+_CHECKPOINT_BYTES = 8 << 20  # WAL growth that triggers a checkpoint
 _CHECKPOINT_ENTRIES = 2_000
 _SPACE_RETRY_S = 1.0
 _SMALL_ENTRY_BYTES = 16 * limits.KIB
-_UNWRITTEN_PAGES = 4_000  # of a transaction, before SQLite writes some ahead of its commit
+_UNWRITTEN_PAGES = 4_000  # dirty pages in a transaction before SQLite spills some ahead of the commit
 _DIGESTED = json.JSONEncoder(sort_keys=True, separators=(",", ":"))
-_READERS = 4  # each has a thread for long queries; further reads wait for a free connection
+_READERS = 4  # read connections, each with a thread for long queries; further reads wait
 
 
 class AppliedBatch(Frozen, kw_only=False):
-    """The result of a batch: for each entry its outcome and the digest of the state after it."""
+    """The result of applying a batch of Raft entries: each entry's outcome, and the state digest after it."""
 
     outcomes: list[Outcome]
     digests: tuple[bytes, ...]
 
 
 class _OpenBatch(Mutable, kw_only=False):
-    """The entries that a transaction has so far."""
+    """The entries applied so far in a transaction that is not yet committed."""
 
     position: machine.Position
     outcomes: list[Outcome] = field(default_factory=list)
     digests: list[bytes] = field(default_factory=list)
-    settings: tuple[int, int] | None = None  # `command_version` and `log_forgotten_to`, once only the commit is left
+    # `command_version` and `log_forgotten_to`; set when only the commit remains.
+    settings: tuple[int, int] | None = None
 
 
 class StateDatabase:
-    """The writer of the state. Not thread-safe: call it from one thread at a time."""
+    """Applies committed Raft entries to `state.db`. Not thread-safe: use it from one thread at a time."""
 
     def __init__(self, path: Path, *, membership: str = "") -> None:
-        """Open the state, or create one with `membership`. PistageError `storage`; DamagedError if it is damaged."""
+        """Open the state database, or create it with the initial `membership`.
+
+        Raise DamagedError if it is corrupt, or PistageError `storage` for other failures.
+        """
         self.path = path
         self._is_stopping = threading.Event()
         self._sums = PageSums(path)
@@ -72,7 +79,8 @@ class StateDatabase:
             # No timeout: there is no other writer, and a checkpoint must not wait for a reader.
             self._db = self._sums.opened(timeout_s=0, cached_statements=512)
             self._db.execute("PRAGMA journal_mode = WAL")
-            self._db.execute("PRAGMA synchronous = NORMAL")  # after a power loss the Raft log restores the newest part
+            # After a power loss, the latest changes are replayed from the Raft log.
+            self._db.execute("PRAGMA synchronous = NORMAL")
             self._db.execute("PRAGMA wal_autocheckpoint = 0")
             self._db.execute(f"PRAGMA cache_spill = {_UNWRITTEN_PAGES}")
             self._db.execute("BEGIN IMMEDIATE")
@@ -83,26 +91,32 @@ class StateDatabase:
             raise open_error(path, error) from None
         self._budget = StepBudget(self._db)
         self._prepared: _OpenBatch | None = None
-        self.durable_index = 0  # the Raft log is needed only after this index
+        self.durable_index = 0  # Raft log entries up to this index are not needed for recovery
         if not self.position.membership:
             self.position = replace(self.position, membership=membership)
         self.command_version = machine.command_version(self._db)
-        self.log_forgotten_to = machine.log_forgotten_to(self._db)  # no older entry of the Raft log may be kept
+        self.log_forgotten_to = machine.log_forgotten_to(self._db)  # older Raft log entries must be deleted
         self._checkpoint_at = self._checkpoint_after = 0
         self.checkpoint()
 
     @classmethod
     def open_fetched(cls, path: Path) -> StateDatabase:
-        """Open a state that was fetched from another master. DamagedError if the file is missing: never create one."""
+        """Open a state that was fetched from another master.
+
+        Raise DamagedError if the file is missing, instead of creating it.
+        """
         if not path.exists():
             raise damaged(path, "it was fetched, and is gone")
         return cls(path)
 
     def prepare(self, entries: Sequence[raft.Entry], slice_s: float) -> bool:
-        """Do a slice of the work of `apply` in memory, so that it has only the commit left. For the event loop.
+        """Apply entries in memory for about `slice_s` seconds, so that `apply` only has to commit.
 
-        Returns whether to call it again. Call `apply` with the same entries next. A batch with an entry that is large,
-        takes long or meets a full disk is left to that as a whole. Other errors are those of `apply`.
+        Safe on the event loop.
+
+        Return True if this method should be called again. Afterwards, call `apply` with the same entries. If an entry
+        is large, is slow or hits a full disk, the whole batch is left to `apply`. Other errors are raised as in
+        `apply`.
         """
         if self._prepared is None and any(len(entry.payload) > _SMALL_ENTRY_BYTES for entry in entries):
             return False
@@ -117,17 +131,17 @@ class StateDatabase:
             batch.settings = self._finish(batch)
         except BaseException as error:
             self._roll_back()
-            # `apply` has no budget, and waits for free space.
+            # Leave these cases to `apply`, which has no step budget and waits for free space.
             is_full = isinstance(error, sqlite3.OperationalError) and is_disk_full(error, self.path)
             if not (is_full or isinstance(error, OverBudgetError)):
                 raise
         return False
 
     def apply(self, entries: Sequence[raft.Entry]) -> AppliedBatch:
-        """Apply committed entries, and their position in the log, in one transaction.
+        """Apply committed entries and store the new log position, in one transaction.
 
-        Waits while the disk is full, since committed entries cannot be refused. PistageError `storage` if
-        `stop_waiting_for_space` ends that wait.
+        This waits while the disk is full, because committed entries cannot be rejected. Raise PistageError `storage` if
+        `stop_waiting_for_space` interrupts the wait.
         """
         while (applied := self._apply_unless_full(entries)) is None:
             log.error("the disk is full: state.db waits for free space at index=%d", entries[0].index)
@@ -159,7 +173,11 @@ class StateDatabase:
         return AppliedBatch(batch.outcomes, tuple(batch.digests))
 
     def _begin(self, *, undo_in: str) -> _OpenBatch:
-        """`undo_in` is where SQLite keeps what undoes a refused command; by default in a file, from 64 KiB on."""
+        """Start the transaction for a batch.
+
+        `undo_in` selects where SQLite stores the savepoint journal that undoes a rejected command; by default it spills
+        to a file above 64 KiB.
+        """
         self._db.execute(f"PRAGMA temp_store = {undo_in}")
         self._db.execute("BEGIN IMMEDIATE")
         return _OpenBatch(self.position)
@@ -176,7 +194,7 @@ class StateDatabase:
         return machine.command_version(self._db), machine.log_forgotten_to(self._db)
 
     def _roll_back(self) -> None:
-        """Drop what is not committed."""
+        """Discard any uncommitted changes."""
         self._prepared = None
         if self._db.in_transaction:
             self._db.execute("ROLLBACK")
@@ -209,30 +227,31 @@ class StateDatabase:
             log.warning("the disk is full: the state stays in its write-ahead log for now")
 
     def _checkpoint_if_due(self) -> None:
-        forgets_log = self.log_forgotten_to > self.durable_index  # the log is needed until the state is durable
+        # Raft log entries can be deleted only once the state is durable.
+        forgets_log = self.log_forgotten_to > self.durable_index
         if forgets_log or self._sums.log_bytes >= self._checkpoint_at or self.position.index >= self._checkpoint_after:
             self.checkpoint()
-            # Wait as long after a checkpoint that a reader blocked, instead of retrying it with every batch.
+            # Wait the full interval even if a reader blocked the checkpoint, instead of retrying with every batch.
             self._checkpoint_at = self._sums.log_bytes + _CHECKPOINT_BYTES
             self._checkpoint_after = self.position.index + _CHECKPOINT_ENTRIES
 
     def mark_damaged(self, reason: str) -> None:
-        """Record that the other masters found this state to differ from theirs: no master will open it again."""
+        """Mark this state as diverged from the other masters, so that no master opens it again."""
         try:
             with _damage_path(self.path).open("w", encoding="utf-8") as file:
                 file.write(reason + "\n")
                 file.flush()
                 os.fsync(file.fileno())
             sync_directory(self.path.parent)
-        except OSError as error:  # this master stops anyway, and the others will find the difference again
+        except OSError as error:  # this master stops anyway, and the others will detect the divergence again
             log.error("%s is damaged, but that could not be recorded beside it: %s", self.path, error)
 
     def stop_waiting_for_space(self) -> None:
-        """End the wait of an `apply` for disk space. Any thread may call this."""
+        """Interrupt an `apply` call that is waiting for disk space. Thread-safe."""
         self._is_stopping.set()
 
     def close(self) -> None:
-        """Close the file. Close every reader first."""
+        """Close the database. All readers must be closed first."""
         self._roll_back()
         self._sums.close(self._db, self.position.index)
 
@@ -245,12 +264,15 @@ def _command_in(entry: raft.Entry) -> tuple[Command, AuditEntry | None]:
     try:
         return unpack_entry(entry.payload)
     except PistageError as error:
-        # Skipping the command would make this state differ from the others': the master must stop and be upgraded.
+        # Skipping the command would make this state diverge, so the master must stop and be upgraded.
         raise RuntimeError(f"entry {entry.index} holds a command that this version does not know: {error}") from None
 
 
 def _digest(before: bytes, entry: raft.Entry, outcome: Outcome) -> bytes:
-    """The digest after an entry, of all commands and outcomes so far: equal on every master at the same index."""
+    """Extend the hash chain over all commands and their outcomes by one entry.
+
+    The digest is the same on every master at a given index.
+    """
     result = [dict(outcome.value), outcome.error and [outcome.error.code, outcome.error.message]]
     head = b"%d.%d." % (entry.index, entry.term)
     encoded = _DIGESTED.encode(result).encode()
@@ -258,7 +280,7 @@ def _digest(before: bytes, entry: raft.Entry, outcome: Outcome) -> bytes:
 
 
 def connect_reader(path: Path) -> sqlite3.Connection:
-    """A blocking connection for a thread that reads beside `Reader`. Like those, it never checkpoints."""
+    """Open a blocking read-only connection for use in a thread. Like the connections of `Reader`, it never checkpoints."""
     db = open_read_only(path)
     db.execute("PRAGMA wal_autocheckpoint = 0")
     return db
@@ -266,7 +288,10 @@ def connect_reader(path: Path) -> sqlite3.Connection:
 
 @contextmanager
 def offline_transaction(path: Path) -> Iterator[sqlite3.Connection]:
-    """A transaction on a state that no master has open. Afterwards all of the state is in its one file."""
+    """Run a transaction on a state database that no master has open.
+
+    The WAL is checkpointed afterwards, so the whole state is in one file.
+    """
     with closing(sqlite3.connect(path, isolation_level=None)) as db:
         db.execute("BEGIN IMMEDIATE")
         yield db
@@ -275,49 +300,56 @@ def offline_transaction(path: Path) -> Iterator[sqlite3.Connection]:
 
 
 class Snapshot:
-    """A consistent view of the state, for as long as its `async with` lasts. A query need not suspend its task."""
+    """A consistent read-only view of the state, valid inside its `async with` block.
+
+    A short query may complete without yielding to the event loop.
+    """
 
     def __init__(self, db: ReadConnection) -> None:
         self._db = db
 
     async def rows(self, sql: str, parameters: Sequence[object] = ()) -> list[sqlite3.Row]:
-        """Every row of a query. The query itself must bound their number."""
+        """Return all rows of a query. The query itself must limit their number."""
         return list(await self._db.execute_fetchall(sql, parameters))
 
     async def row(self, sql: str, parameters: Sequence[object] = ()) -> sqlite3.Row | None:
-        """The first row of a query, or None."""
+        """Return the first row of a query, or None."""
         rows = await self.rows(sql, parameters)
         return rows[0] if rows else None
 
     async def value(self, sql: str, parameters: Sequence[object] = ()) -> Any:
-        """The first column of the first row, or None."""
+        """Return the first column of a query's first row, or None."""
         row = await self.row(sql, parameters)
         return None if row is None else row[0]
 
     async def applied_index(self) -> int:
-        """The index of the last entry that this view contains."""
+        """Return the index of the last Raft log entry that this view includes."""
         return int(await self.value("SELECT value FROM meta WHERE key = 'applied_index'") or 0)
 
 
 class Reader:
-    """Read-only connections to the state; they never checkpoint (SQLite before 3.51.3 could lose data by that)."""
+    """A pool of read-only connections to the state.
+
+    They never checkpoint, because that could lose data with SQLite before 3.51.3.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._free: asyncio.LifoQueue[ReadConnection] = asyncio.LifoQueue()  # the last one used is warm
+        # The most recently used connection has a warm cache.
+        self._free: asyncio.LifoQueue[ReadConnection] = asyncio.LifoQueue()
         self._open = 0
         self._turn = LoopTurn()
         self._moving = asyncio.Lock()
 
     async def open(self) -> None:
-        """Open the connections, on the event loop that will read."""
+        """Open the connections. Call this on the event loop that will use them."""
         for _ in range(_READERS):
             self._free.put_nowait(await ReadConnection.open(self.path, self._turn))
             self._open += 1
 
     @asynccontextmanager
     async def snapshot(self) -> AsyncIterator[Snapshot]:
-        """A view of everything applied before this call."""
+        """Provide a consistent view that includes everything applied before this call."""
         db = await self._take()
         try:
             db.begin()
@@ -328,7 +360,7 @@ class Reader:
 
     @asynccontextmanager
     async def single(self) -> AsyncIterator[Snapshot]:
-        """A view for a single query, which needs no transaction to be consistent."""
+        """Provide a view for a single query, which is consistent without a transaction."""
         db = await self._take()
         try:
             yield Snapshot(db)
@@ -336,18 +368,18 @@ class Reader:
             self._free.put_nowait(db)
 
     async def _take(self) -> ReadConnection:
-        await self._turn.until_time_is_left()  # first, or those who wait for a turn would hold all connections
+        await self._turn.until_time_is_left()  # wait first, or waiting tasks would hold all the connections
         return await self._free.get()
 
     async def move(self, path: Path) -> None:
-        """Switch to another state file; waits for current readers of the former one."""
+        """Switch to another state file, after the current readers of the old one have finished."""
         async with self._moving:
             await self.close()
             self.path = path
             await self.open()
 
     async def close(self) -> None:
-        """Close the open connections, each when its reader has finished. Works after a cancelled `move`, too."""
+        """Close each connection once its reader has finished. This also works after a cancelled `move`."""
         while self._open:
             db = await self._free.get()
             self._open -= 1

@@ -1,4 +1,4 @@
-"""The data directory of a master: locked by one process, with enough space, and synced."""
+"""Helpers for a master's data directory: locking, free space checks and fsync."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from pistage.master.state.layout import MasterPath
 
 @contextmanager
 def locked(directory: Path) -> Iterator[None]:
-    """Lock the directory for this process; a missing one is created, for this user alone, since secrets are in it."""
+    """Lock the data directory for this process.
+
+    A missing directory is created with owner-only permissions, because it holds secrets.
+    """
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         fd = os.open(MasterPath.LOCK.within(directory), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -37,7 +40,10 @@ def locked(directory: Path) -> Iterator[None]:
 
 
 def refuse_unless_space(settings: MasterConfig) -> None:
-    """PistageError `storage` if less than `disk_free_min` is free: running work needs the rest."""
+    """Raise PistageError `storage` if less than `disk_free_min` is free.
+
+    The remaining space is reserved for running work.
+    """
     if shutil.disk_usage(settings.data_dir).free < settings.disk_free_min:
         raise PistageError(
             Code.STORAGE, "the master's disk is nearly full", hint="free some space, or lower disk_free_min"
@@ -45,7 +51,7 @@ def refuse_unless_space(settings: MasterConfig) -> None:
 
 
 def disk_full() -> PistageError:
-    """The refusal of a change that the master's disk has no space for."""
+    """Return the error for a change that failed because the master's disk is full."""
     return PistageError(
         Code.STORAGE,
         "the master's disk is full",
@@ -54,12 +60,12 @@ def disk_full() -> PistageError:
 
 
 def read_only_uri(path: Path) -> str:
-    """The URI by which SQLite opens this file for reading only. A path may have `#`, `?` and `%`."""
+    """Return the SQLite URI that opens a file read-only. Characters such as `#`, `?` and `%` are escaped."""
     return f"{path.absolute().as_uri()}?mode=ro"
 
 
 def sync_directory(directory: Path) -> None:
-    """Make the entries of a directory durable: files that were created, renamed or removed in it."""
+    """Sync a directory, so that files created, renamed or deleted in it survive a crash."""
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(fd)

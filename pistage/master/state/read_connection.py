@@ -1,4 +1,4 @@
-"""A connection that reads the state: on the event loop, and on its own thread once a query turns out to be long."""
+"""A read-only connection to the state that runs short queries on the event loop and long ones in a thread."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ _INTERRUPT_EVERY_S: Final = 0.01
 
 
 class LoopTurn:
-    """Limits the time of all queries in one turn of the event loop, so that many short ones cannot hold it."""
+    """Limits the total query time per event loop iteration, so that many short queries cannot block the loop."""
 
     def __init__(self) -> None:
-        self._spent_s: float | None = None  # None before the first query of this turn
+        self._spent_s: float | None = None  # None until the first query of this iteration
 
     async def until_time_is_left(self) -> None:
         while (self._spent_s or 0.0) > _TURN_S:  # noqa: ASYNC110 - the next turn is what it waits for
@@ -39,16 +39,16 @@ class LoopTurn:
 
 
 class ReadConnection:
-    """One read-only connection. The loop and the thread use it in turn, so both see the same transaction."""
+    """A read-only SQLite connection that the event loop and a thread use in turn, so both see the same transaction."""
 
     def __init__(self, db: sqlite3.Connection, thread: aiosqlite.Connection, turn: LoopTurn) -> None:
         self._db, self._thread, self._turn = db, thread, turn
         self._budget = StepBudget(db)
-        self._on_thread = 0  # queries
+        self._on_thread = 0  # number of queries running on the thread
 
     @classmethod
     async def open(cls, path: Path, turn: LoopTurn) -> ReadConnection:
-        """Open the file on a new thread."""
+        """Open the database and start the connection's thread."""
         opened = []
 
         def connect() -> sqlite3.Connection:
@@ -64,16 +64,19 @@ class ReadConnection:
         return cls(opened[0], thread, turn)
 
     def begin(self) -> None:
-        """Begin a transaction. It sees the state as its first query finds it."""
+        """Start a read transaction. Its view of the state is fixed by its first query."""
         self._db.execute("BEGIN")
 
     def end(self) -> None:
-        """End the transaction, which would block checkpoints."""
+        """End the transaction, so that it does not block checkpoints."""
         if self._db.in_transaction:
             self._db.execute("ROLLBACK")
 
     async def execute_fetchall(self, sql: str, parameters: Sequence[object]) -> Iterable[sqlite3.Row]:
-        """The rows of a query. The thread is done with it when this returns or raises, even after a cancellation."""
+        """Run a query and return its rows.
+
+        When this returns or raises, even on cancellation, the thread has finished with the query.
+        """
         await self._turn.until_time_is_left()
         if not self._on_thread:
             began_s = time.monotonic()
@@ -99,12 +102,12 @@ class ReadConnection:
 
     async def _end_query(self, fetching: asyncio.Future[Iterable[sqlite3.Row]]) -> None:
         while not fetching.done():
-            self._db.interrupt()  # again and again: it has no effect on a query that has not begun
+            self._db.interrupt()  # repeated, because it has no effect on a query that has not started
             with suppress(asyncio.CancelledError):
                 await asyncio.wait([fetching], timeout=_INTERRUPT_EVERY_S)
         if not fetching.cancelled():
-            fetching.exception()  # nobody needs it any more
+            fetching.exception()  # mark the exception as retrieved
 
     async def close(self) -> None:
-        """Close the file, and end the thread."""
+        """Close the database and stop the thread."""
         await self._thread.close()

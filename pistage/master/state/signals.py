@@ -1,4 +1,4 @@
-"""Signals: wake every task that waits for a change of a key, such as the id of a run."""
+"""Wakes the asyncio tasks that are waiting for a change to a key, such as a run id."""
 
 from __future__ import annotations
 
@@ -7,14 +7,17 @@ from weakref import WeakValueDictionary
 
 
 class Signals:
-    """One event for each key that somebody waits for. Owned by one event loop."""
+    """Change notifications by key, with one event for each key that is awaited. Use it from a single event loop."""
 
     def __init__(self) -> None:
-        # Weak: a run that has ended never changes again, so nothing else would remove its event.
+        # Weak references: a finished run never changes again, so nothing else would remove its event.
         self._events: WeakValueDictionary[str, asyncio.Event] = WeakValueDictionary()
 
     def changed(self, key: str) -> asyncio.Event:
-        """The event that the next change of `key` sets. Get it before you read the state, to miss no change."""
+        """Return an event that is set at the next change of `key`.
+
+        Call this before reading the state, so that no change is missed.
+        """
         return self._events.setdefault(key, asyncio.Event())
 
     def wake(self, key: str) -> None:

@@ -1,6 +1,6 @@
-"""Snapshots: copies of the state in one file, made while it is in use, and checked part by part when transferred.
+"""Raft snapshots: single-file copies of the live state database, verified chunk by chunk during transfer.
 
-Index, term and membership of a snapshot are always read from the file itself, never from its name or another file.
+A snapshot's index, term and membership are always read from the file itself, never from its name or another file.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ PART_BYTES: Final = 1 << 20
 
 
 class Manifest(Frozen):
-    """The parts of a snapshot: the `sha256` of each MiB, in order."""
+    """Describes a snapshot for transfer: its Raft index, its size, and the SHA-256 of each 1 MiB chunk."""
 
     index: int
     size: int
@@ -33,30 +33,39 @@ class Manifest(Frozen):
 
 
 class Snapshots:
-    """The snapshot that this master offers to others; replaced when a master asks for a newer one."""
+    """Manages the snapshot that this master serves to other masters, and replaces it when a newer one is requested."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._lock = threading.Lock()
-        shutil.rmtree(directory, ignore_errors=True)  # old snapshots, perhaps of another group
+        shutil.rmtree(directory, ignore_errors=True)  # remove old snapshots, which may be from another cluster
         self._newest: Manifest | None = None
 
     def offer(self, state_path: Path, index: int) -> Manifest:
-        """The manifest of a snapshot at `index` or later. Blocks while it copies the state, if it must make one."""
+        """Return the manifest of a snapshot at `index` or later.
+
+        Blocks while it creates a new snapshot, if one is needed.
+        """
         with self._lock:
             if self._newest is None or self._newest.index < index:
                 self._newest = self._make(state_path)
             return self._newest
 
     def copy(self, state_path: Path) -> BinaryIO:
-        """A new snapshot for a backup. The file has no name, so its space is freed when it is closed."""
+        """Create a snapshot for a backup and return it as an open file.
+
+        The file is unlinked, so closing it frees its space.
+        """
         self._directory.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=self._directory, prefix="copy-") as scratch:
             copy_state(state_path, path := Path(scratch) / "state.db", is_durable=False)
             return path.open("rb", buffering=0)
 
     def part(self, index: int, number: int) -> bytes:
-        """One MiB of the snapshot at `index`. PistageError `not_found` once a newer one has replaced it."""
+        """Return a 1 MiB chunk of the snapshot at `index`.
+
+        Raise PistageError `not_found` if a newer snapshot has replaced it.
+        """
         try:
             with self._path(index).open("rb", buffering=0) as file:
                 return os.pread(file.fileno(), PART_BYTES, number * PART_BYTES)
@@ -78,11 +87,11 @@ class Snapshots:
 
 
 def _copy_checked(state_path: Path, to: Path) -> int:
-    """Copy the state, check the copy and return its index. DamagedError if the state itself is damaged."""
+    """Copy the state, verify the copy and return its index. Raise DamagedError if the state itself is corrupt."""
     try:
         copy_state(state_path, to)
     except sqlite3.DatabaseError as error:
-        to.unlink(missing_ok=True)  # it may have filled the disk
+        to.unlink(missing_ok=True)  # the partial copy may have filled the disk
         if error.sqlite_errorcode in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}:
             raise damaged(state_path, str(error)) from None
         raise PistageError(Code.STORAGE, f"no snapshot can be made: {error}", hint="is the disk full?") from None
@@ -93,7 +102,7 @@ def _copy_checked(state_path: Path, to: Path) -> int:
 
 
 def copy_state(state_path: Path, to: Path, *, is_durable: bool = True) -> None:
-    """The state as last committed, in one file; the writer goes on meanwhile."""
+    """Copy the last committed state into a single file, without blocking the writer."""
     db = sqlite3.connect(read_only_uri(state_path), uri=True, isolation_level=None)
     try:
         db.execute("PRAGMA wal_autocheckpoint = 0")
@@ -107,7 +116,10 @@ def copy_state(state_path: Path, to: Path, *, is_durable: bool = True) -> None:
 
 
 def read_position(path: Path) -> raft.SnapInstalled:
-    """Index, term, membership and digest of the state in a file. PistageError `storage` if it is damaged."""
+    """Return the index, term, membership and digest of the state in a file.
+
+    Raise PistageError `storage` if it is corrupt.
+    """
     try:
         db = sqlite3.connect(read_only_uri(path), uri=True, isolation_level=None)
         try:
@@ -125,7 +137,7 @@ def read_position(path: Path) -> raft.SnapInstalled:
 
 
 def manifest_of(path: Path, index: int) -> Manifest:
-    """The manifest of the snapshot file at `path`."""
+    """Compute the manifest of the snapshot file at `path`."""
     sums = []
     with path.open("rb") as file:
         while part := file.read(PART_BYTES):
@@ -134,17 +146,17 @@ def manifest_of(path: Path, index: int) -> Manifest:
 
 
 def check_part(manifest: Manifest, number: int, part: bytes) -> None:
-    """PistageError `storage` unless the part matches the manifest."""
+    """Raise PistageError `storage` unless a snapshot chunk matches its checksum in the manifest."""
     if hashlib.sha256(part).hexdigest() != manifest.sha256[number]:
         raise PistageError(Code.STORAGE, f"part {number} of the snapshot is damaged", hint="it is fetched again")
 
 
 def manifest_to_json(manifest: Manifest) -> object:
-    """A manifest as plain JSON values."""
+    """Convert a snapshot manifest to JSON-compatible values."""
     return codec.to_jsonable(Manifest, manifest)
 
 
 def manifest_from_json(text: bytes) -> Manifest:
-    """The manifest in a JSON text. PistageError for anything else."""
+    """Parse a snapshot manifest from JSON. Raise PistageError if it is invalid."""
     manifest: Manifest = codec.from_json(Manifest, text)
     return manifest

@@ -1,4 +1,4 @@
-"""The budget of SQL that runs on the event loop: SQLite counts its own steps, and gives up when they are spent."""
+"""Limits how long SQL may run on the event loop, by interrupting SQLite after a number of virtual machine steps."""
 
 from __future__ import annotations
 
@@ -9,19 +9,25 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-#: Steps of SQLite's virtual machine: about two milliseconds.
+#: The budget in SQLite virtual machine steps, about two milliseconds.
 STEPS_MAX: Final = 50_000
-#: For steps that are slow because their rows are large, or are not in memory.
+#: A time limit for steps that are slow because their rows are large or not cached.
 SECONDS_MAX: Final = 0.05
-_CHECK_EVERY: Final = 500  # steps
+_CHECK_EVERY: Final = 500  # steps between budget checks
 
 
 class OverBudgetError(Exception):
-    """A statement was given up. That ends a transaction that writes, and leaves one that reads as it was."""
+    """A statement exceeded its budget and was interrupted.
+
+    This rolls back a write transaction, but leaves a read transaction intact.
+    """
 
 
 class StepBudget:
-    """Limits the statements of one connection. Outside `enforced` they have no limit, and any thread may run them."""
+    """Enforces a step budget on one connection's statements.
+
+    Outside `enforced`, statements have no limit and may run on any thread.
+    """
 
     def __init__(self, db: sqlite3.Connection) -> None:
         self._db = db
@@ -29,7 +35,7 @@ class StepBudget:
 
     @contextmanager
     def enforced(self) -> Iterator[None]:
-        """OverBudgetError if the statements of the block together take more than the budget."""
+        """Raise OverBudgetError if the statements in the `with` block together exceed the budget."""
         self._checks_left, self._until_s = STEPS_MAX // _CHECK_EVERY, time.monotonic() + SECONDS_MAX
         self._db.set_progress_handler(self._is_spent, _CHECK_EVERY)
         try:
@@ -45,5 +51,5 @@ class StepBudget:
         self._checks_left -= 1
         if self._checks_left >= 0 and time.monotonic() <= self._until_s:
             return False
-        self._checks_left = self._until_s = math.inf  # statements that clean up after the error must not fail, too
+        self._checks_left = self._until_s = math.inf  # cleanup statements after the error must not be interrupted
         return True

@@ -69,7 +69,7 @@ def fire(tx: Transaction, one: c.Fire, draft: Draft | None, source: str) -> str:
         backfill_rows.stop(tx, one.schedule_id, one.reason[: limits.REASON_CHARS_MAX])
     elif draft is None:
         backfill_rows.save(tx, replace(record, cursor=record.until))
-    elif reason := schedule_results.reason_to_wait(tx, draft.plan.scheduled):  # it was started while the leader planned
+    elif reason := schedule_results.reason_to_wait(tx, draft.plan.scheduled):  # a conflicting run started meanwhile
         return reason
     else:
         trigger = Trigger(name=name, nominal=one.nominal)

@@ -1,4 +1,4 @@
-"""Queries for stored definitions: registered actions, and what mentions a name."""
+"""Queries for registered actions, and for the stored pipeline files that refer to them."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from pistage.master.state.database import Snapshot
 
 
 async def newest_versions(snapshot: Snapshot, project: str) -> list[Row]:
-    """The newest version of each registered action, without its text, by name."""
+    """Return the latest version of each registered action, without its text, ordered by name."""
     return await snapshot.rows(_NEWEST, (project,))
 
 
 async def versions(snapshot: Snapshot, project: str, name: str) -> list[Row]:
-    """The versions of an action without their texts, the newest first."""
+    """Return the versions of an action without their text, newest first."""
     return await snapshot.rows(_VERSIONS, (project, name))
 
 
 async def action(snapshot: Snapshot, project: str, name: str, version: int) -> ActionText | None:
-    """One version of a registered action."""
+    """Return one version of a registered action, or None if it does not exist."""
     sql = "SELECT text, sha256 FROM action WHERE project = ? AND name = ? AND version = ?"
     if (row := await snapshot.row(sql, (project, name, version))) is None:
         return None
@@ -32,30 +32,32 @@ async def action(snapshot: Snapshot, project: str, name: str, version: int) -> A
 
 
 async def newest_mark(snapshot: Snapshot, project: str, name: str) -> tuple[int, str] | None:
-    """Number and SHA-256 of the newest version of a registered action."""
+    """Return the number and SHA-256 of a registered action's latest version, or None."""
     sql = "SELECT version, sha256 FROM action WHERE project = ? AND name = ? ORDER BY version DESC LIMIT 1"
     row = await snapshot.row(sql, (project, name))
     return None if row is None else (row[0], row[1])
 
 
 async def is_accepted(snapshot: Snapshot, project: str, name: str, version: int | None = None) -> bool:
-    """Whether an admin has registered or accepted this version of a registered action, or its newest one."""
+    """Return whether an admin registered or accepted a version of an action. The default is the latest version."""
     return bool(await snapshot.value(_IS_ACCEPTED, (project, name, version)))
 
 
 async def unaccepted_in(snapshot: Snapshot, run_id: str) -> str | None:
-    """What `unaccepted_actions.reaching` needs to know of a run, which must exist."""
+    """Return the JSON input for `unaccepted_actions.reaching` for a run, which must exist."""
     [(found,)] = await snapshot.rows(f"SELECT {UNACCEPTED} FROM run WHERE id = ?", (run_id,))
     return None if found is None else str(found)
 
 
 async def pipeline_names(snapshot: Snapshot, project: str) -> set[str]:
-    """The names under which something has run, or is registered."""
+    """Return the names of all pipelines in a project that have run, are registered as actions, or have triggers."""
     return {name for (name,) in await snapshot.rows(_PIPELINES, (project,) * 4)}
 
 
 async def mentions(snapshot: Snapshot, project: str, action: str | None, word: str) -> list[Row]:
-    """The schedules, webhooks, rules and actions that run this action by name, or whose text contains the word."""
+    """Return the schedules, webhooks, `after` triggers and actions that run `action` by name, or whose source contains
+    `word`.
+    """
     return await snapshot.rows(_MENTIONS, (project, action, word))
 
 
@@ -90,25 +92,28 @@ ORDER BY kind, name
 
 
 async def with_texts(snapshot: Snapshot, project: str, sha256s: Sequence[str]) -> dict[str, bool]:
-    """The actions that have a version with one of these texts, and whether that is their newest."""
+    """Find the actions that have a version with one of these SHA-256 hashes.
+
+    Map each name to whether that version is its latest.
+    """
     rows = await snapshot.rows(_WITH_TEXTS, (project, json.dumps(sha256s)))
-    return {row["name"]: bool(row["is_present"]) for row in rows}  # of one name, the newest version is last
+    return {row["name"]: bool(row["is_present"]) for row in rows}  # for each name, the latest version comes last
 
 
 def names(db: sqlite3.Connection, project: str, count: int) -> list[str]:
-    """The first names of the registered actions."""
+    """Return the names of the first `count` registered actions, in alphabetical order."""
     sql = "SELECT DISTINCT name FROM action WHERE project = ? ORDER BY name LIMIT ?"
     return [name for (name,) in db.execute(sql, (project, count))]
 
 
 def open_names(db: sqlite3.Connection, project: str) -> list[str]:
-    """The names of the registered actions that strangers may use."""
+    """Return the names of the registered actions that untrusted runs may use."""
     sql = "SELECT DISTINCT name FROM action WHERE project = ? AND allows_untrusted ORDER BY name"
     return [name for (name,) in db.execute(sql, (project,))]
 
 
 def newest(db: sqlite3.Connection, project: str, name: str) -> ActionText | None:
-    """The newest version of a registered action."""
+    """Return the latest version of a registered action, or None."""
     row = db.execute(
         "SELECT name, text, version, sha256 FROM action WHERE project = ? AND name = ? ORDER BY version DESC LIMIT 1",
         (project, name),

@@ -1,4 +1,4 @@
-"""Queries for `after` rules, and the runs that they follow."""
+"""Queries for `after` triggers and the upstream runs that activate them."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from pistage.master.state.database import Snapshot
 
 
 async def rules(snapshot: Snapshot, project: str, after: str, count: int) -> list[Row]:
-    """A page of rules, by name."""
+    """Return a page of a project's `after` triggers, ordered by pipeline name."""
     sql = f"{_RULES} WHERE project = ? AND definition > ? ORDER BY definition LIMIT ?"
     return await snapshot.rows(sql, (project, after, count))
 
 
 async def rule(snapshot: Snapshot, project: str, name: str) -> Row | None:
-    """The rule of the definition of this name."""
+    """Return the `after` trigger of the named pipeline, or None."""
     return await snapshot.row(f"{_RULES} WHERE project = ? AND definition = ?", (project, name))
 
 
 async def followed_runs(snapshot: Snapshot, rule_id: str, count: int) -> list[Row]:
-    """The latest runs that a rule followed (`ended_…`), each with the run that it made (`made_…`)."""
+    """Return the latest upstream runs of a trigger (columns `ended_…`), each with its downstream run (`made_…`)."""
     return await snapshot.rows(_LATEST, (rule_id, count))
 
 
@@ -39,7 +39,9 @@ WHERE after_due.after_id = ? ORDER BY after_due.at DESC, after_due.run_id DESC L
 
 
 async def due_runs(snapshot: Snapshot, count: int) -> list[tuple[Row, tuple[str, ...], str | None]]:
-    """The oldest ended runs that are still to be followed, by their rule and the JSON of their logical date."""
+    """Return the oldest finished runs whose downstream runs are still due, grouped by trigger and by logical date (as
+    JSON).
+    """
     runs: dict[tuple[str, str | None], list[str]] = {}
     for rule_id, run_id, scheduled in await snapshot.rows(_DUE, (count,)):
         runs.setdefault((rule_id, scheduled), []).append(run_id)
@@ -50,5 +52,5 @@ async def due_runs(snapshot: Snapshot, count: int) -> list[tuple[Row, tuple[str,
 
 
 async def source_of(snapshot: Snapshot, rule_id: str) -> str:
-    """The definition that a rule runs; "" if it no longer exists."""
+    """Return the pipeline file that a trigger runs, or "" if the trigger was deleted."""
     return str(await snapshot.value("SELECT source FROM after_rule WHERE id = ?", (rule_id,)) or "")

@@ -1,4 +1,4 @@
-"""Queries for agents."""
+"""Queries for registered agents, their state and their resource usage."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from pistage.value import Frozen
 
 
 class AgentUp(Frozen, kw_only=False):
-    """An agent that is not lost."""
+    """An agent that is up, meaning that it has not been declared lost."""
 
     agent_id: str
     epoch: int
     name: str
-    lease_s: int = 0  # that it has asked for
+    lease_s: int = 0  # the lease duration that the agent requested
 
 
 async def agents_up(snapshot: Snapshot) -> list[AgentUp]:
-    """Every agent that is not lost."""
+    """Return all agents that have not been declared lost."""
     rows = await snapshot.rows(_UP)
     return [AgentUp(row[0], row[1], row[2], row[3] or 0) for row in rows]
 
@@ -33,24 +33,27 @@ FROM agent WHERE state = 'up' ORDER BY id
 
 
 async def resolve_agent(snapshot: Snapshot, reference: str) -> tuple[str, str]:
-    """Id and name of the agent with this id or name. PistageError `not_found` or `conflict`."""
+    """Return the id and name of the agent with this id or name.
+
+    Raise PistageError `not_found` if there is none, or `conflict` if the name is ambiguous.
+    """
     rows = await snapshot.rows(
         "SELECT id, name FROM agent WHERE ?1 IN (id, name) ORDER BY id != ?1, id LIMIT 2", (reference,)
     )
     if not rows:
         raise PistageError(Code.NOT_FOUND, f"no agent {reference!r}", hint="pistage agent ls lists the agents")
-    if len(rows) > 1 and rows[0]["id"] != reference:  # no name keeps an agent from being reached by its id
+    if len(rows) > 1 and rows[0]["id"] != reference:  # an exact id takes precedence over other agents' names
         raise PistageError(Code.CONFLICT, f"several agents are called {reference!r}", hint="give the id")
     return str(rows[0]["id"]), str(rows[0]["name"])
 
 
 async def agents(snapshot: Snapshot) -> list[Row]:
-    """Every agent by name, with the resources that its attempts hold."""
+    """Return all agents, ordered by name, with the resources that their attempts use."""
     return await snapshot.rows(_AGENTS)
 
 
 async def held_tasks(snapshot: Snapshot) -> list[Row]:
-    """The tasks that hold slots of agents, of all projects, the oldest first."""
+    """Return the tasks of all projects that occupy agent slots, oldest first."""
     return await snapshot.rows(_TASKS)
 
 
@@ -65,7 +68,7 @@ LEFT JOIN attempt ON attempt.agent_id = agent.id AND attempt.state IN ('queued',
 LEFT JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position
 GROUP BY agent.id ORDER BY agent.name, agent.id
 """
-#: CROSS JOIN keeps this order of the tables: by the index of each agent, not through all attempts there ever were.
+#: CROSS JOIN fixes the join order, so that attempts are found through each agent's index instead of a full scan.
 _TASKS = """
 SELECT attempt.agent_id, attempt.started_at, task.name AS task, run.project, run.id, run.name, run.number
 FROM agent
@@ -77,12 +80,15 @@ ORDER BY attempt.assigned_at, attempt.id
 
 
 async def lost_since(snapshot: Snapshot, ephemeral: int, other: int) -> dict[str, int]:
-    """The epochs of agents that do not drain and were lost by a time: one for ephemeral agents, one for others."""
+    """Return the epoch of each non-draining agent that was lost before a cutoff time.
+
+    `ephemeral` is the cutoff for ephemeral agents, and `other` for the rest.
+    """
     return {row["id"]: row["epoch"] for row in await snapshot.rows(_LOST, (ephemeral, other))}
 
 
 async def all_have(snapshot: Snapshot, feature: Feature) -> bool:
-    """Whether every agent has a feature."""
+    """Return whether every registered agent supports a feature."""
     return await snapshot.row("SELECT 1 FROM agent WHERE instr(info, ?) = 0 LIMIT 1", (f'"{feature}"',)) is None
 
 

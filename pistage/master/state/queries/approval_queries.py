@@ -1,4 +1,4 @@
-"""Queries for approvals: those that wait, those of a run, and what limits who decides."""
+"""Queries for pending approvals, the approvals of a run, and the rules on who may decide them."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _WITH_TASK: Final = """
 approval JOIN run ON run.id = approval.run_id
 JOIN task ON task.run_id = approval.run_id AND task.position = approval.position
 """
-# An admin's approval of the order of a deployment is not that of its plan, and has no inputs.
+# An admin's confirmation of the deployment order is not the approval in the task's plan, and has no inputs.
 _IS_CONFIRMING: Final = "deployment.state IS 'confirming'"
 _DEPLOYMENT: Final = "LEFT JOIN deployment ON deployment.run_id = task.run_id AND deployment.position = task.position"
 _PLANNED: Final = f"""
@@ -45,7 +45,7 @@ WHERE approval.state = 'waiting' AND approval.project = ? AND (approval.run_id, 
 AND approval.run_id <= ? ORDER BY approval.run_id, approval.position LIMIT ?
 """
 _ONE: Final = f"SELECT {_COLUMNS} FROM {_WITH_TASK} WHERE approval.run_id = ? AND approval.position = ?"
-# A task that was kept shows the approval with which it ran.
+# A task that was carried over shows the approval of its original run.
 _OF_RUN: Final = f"""
 SELECT {_COLUMNS} FROM task
 JOIN approval ON (approval.run_id, approval.position) = {HOME}
@@ -68,23 +68,23 @@ SELECT run_id, position FROM approval WHERE state = 'waiting' AND until <= ? ORD
 async def waiting(
     snapshot: Snapshot, project: str, after: tuple[str, int], count: int, *, run_id: str | None = None
 ) -> list[Row]:
-    """A page of the approvals that wait, of a project or of one run, the oldest run first."""
+    """Return a page of the pending approvals of a project or of one run, oldest run first."""
     first = after if run_id is None else max(after, (run_id, -1))
     return await snapshot.rows(_WAITING, (project, *first, run_id or "~", count))
 
 
 async def approval(snapshot: Snapshot, run_id: str, position: int) -> Row | None:
-    """The approval of a task, once that is asked for."""
+    """Return a task's approval, or None if it has not been requested."""
     return await snapshot.row(_ONE, (run_id, position))
 
 
 async def of_run(snapshot: Snapshot, run_id: str) -> dict[int, Row]:
-    """The approvals that were asked for in a run, by the positions of their tasks."""
+    """Return the approvals that were requested in a run, keyed by task position."""
     return {row["position"]: row for row in await snapshot.rows(_OF_RUN, (run_id,))}
 
 
 async def planned_task(snapshot: Snapshot, run_id: str, name: str) -> Task | None:
-    """The plan of a task, with the approval that it waits for; None for a leg."""
+    """Return a task's plan, including the approval that it is waiting for. Return None for a matrix job."""
     if (row := await snapshot.row(_PLANNED, (run_id, name))) is None:
         return None
     task: Task = codec.from_json(Task, row[0])
@@ -92,12 +92,12 @@ async def planned_task(snapshot: Snapshot, run_id: str, name: str) -> Task | Non
 
 
 async def given_to(snapshot: Snapshot, run_id: str, task: str) -> Row | None:
-    """`approver` and `terms` of the approval that a task has got, or its matrix; None if it has none."""
+    """Return the `approver` and `terms` of the approval granted to a task or its matrix, or None."""
     return await snapshot.row(_GIVEN, (run_id, task))
 
 
 async def causes_of_waiting(snapshot: Snapshot, run_id: str, task: str) -> Causes | None:
-    """What has caused the run of a task that waits for its approval; None unless it waits."""
+    """Return the causes of the run of a task that is waiting for approval, or None if the task is not waiting."""
     if (row := await snapshot.row(_CAUSES, (run_id, task))) is None:
         return None
     causes: Causes = codec.from_json(Causes, row["causes"] or "{}")
@@ -105,27 +105,27 @@ async def causes_of_waiting(snapshot: Snapshot, run_id: str, task: str) -> Cause
 
 
 async def change_since_request(snapshot: Snapshot, run_id: str, task: str) -> str:
-    """Which secrets of a task have changed since it asked for its approval, in words; "" if none."""
+    """Describe the secrets that have changed since a task's approval was requested, or return "" if none have."""
     return secret_versions.change_in(await snapshot.rows(secret_versions.CHANGED, (run_id, task)))
 
 
 async def overdue(snapshot: Snapshot, now: int, count: int) -> tuple[tuple[str, int], ...]:
-    """Run and position of tasks that have waited for too long."""
+    """Return the run id and position of tasks whose approval has timed out."""
     return tuple((run_id, position) for run_id, position in await snapshot.rows(_OVERDUE, (now, count)))
 
 
 async def demands(snapshot: Snapshot, project: str, secrets: Iterable[str]) -> dict[str, tuple[str, ...]]:
-    """Whose approval these secrets demand, for those that demand one."""
+    """Return the required approvers of each of these secrets that requires an approval."""
     return demands_in(await snapshot.rows(RULES, (project, json.dumps(sorted(secrets)))))
 
 
 async def has_people(snapshot: Snapshot) -> bool:
-    """Whether the cluster has a user who is a person."""
+    """Return whether the cluster has a human user, as opposed to only service accounts."""
     return bool(await snapshot.value(HAS_PEOPLE))
 
 
 def approval_view(row: Row) -> Approval:
-    """An approval in JSON, for answers and for notices."""
+    """Convert an approval row to its JSON form for API responses and notifications."""
     terms: ApprovalTerms = codec.from_json(ApprovalTerms, row["terms"])
     return {
         "task": row["task"],

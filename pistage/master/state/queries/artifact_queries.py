@@ -1,4 +1,4 @@
-"""Queries for people: the artifacts of a run, and what the reports of its tests say."""
+"""Queries for displaying a run's artifacts and test reports."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ from pistage.value import Frozen
 
 
 class StoredArtifact(Frozen):
-    """An artifact as a run shows it. A task that was kept from another run has it there: in `run_id`."""
+    """An artifact as listed for a run. If its task was carried over or reused, `run_id` is the original run."""
 
     run_id: str
     position: int
     task: str
-    task_position: int = 0  # in the run that shows it
+    task_position: int = 0  # position of the task in the run being listed
     name: str
     bundle: str
     files: int
     size: int
     at: int
     kept_until: int | None
-    reused_from: str | None = None  # the name and number of that run, if the task is a hit
+    reused_from: str | None = None  # name and number of the original run, if the result was reused
 
 
-# A task that was kept from another run has its artifacts and reports there.
+# The artifacts and reports of a task that was carried over or reused belong to its original run.
 _SELECT: Final = f"""
 SELECT artifact.run_id, artifact.position, task.name AS task, task.position AS task_position, artifact.name,
   artifact.bundle, artifact.files, artifact.size, artifact.at, artifact.kept_until,
@@ -66,23 +66,26 @@ WHERE task.run_id = ? ORDER BY task.position, attempt.number
 
 
 async def with_bundle(snapshot: Snapshot, bundle: str) -> list[ArtifactKey]:
-    """The artifacts that consist of this bundle."""
+    """Return the artifacts whose content is this bundle."""
     rows = await snapshot.rows(_WITH_BUNDLE, (bundle,))
     return [ArtifactKey(run_id=row["run_id"], position=row["position"], name=row["name"]) for row in rows]
 
 
 async def has_bundle(snapshot: Snapshot, bundle: str, project: str | None) -> bool:
-    """Whether an artifact of the project, or with None of any, consists of this bundle."""
+    """Return whether an artifact in the project has this bundle as its content.
+
+    If `project` is None, check all projects.
+    """
     return await snapshot.row(_HAS_BUNDLE, (bundle, project)) is not None
 
 
 async def artifacts(snapshot: Snapshot, run_id: str, after: tuple[int, str], limit: int) -> list[StoredArtifact]:
-    """The artifacts of a run behind the one with that position and name, in the order of the tasks."""
+    """Return a page of a run's artifacts in task order, starting after the given task position and artifact name."""
     return [_artifact(row) for row in await snapshot.rows(_PAGE, (run_id, *after, limit))]
 
 
 async def artifact(snapshot: Snapshot, run_id: str, task: str, name: str) -> StoredArtifact | None:
-    """One artifact; None if there is none of that name."""
+    """Return the named artifact of a task, or None."""
     row = await snapshot.row(_ONE, (run_id, task, name))
     return None if row is None else _artifact(row)
 
@@ -92,9 +95,9 @@ def _artifact(row: Row) -> StoredArtifact:
 
 
 async def test_reports(snapshot: Snapshot, run_id: str) -> list[TestReport]:
-    """What the test reports of each attempt of a run say: `task`, `attempt` and `summary`.
+    """Return the test report of each attempt in a run, with `task`, `attempt` and `summary`.
 
-    Its `flaky` tests are also those that had failed in an earlier attempt of the task.
+    A summary's `flaky` list also includes passing tests that failed in an earlier attempt of the task.
     """
     found: list[TestReport] = []
     for row in await snapshot.rows(_REPORTS, (run_id,)):
@@ -107,6 +110,6 @@ async def test_reports(snapshot: Snapshot, run_id: str) -> list[TestReport]:
 
 
 async def counts_of_tests(snapshot: Snapshot, run_id: str) -> dict[str, TestCounts]:
-    """By task, how many tests passed, failed and were skipped in the last attempt with reports of them."""
+    """Return each task's counts of passed, failed and skipped tests, from its last attempt that reported any."""
     rows = await snapshot.rows(_COUNTS, (run_id,))
     return {row["task"]: json.loads(row["counts"]) for row in rows if row["counts"] is not None}

@@ -1,4 +1,4 @@
-"""Queries for what an agent is told of an attempt: its task with all late values, and what it begins with."""
+"""Builds the message that assigns an attempt to an agent, with resolved runtime expressions and input files."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ from pistage.value import replace
 
 log = logging.getLogger(__name__)
 
-#: The page of a run, given its project and its id.
+#: Returns the URL of a run's web page, given its project and id.
 UrlOfRun = Callable[[str, str], str]
 
 
 async def assignments(
     snapshot: Snapshot, attempt_ids: Sequence[str], url_of_run: UrlOfRun | None = None, *, is_traced: bool = False
 ) -> tuple[list[wire.Assign], list[Finished]]:
-    """The messages that assign these attempts, and a `Finished` command for each that cannot be begun."""
+    """Return the assignment messages for these attempts, and a `Finished` event for each attempt that cannot start."""
     if not attempt_ids:
         return [], []
     messages, ends = [], []
@@ -63,21 +63,24 @@ async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun 
         return replace(assign, run_url=run_url, files=await files_at_start(snapshot, assign.run_id, assign.task))
     except (MissingArtifactError, ReservedNameError) as refusal:
         return Result(state=State.FAILED, failure=FailureClass.REFUSED, reason=str(refusal))
-    except PistageError as error:  # a row that cannot be read must not stop the others
+    except PistageError as error:  # one unreadable row must not block the other assignments
         log.error("attempt=%s cannot be assigned: %s", row["id"], error)
         return Result(state=State.FAILED, failure=FailureClass.REFUSED, reason=f"it cannot be read: {error}")
 
 
 @lru_cache(maxsize=1024)
 def _mismatch(demand: str, info: str, *, is_untrusted: bool) -> str | None:
-    """Why an agent cannot do a task. Since it was chosen, it may have come back as another version."""
+    """Return the reason why an agent cannot run a task, or None.
+
+    The agent may have reconnected with another version since it was chosen.
+    """
     asked = replace(demands.from_json(demand), is_untrusted=is_untrusted)
     return next(demands.mismatches_except_size(asked, codec.from_json(AgentInfo, info)), None)
 
 
 @lru_cache(maxsize=1024)
 def _has(info: str, feature: Feature) -> bool:
-    """Agents of earlier releases refuse an assignment with a field that they do not know."""
+    """Return whether an agent supports a feature. Older agents reject an assignment that has a field they do not know."""
     return feature in codec.from_json(AgentInfo, info).features
 
 
@@ -106,7 +109,8 @@ def _assignment(row: Row) -> wire.Assign:
     head, task = _plan_from(row["plan"]), with_late_values(_task_from(row["spec"]), json.loads(row["late"] or "[]"))
     if row["has_walls"]:
         head, task = with_external_names(head, task, row["project"])
-    if any(one.kind is LateKind.AGENT for one in _task_from(row["spec"]).late):  # labels may choose a template of pods
+    # Labels may select a Kubernetes pod template.
+    if any(one.kind is LateKind.AGENT for one in _task_from(row["spec"]).late):
         task = replace(task, constraints=demands.from_json(row["demand"]).constraints)
     if task.approval is not None:
         task = as_approved(task, variables_of(row["decided_by"], json.loads(row["inputs"])))
@@ -136,7 +140,8 @@ def _assignment(row: Row) -> wire.Assign:
         git=head.git,
         scheduled=head.scheduled,
         keeps_service_logs=bool(task.services and row["has_service_logs"] and _has(row["info"], Feature.SERVICES)),
-        shows_pulls=bool(row["has_service_logs"] and _has(row["info"], Feature.PULLS)),  # of the same version
+        # Needs the same command version as service logs.
+        shows_pulls=bool(row["has_service_logs"] and _has(row["info"], Feature.PULLS)),
         records_images=bool(row["has_digests"] and _has(row["info"], Feature.TAGS)),
     )
 
@@ -155,7 +160,7 @@ WHERE attempt.id = ?
 
 
 async def task_of_attempt(snapshot: Snapshot, attempt_id: str) -> Task | None:
-    """The task of an attempt, with the values of earlier tasks; None if there is no such attempt."""
+    """Return an attempt's task with its runtime expressions resolved, or None if the attempt does not exist."""
     row = await snapshot.row(_TASK_OF_ATTEMPT, (attempt_id,))
     return None if row is None else with_late_values(_task_from(row["spec"]), json.loads(row["late"] or "[]"))
 

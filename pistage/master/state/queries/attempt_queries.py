@@ -1,4 +1,4 @@
-"""Queries for attempts as the leader and their agents see them."""
+"""Queries that the leader uses to manage the attempts assigned to agents."""
 
 from __future__ import annotations
 
@@ -19,31 +19,31 @@ from pistage.wire.secrets import RegistryLoginRequest, SecretsRequest
 
 
 class LiveAttempt(Frozen, kw_only=False):
-    """An attempt that is assigned to an agent and has not ended."""
+    """An unfinished attempt that is assigned to an agent."""
 
     attempt_id: str
     run_id: str
     fence: int
     is_accepted: bool
     cancel_reason: str | None
-    cleanup_until: int | None  # how long its cleanup may take; None if it was not limited
+    cleanup_until: int | None  # deadline for cleanup work; None if there is no limit
 
     def cancel(self, now: int) -> wire.Cancel | None:
-        """The message that cancels it, None if it is not cancelled."""
+        """Return the message that cancels this attempt, or None if it is not being cancelled."""
         if self.cancel_reason is None:
             return None
         return cancellation(self.attempt_id, self.cancel_reason, self.cleanup_until, now)
 
 
 def cancellation(attempt_id: str, reason: str, cleanup_until: int | None, now: int) -> wire.Cancel:
-    """The message that cancels an attempt. `cleanup_until` and `now` are milliseconds UTC."""
+    """Build the message that cancels an attempt. `cleanup_until` and `now` are in milliseconds UTC."""
     if cleanup_until is None:
         return wire.Cancel(attempt_id=attempt_id, reason=reason)
     return wire.Cancel(attempt_id=attempt_id, reason=reason, cleanup_s=max(0.0, (cleanup_until - now) / 1000))
 
 
 async def live_attempts(snapshot: Snapshot, agent_id: str) -> list[LiveAttempt]:
-    """The attempts that the agent should be executing, oldest first."""
+    """Return the attempts that an agent should be executing, oldest first."""
     rows = await snapshot.rows(
         f"SELECT attempt.id, attempt.run_id, attempt.fence, attempt.state = 'running', {CANCEL_REASON},"
         " task.cleanup_until"
@@ -56,8 +56,8 @@ async def live_attempts(snapshot: Snapshot, agent_id: str) -> list[LiveAttempt]:
 
 
 async def live_runs(snapshot: Snapshot, agent_id: str) -> list[str]:
-    """Live runs in which the agent has had an attempt: it may still hold their volumes."""
-    # The + keeps SQLite from using the index of agents, which would list all attempts of this one for each run.
+    """Return the unfinished runs in which an agent has had an attempt, and whose volumes it may still hold."""
+    # The unary + stops SQLite from using the agent index, which would scan all of this agent's attempts for each run.
     rows = await snapshot.rows(
         "SELECT run.id FROM run WHERE run.state IN ('pending', 'queued', 'running') AND EXISTS"
         " (SELECT 1 FROM attempt WHERE attempt.run_id = run.id AND +attempt.agent_id = ?) ORDER BY run.id",
@@ -67,7 +67,9 @@ async def live_runs(snapshot: Snapshot, agent_id: str) -> list[str]:
 
 
 async def is_orphaned(snapshot: Snapshot, owner: WorkOwner) -> bool:
-    """Whether its attempt, or without one its run, is over, and its agent is not there to clean up."""
+    """Return whether leftover resources are orphaned: their attempt (or run, if they have no attempt) has finished, and
+    their agent is not up to remove them.
+    """
     return bool(await snapshot.value(_IS_ORPHANED, (owner.agent_id, owner.attempt_id, owner.run_id)))
 
 
@@ -79,7 +81,10 @@ SELECT NOT EXISTS (SELECT 1 FROM agent WHERE id = ?1 AND state = 'up')
 
 
 async def run_of_attempt(snapshot: Snapshot, attempt_id: str, agent_id: str, *, is_live: bool = False) -> str | None:
-    """The run of an attempt, None unless the agent has it. With `is_live`, None also once it has ended."""
+    """Return the run id of an attempt, or None if it is not assigned to this agent.
+
+    With `is_live`, also return None if the attempt has finished.
+    """
     live = " AND state IN ('queued', 'running')" if is_live else ""
     sql = f"SELECT run_id FROM attempt WHERE id = ? AND agent_id = ?{live}"
     run_id = await snapshot.value(sql, (attempt_id, agent_id))
@@ -87,16 +92,16 @@ async def run_of_attempt(snapshot: Snapshot, attempt_id: str, agent_id: str, *, 
 
 
 async def attempts_to_evict(snapshot: Snapshot, now: int, accept_ms: int) -> list[tuple[str, str, bool]]:
-    """Attempts to evict, as (attempt id, agent id, whether it was not accepted within `accept_ms`).
+    """Return the attempts to evict, as (attempt id, agent id, whether it was not accepted within `accept_ms`).
 
-    The others are on agents whose time to drain is over.
+    Attempts for which the flag is false are on agents whose drain deadline has passed.
     """
     rows = await snapshot.rows(_TO_EVICT, (now, now - accept_ms))
     return [(row["id"], row["agent_id"], row["drain_until"] is None or row["drain_until"] > now) for row in rows]
 
 
 async def overdue_cleanups(snapshot: Snapshot, now: int) -> list[str]:
-    """Cancelled runs with a task that is still cleaning up, or waits to, after the time for that is over."""
+    """Return the cancelled runs that still have a running or waiting cleanup task after their grace period."""
     return [run_id for (run_id,) in await snapshot.rows(_OVERDUE_CLEANUPS, (now,))]
 
 
@@ -115,16 +120,17 @@ ORDER BY attempt.id
 
 
 async def held_by(snapshot: Snapshot, agent_id: str) -> list[Row]:
-    """Id, fence, run and name of the task of each live attempt of an agent, the newest first."""
+    """Return the id, fencing token, run id and task name of each unfinished attempt on an agent, newest first."""
     return await snapshot.rows(_HELD, (agent_id,))
 
 
 async def asking_attempt(
     snapshot: Snapshot, request: SecretsRequest | RegistryLoginRequest | CheckoutRequest, agent_id: str | None
 ) -> Row:
-    """The attempt for which an agent asks for a secret, with its run, task and agent.
+    """Return the attempt for which an agent requests a secret, with its run, task and agent.
 
-    PistageError `stale_fence` unless it is live and the agent has it; None may ask for any.
+    Raise PistageError `stale_fence` unless the attempt is unfinished and assigned to that agent. If `agent_id` is None,
+    the attempt may belong to any agent.
     """
     row = await snapshot.row(_ASKING, (request.attempt_id, request.fence, request.incarnation, agent_id))
     if row is None or State(row["state"]).is_terminal:
@@ -133,7 +139,7 @@ async def asking_attempt(
 
 
 async def unplaced_task(snapshot: Snapshot, run_id: str, position: int) -> Row:
-    """As `asking_attempt`, without the columns of an attempt and its agent."""
+    """Return the same task and run columns as `asking_attempt`, for a task that has no attempt or agent yet."""
     [row] = await snapshot.rows(_UNPLACED, (run_id, position))
     return row
 

@@ -1,4 +1,4 @@
-"""Blocking queries for backups, restores and recoveries, on a state file that no master has open."""
+"""Blocking queries for backups, restores and recoveries. They read a state file that no master has open."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pistage.core.machine.cluster.restores import RestoreMark
 from pistage.master.state.directories import read_only_uri
 from pistage.value import Frozen
 
-#: Follows a name, which is unique only in its project.
+#: SQL suffix that adds the project to a name, since names are unique only within a project.
 _IN_PROJECT: Final = "CASE {0}.project WHEN 'default' THEN '' ELSE ' (project ' || {0}.project || ')' END"
 _RUN_PROJECT: Final = _IN_PROJECT.format("run")
 _RUNS: Final = f"""
@@ -33,7 +33,10 @@ ORDER BY artifact.run_id, artifact.position, artifact.name
 
 
 class RunWithOutput(Frozen):
-    """A run whose output is kept. `streams` has the kept bytes and the SHA-256 of what its ended steps printed."""
+    """A run whose logs are retained.
+
+    `streams` holds the stored size and SHA-256 of each log stream of its finished steps.
+    """
 
     id: str
     title: str
@@ -42,7 +45,7 @@ class RunWithOutput(Frozen):
 
 
 def runs_with_output(db: sqlite3.Connection) -> Iterator[RunWithOutput]:
-    """Every run that may have output, the oldest first."""
+    """Yield every run that may have logs, oldest first."""
     for run_id, title, is_over in db.execute(_RUNS).fetchall():
         streams = {
             (row[0], row[1], stream): (row[2 * stream], row[2 * stream + 1])
@@ -54,42 +57,45 @@ def runs_with_output(db: sqlite3.Connection) -> Iterator[RunWithOutput]:
 
 
 def artifacts(db: sqlite3.Connection) -> list[tuple[str, str]]:
-    """What people call each artifact, and its bundle."""
+    """Return the display name and bundle digest of every artifact."""
     return db.execute(_ARTIFACTS).fetchall()
 
 
 def open_snapshot(path: Path) -> sqlite3.Connection:
-    """Read a snapshot where it is, without making any file beside it. SQLite ignores the check sum at its end."""
+    """Open a snapshot in place, without creating any files next to it.
+
+    SQLite ignores the checksum appended to the file.
+    """
     return sqlite3.connect(f"{read_only_uri(path)}&immutable=1", uri=True)
 
 
 def master_urls(db: sqlite3.Connection) -> dict[str, str]:
-    """The URL of each master, by its id."""
+    """Return the URL of each master, keyed by id."""
     return dict(db.execute("SELECT id, url FROM master ORDER BY id").fetchall())
 
 
 def archived(db: sqlite3.Connection) -> dict[str, tuple[str, str]]:
-    """URL and place of each run in an archive."""
+    """Return the archive URL and location of each archived run, keyed by run id."""
     return {row[0]: (row[1], row[2]) for row in db.execute("SELECT run_id, url, place FROM archived")}
 
 
 def known_runs(db: sqlite3.Connection) -> set[str]:
-    """The ids of all runs, removed ones included."""
+    """Return the ids of all runs, including deleted runs that are still recorded."""
     return set(_column(db, "SELECT id FROM run UNION ALL SELECT id FROM removed_run"))
 
 
 def ended_runs(db: sqlite3.Connection) -> set[str]:
-    """The ids of the runs that have ended."""
+    """Return the ids of all finished runs."""
     return set(_column(db, "SELECT id FROM run WHERE finished_at IS NOT NULL"))
 
 
 def cache_bundles(db: sqlite3.Connection) -> list[str]:
-    """The bundles of all caches."""
+    """Return the bundle digests of all caches."""
     return _column(db, "SELECT DISTINCT bundle FROM cache ORDER BY bundle")
 
 
 class RestoreEffects(Frozen):
-    """What a restore brings back that may have changed since. Runs and agents are named as people know them."""
+    """The parts of a restored state that may have changed since the backup. Runs and agents are given by display name."""
 
     unfinished_runs: list[str]
     cancelled_runs: list[str]
@@ -97,14 +103,14 @@ class RestoreEffects(Frozen):
     admitted_agents: list[str]
     users: list[str]
     public_projects: list[str]
-    due_count: int  # notices, and runs after others
+    due_count: int  # pending notifications and downstream runs
     skipping_schedule_count: int
     open_invitation_count: int
-    unseen_repositories: list[str]  # whose heads are noted anew
+    unseen_repositories: list[str]  # repositories whose refs must be read again
 
 
 def restore_effects(db: sqlite3.Connection, mark: RestoreMark) -> RestoreEffects:
-    """The effects of the restore that has left this mark."""
+    """Collect the effects of the restore that `mark` describes."""
     return RestoreEffects(
         unfinished_runs=_column(db, _UNFINISHED),
         cancelled_runs=_column(db, _CANCELLED, mark.at),

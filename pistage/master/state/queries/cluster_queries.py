@@ -1,4 +1,4 @@
-"""Queries for the cluster as a whole: its id, its masters, and counts."""
+"""Queries for cluster-wide information: the cluster id, the masters, and the counts used for metrics."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ from pistage.master.state.queries.access.dependent_queries import stop_reason
 
 
 async def cluster_id(snapshot: Snapshot) -> str:
-    """The id of the cluster; "" before it is founded."""
+    """Return the cluster id, or "" if the cluster is not yet initialized."""
     return str(await snapshot.value("SELECT value FROM meta WHERE key = 'cluster_id'") or "")
 
 
 async def masters(snapshot: Snapshot) -> list[Row]:
-    """URL, version and command version of each registered master."""
+    """Return the id, URL, Pistage version and command version of each registered master."""
     return await snapshot.rows("SELECT id, url, version, command_version FROM master ORDER BY id")
 
 
 async def losses_paused_until(snapshot: Snapshot) -> int:
-    """Until when no agent may be declared lost, milliseconds UTC; 0 if that was never set."""
+    """Return the time (milliseconds UTC) until which no agent may be declared lost, or 0 if it was never set."""
     return int(await snapshot.value("SELECT value FROM meta WHERE key = 'losses_paused_until'") or 0)
 
 
 async def counts_by_state(snapshot: Snapshot, table: Literal["run", "task", "agent"]) -> dict[str, int]:
-    """How many rows there are of each state that has any."""
+    """Return the number of runs, tasks or agents in each state, omitting states with none."""
     return {state: count for state, count in await snapshot.rows(_COUNTS[table]) if count}
 
 
@@ -47,19 +47,22 @@ _COUNTS: Final = {
 
 
 async def named(snapshot: Snapshot, table: Literal["agent", "schedule"], ids: Sequence[str]) -> dict[str, Row]:
-    """`project` and `name` of those that exist, by id. The project of an agent is empty."""
+    """Return the `project` and `name` of the given agents or schedules that exist, keyed by id.
+
+    An agent's project is empty.
+    """
     project = "''" if table == "agent" else "project"
     sql = f"SELECT id, {project} AS project, name FROM {table} WHERE id IN (SELECT value FROM json_each(?))"
     return {row["id"]: row for row in await snapshot.rows(sql, (json.dumps(ids),))}
 
 
 async def backup_at(snapshot: Snapshot) -> int:
-    """When the last complete backup ended, milliseconds UTC; 0 if none is recorded."""
+    """Return the time (milliseconds UTC) at which the last complete backup finished, or 0 if none is recorded."""
     return int(await snapshot.value("SELECT value FROM meta WHERE key = ?", (meta.BACKUP_AT,)) or 0)
 
 
 async def failing_repositories(snapshot: Snapshot) -> list[tuple[str, str, str]]:
-    """Project, name and the kind of fault of each repository whose pushes start no runs."""
+    """Return the project, name and kind of fault of each repository whose pushes cannot start runs."""
     found = []
     stops: dict[tuple[str, str], str] = {}
     for project, name, owner, has_problem in await snapshot.rows(_REPOSITORIES):
@@ -71,12 +74,12 @@ async def failing_repositories(snapshot: Snapshot) -> list[tuple[str, str, str]]
 
 
 async def offers(snapshot: Snapshot) -> list[Row]:
-    """Capacity, labels and projects of each agent that is not lost."""
+    """Return the capacity, labels and projects of each agent that is up."""
     return await snapshot.rows(_OFFERS)
 
 
 async def reservations(snapshot: Snapshot) -> list[Row]:
-    """What attempts hold, summed by agent, queue, project and demand."""
+    """Return the resources reserved by unfinished attempts, summed by agent, queue, project and agent requirements."""
     return await snapshot.rows(_RESERVATIONS)
 
 
@@ -86,7 +89,7 @@ SELECT id, is_draining, slots, cpus_milli, memory_bytes, projects, {ONCE} AS onc
   CASE WHEN json_valid(info) THEN json_extract(info, '$.labels') END AS labels
 FROM agent LEFT JOIN agent_projects ON agent_id = id WHERE state = 'up' ORDER BY id
 """
-#: CROSS JOIN keeps this order of the tables, so that no attempt that has ended is read.
+#: CROSS JOIN fixes the join order, so that finished attempts are never read.
 _RESERVATIONS: Final = """
 SELECT attempt.agent_id, run.queue, run.project, task.demand,
   COUNT(*) AS slots, TOTAL(task.cpus_milli) AS cpus_milli, TOTAL(task.memory_bytes) AS memory_bytes

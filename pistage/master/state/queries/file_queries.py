@@ -1,4 +1,4 @@
-"""Queries for stored files: those that a task begins with, artifacts and caches."""
+"""Queries for artifacts, checkpoints and caches: a task's input files, size limits, and eviction."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from pistage.master.state.database import Reader, Snapshot
 from pistage.value import Frozen, asdict
 from pistage.wire import StoredFiles
 
-# A task that was kept from another run has its artifacts there.
+# The artifacts of a task that was carried over or reused belong to its original run.
 _OF_TASK: Final = f"""
 SELECT task.name, task.leg_of, artifact.bundle
 FROM task LEFT JOIN artifact
@@ -32,7 +32,7 @@ WHERE task.run_id = ?1 AND task.legs_max IS NULL
   AND (task.name = ?2 OR task.leg_of = (SELECT position FROM task WHERE run_id = ?1 AND name = ?2))
 ORDER BY task.position
 """
-# An earlier attempt stored it, or one of the run that is tried again, or of the one before that.
+# Finds a checkpoint stored by an earlier attempt, or by an earlier run in the chain of retries.
 _RESUMED: Final = """
 WITH RECURSIVE tried (run_id, age) AS (
   SELECT ?1, 0 UNION ALL SELECT run.retry_of, age + 1 FROM tried JOIN run ON run.id = tried.run_id
@@ -57,7 +57,7 @@ _STILL_STORED: Final = "SELECT position, name FROM artifact WHERE run_id = ?"
 
 
 class MissingArtifactError(PistageError):
-    """A task cannot begin: an artifact in its `files` was stored, and has been removed since."""
+    """A task cannot start, because an artifact in its `files` was stored but has since been deleted."""
 
     def __init__(self, task: str, artifact: str) -> None:
         hint = "pistage retry --failed creates it again"
@@ -65,8 +65,10 @@ class MissingArtifactError(PistageError):
 
 
 async def removed_artifacts(snapshot: Snapshot, run_id: str) -> set[tuple[str, str]]:
-    """Task and name of each artifact that a task of the run has stored, and that is gone."""
-    positions: dict[str, dict[str, int]] = {}  # by the run in which a task ran, and its name
+    """Return the task name and artifact name of each artifact that a run's tasks stored and that has since been
+    deleted.
+    """
+    positions: dict[str, dict[str, int]] = {}  # task positions, by original run and task name
     for row in await snapshot.rows(_HOMES, (run_id,)):
         positions.setdefault(row["home"], {})[row["name"]] = row["position"]
     removed = set()
@@ -78,9 +80,10 @@ async def removed_artifacts(snapshot: Snapshot, run_id: str) -> set[tuple[str, s
 
 
 async def files_at_start(snapshot: Snapshot, run_id: str, task: Task) -> tuple[StoredFiles, ...]:
-    """What goes into the workspace of a task before its first step; of a leg, `task` has the name.
+    """Return the artifacts and checkpoints to put into a task's workspace before its first step.
 
-    MissingArtifactError if something is gone. What a task has never left is not missed here: the agent notes that.
+    For a matrix job, `task` must have the job's name. Raise MissingArtifactError if an artifact was deleted. An
+    artifact that was never stored is not an error here; the agent adds a note about it.
     """
     found: list[StoredFiles] = []
     absent: set[tuple[str, str]] = set()
@@ -106,29 +109,31 @@ def _directory(directory: str, task: str, row: Row) -> str:
 
 
 def directory_of_leg(matrix: str, leg: str) -> str:
-    """The name of the directory for the files of a leg: its values, with `/` as `%2F`."""
+    """Return the directory name for a matrix job's files: its matrix values, with `/` encoded as `%2F`."""
     values = leg.removeprefix(f"{matrix}:").replace("%", "%25").replace("/", "%2F")
     return values.replace(".", "%2E") if values in {".", ".."} else values
 
 
 class StoringAttempt(Frozen):
-    """A running attempt that asks for files or stores some."""
+    """A running attempt that downloads or uploads files, with the scope of its caches."""
 
     run_id: str
     position: int
     project: str
     pipeline: str
     is_untrusted: bool
-    stranger: str = ""  # these four as in `CacheOwner`
+    stranger: str = ""  # this and the next three fields are as in `CacheOwner`
     action: str = ""
     repository_id: str = ""
     git_ref: str = ""
 
 
 async def storing_attempt(snapshot: Snapshot, attempt_id: str, fence: int, agent_id: str | None) -> StoringAttempt:
-    """The attempt of an agent's request. PistageError `stale_fence` unless it still runs there.
+    """Return the attempt that an agent's file request is for.
 
-    `agent_id` is None for who has the cluster's token, and may ask for any agent.
+    Raise PistageError `stale_fence` unless it is still running on that agent.
+
+    `agent_id` is None for a caller with the cluster token, who may act for any agent.
     """
     row = await snapshot.row(_ATTEMPT, (attempt_id, fence, agent_id))
     if row is None or State(row["state"]).is_terminal:
@@ -144,7 +149,7 @@ WHERE attempt.id = ?1 AND attempt.fence = ?2 AND attempt.agent_id = COALESCE(?3,
 
 
 async def artifact_bytes(snapshot: Snapshot, attempt: StoringAttempt, name: str) -> int:
-    """The size of all artifacts of the run but the one that `name` of this attempt replaces."""
+    """Return the total size of a run's artifacts, excluding the one that this attempt's artifact `name` will replace."""
     return int(await snapshot.value(_OTHER_BYTES, (attempt.run_id, attempt.position, name)))
 
 
@@ -154,7 +159,9 @@ _OTHER_BYTES: Final = "SELECT TOTAL(size) FROM artifact WHERE run_id = ? AND NOT
 async def unstored(
     snapshot: Snapshot, run_id: str, uploads: Mapping[tuple[str, str], int]
 ) -> dict[tuple[str, str], int]:
-    """Those of the uploads, by attempt and name, whose attempt still runs and has not stored that artifact."""
+    """Filter uploads, keyed by attempt and name, to those whose attempt is still running and has not yet stored that
+    artifact.
+    """
     if not uploads:
         return {}
     running = {row["id"] for row in await snapshot.rows(_RUNNING, (run_id,))}
@@ -167,10 +174,12 @@ _STORED: Final = "SELECT attempt_id, name FROM artifact WHERE run_id = ?"
 
 
 async def best_cache(snapshot: Snapshot, attempt: StoringAttempt, key: str, files_hash: str) -> Row | None:
-    """The cache to begin with: one with the same hash, else the newest of the key and paths, the attempt's own first.
+    """Return the best cache to restore for an attempt, or None.
 
-    Beside its own a stranger reads the trusted ones, and a ref of a repository those of the default branch.
-    What older agents store has no digest of its paths. It is offered for any, and the agent looks whether it fits.
+    A cache with the same hash is preferred, and otherwise the newest with the same key and paths; the attempt's own
+    caches come first. An untrusted run can also read trusted caches, and a ref can also read those of the default
+    branch. Caches stored by older agents have no digest of their paths. They are offered for any paths, and the agent
+    checks whether they match.
     """
     whose = (attempt.project, attempt.pipeline, attempt.is_untrusted, attempt.stranger, attempt.action)
     return await snapshot.row(_BEST_CACHE, (*whose, key, files_hash, attempt.repository_id, attempt.git_ref))
@@ -198,7 +207,10 @@ async def caches(
     repository: str | None = None,
     ref: str | None = None,
 ) -> list[Row]:
-    """Caches and results of a project by their keys, which they begin with; `after` is such a key, or empty."""
+    """Return a page of a project's caches and reusable results, ordered by cache key.
+
+    Each row starts with its key columns, and `after` is such a key or empty.
+    """
     return await snapshot.rows(
         _CACHES, (*(after or (project, *_BEFORE_ALL)), project, pipeline, key, limit, repository, ref)
     )
@@ -216,7 +228,8 @@ _OF_STEPS: Final = f"""
 SELECT {CACHE_KEY}, run_id, files, size, at, used_at, NULL AS until FROM cache
 WHERE {_IS_ASKED} AND key = COALESCE(?12, key) ORDER BY {CACHE_KEY} LIMIT ?13
 """
-# A result is listed as a cache: its key is the task, and its hash the key of the result. A matrix stands for its jobs.
+# A reusable result is listed like a cache, with the task as its key and the reuse key as its hash. A matrix name
+# matches its jobs.
 _RESULTS: Final = f"""
 SELECT * FROM (
   SELECT run.project, file AS pipeline, 0 AS is_untrusted, '' AS stranger, '' AS action, result.repository_id,
@@ -242,7 +255,10 @@ ORDER BY {CACHE_KEY} LIMIT ?13
 
 
 async def bundles(reader: Reader) -> AsyncIterator[tuple[str, ArtifactKey | None]]:
-    """Every bundle that the state names, some of them several times, with an artifact that has it; None for a cache."""
+    """Yield every bundle that the state refers to, with an artifact that uses it, or None for a cache.
+
+    A bundle may be yielded more than once.
+    """
     for sql, first in ((_ARTIFACT_BUNDLES, ("", -1, "")), (_CACHE_BUNDLES, ("", *_BEFORE_ALL))):
         after: tuple[object, ...] = first
         while True:
@@ -266,7 +282,7 @@ SELECT bundle, {CACHE_KEY} FROM cache WHERE ({CACHE_KEY}) > (?, ?, ?, ?, ?, ?, ?
 
 
 async def artifact_title(snapshot: Snapshot, key: ArtifactKey) -> str:
-    """The artifact as `pistage artifact rm` takes it; "" once its run is gone."""
+    """Return the arguments that identify an artifact to `pistage artifact rm`, or "" if its run was deleted."""
     row = await snapshot.row(_TITLE, (key.run_id, key.position))
     return "" if row is None else shlex.join([f"{row['run']}#{row['number']}", f"{row['task']}/{key.name}"])
 
@@ -278,7 +294,9 @@ WHERE run.id = ? AND task.position = ?
 
 
 async def expired_artifacts(snapshot: Snapshot, now: int) -> list[ArtifactKey]:
-    """Artifacts whose own time is over, of ended runs that are neither pinned nor shown by others."""
+    """Return the artifacts whose `keep` period has expired, in finished runs that are neither pinned nor needed by
+    other runs.
+    """
     rows = await snapshot.rows(_EXPIRED, (now, limits.STORED_REMOVALS_MAX))
     return [_artifact_key(row) for row in rows]
 
@@ -295,19 +313,21 @@ ORDER BY artifact.kept_until, artifact.run_id, artifact.position, artifact.name 
 
 
 async def cache_bytes(snapshot: Snapshot) -> int:
-    """The size of all caches."""
+    """Return the total size of all caches in bytes."""
     return int(await snapshot.value("SELECT TOTAL(size) FROM cache"))
 
 
 async def cache_count(snapshot: Snapshot) -> int:
-    """How many caches there are."""
+    """Return the number of caches in the cluster."""
     return int(await snapshot.value("SELECT COUNT(*) FROM cache"))
 
 
 async def least_used_caches(snapshot: Snapshot, size: int, *, count: int = 0, unused_since: int = 0) -> list[CacheKey]:
-    """The caches that were not used for longest: `size` bytes of them, `count` of them, and all unused since a time.
+    """Choose least recently used caches to evict: at least `size` bytes, at least `count` caches, and all not used
+    after `unused_since`.
 
-    Those of strangers make room first, so that they cannot push out any others; then those of the fullest project.
+    Caches of untrusted runs are evicted first, so that they cannot displace trusted ones. Next come those of the
+    project that uses the most.
     """
     found: list[CacheKey] = []
     for row in await snapshot.rows(_LEAST_USED, (unused_since, size > 0, limits.STORED_REMOVALS_MAX)):
@@ -327,7 +347,7 @@ ORDER BY used_at > ?, is_untrusted DESC,
 
 
 def cache_key(row: Row) -> CacheKey:
-    """The key of a cache, from its row."""
+    """Build a `CacheKey` from a cache's row."""
     return CacheKey(
         project=row["project"],
         pipeline=row["pipeline"],
@@ -342,19 +362,19 @@ def cache_key(row: Row) -> CacheKey:
 
 
 async def cache_hashes(snapshot: Snapshot, project: str, key: str) -> list[str]:
-    """The hashes of files that caches with this key are stored under, the newest first."""
+    """Return the file hashes under which caches with this key are stored, newest first."""
     sql = "SELECT DISTINCT files_hash FROM cache WHERE project = ? AND key = ? ORDER BY at DESC"
     return [files_hash for (files_hash,) in await snapshot.rows(sql, (project, key))]
 
 
 async def is_recorded(snapshot: Snapshot, run_id: str, event: ArtifactStored) -> bool:
-    """Whether the state has this artifact already, or a later version of it."""
+    """Return whether the state already has this artifact, or a later version of it."""
     about = (run_id, event.attempt_id, event.name, event.bundle, event.at)
     return await snapshot.row(_IS_RECORDED, about) is not None
 
 
 async def storing_since(snapshot: Snapshot) -> int | None:
-    """When the oldest running attempt that keeps files was assigned; None if none runs."""
+    """Return the assignment time of the oldest running attempt that stores files, or None if there is none."""
     since: int | None = await snapshot.value(_FIRST_STORING, (f'"{Feature.FILES}"',))
     return since
 

@@ -1,4 +1,4 @@
-"""Queries for holds: as people see them, and the orders that agents have yet to carry out."""
+"""Queries for steps that are paused for debugging ("holds"), and for the decisions that agents have yet to apply."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pistage.master.state.timestamps import rfc3339
 
 
 async def holds_by_attempt(snapshot: Snapshot, run_id: str) -> dict[str, list[Hold]]:
-    """The holds of each attempt that a run shows, in JSON, the oldest first."""
+    """Return the holds of each attempt shown in a run, in JSON form, oldest first."""
     found: dict[str, list[Hold]] = {}
     for row in await snapshot.rows(_OF_RUN, (run_id,)):
         found.setdefault(row["attempt_id"], []).append(_view(row))
@@ -21,12 +21,12 @@ async def holds_by_attempt(snapshot: Snapshot, run_id: str) -> dict[str, list[Ho
 
 
 def held_now(holds: list[Hold]) -> list[Hold]:
-    """Those of the holds whose steps wait."""
+    """Return the holds whose steps are still paused."""
     return [hold for hold in holds if hold["outcome"] is None]
 
 
 async def orders_for(snapshot: Snapshot, agent_id: str) -> list[wire.EndHold]:
-    """The messages for holds that were decided, and that the agent has not ended."""
+    """Return the messages for holds that have been decided but that the agent has not yet ended."""
     return [
         wire.EndHold(attempt_id=attempt_id, number=number, outcome=HoldOutcome(outcome), by=by or "")
         for attempt_id, number, outcome, by in await snapshot.rows(_ORDERS, (agent_id,))

@@ -1,4 +1,6 @@
-"""Queries for what the state knows of output: whose it is, how long, and whether it was dropped."""
+"""Queries for the metadata of run logs: which attempts they belong to, their sizes, and whether they are archived or
+deleted.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +14,11 @@ from pistage.master.state.database import Snapshot
 
 
 async def output_sources(snapshot: Snapshot, run_id: str, task: str | None = None) -> list[str]:
-    """The runs whose output belongs to this one: those that a retry kept tasks from, itself, and those that it reuses.
+    """Return the runs whose logs make up this run's logs.
 
-    The last ones count once the `task`, or else the run, has ended: readers resume by numbers, which must not shift.
+    These are, in order: the runs that a retry carried tasks over from, the run itself, and the runs whose results it
+    reuses. The last group is included only once `task`, or else the run, has finished, because readers resume at
+    numeric offsets that must not shift.
     """
     rows = await snapshot.rows(_SOURCES, (run_id,))
     reused = [source for source, decided in rows if decided is not None]
@@ -34,19 +38,21 @@ SELECT 1 FROM run WHERE id = ?1 AND (finished_at IS NOT NULL OR EXISTS (
 
 
 class AttemptOrigin(NamedTuple):
-    """The task of an attempt, the number of the attempt in it, and for a leg its matrix."""
+    """Identifies an attempt by its task and attempt number, and by its matrix if the task is a matrix job."""
 
     task: str
     number: int
     matrix: str | None = None
 
     def is_of(self, task: str | None) -> bool:
-        """Whether it belongs to this task, or to a leg of it; None stands for all tasks."""
+        """Return whether the attempt belongs to the named task or to one of its matrix jobs. None matches every task."""
         return task is None or task in {self.task, self.matrix}
 
 
 async def attempts_with_output(snapshot: Snapshot, run_id: str) -> dict[str, AttemptOrigin]:
-    """The origin of each attempt of the run. The attempts of a kept task belong to the run it was kept from."""
+    """Return the origin of each attempt shown in a run, including the original attempts of tasks that were carried
+    over.
+    """
     return {row[0]: AttemptOrigin(*row[1:]) for row in await snapshot.rows(_ATTEMPTS_WITH_OUTPUT, (run_id,))}
 
 
@@ -58,7 +64,10 @@ WHERE task.run_id = ?
 
 
 async def output_dropped(snapshot: Snapshot, run_ids: Sequence[str]) -> dict[str, tuple[int, str]]:
-    """When (milliseconds UTC) and why output was dropped, for those of the runs that lost it. Includes removed runs."""
+    """Return when (milliseconds UTC) and why logs were deleted, for each given run that has lost them.
+
+    Deleted runs are included.
+    """
     ids = json.dumps(list(run_ids))
     return {row["id"]: (row["at"], row["reason"]) for row in await snapshot.rows(DROPPED, (ids, ids))}
 
@@ -73,12 +82,15 @@ FROM json_each(?) AS asked JOIN removed_run ON removed_run.id = asked.value
 
 
 async def ended_steps(snapshot: Snapshot, run_id: str) -> list[Row]:
-    """The ended steps of a run that has its output. Stream n has its size in column 2n, missing bytes in 2n + 1."""
+    """Return the finished steps of a run that still has its logs.
+
+    Column 2n holds the size of stream n, and column 2n + 1 its missing bytes.
+    """
     return await snapshot.rows(_ENDS, (run_id,))
 
 
 async def kept_tasks(snapshot: Snapshot, run_id: str, kept_from: str) -> list[Row]:
-    """The tasks that a run kept from another, each with its last attempt there."""
+    """Return the tasks that a run carried over from the run `kept_from`, each with its last attempt there."""
     return await snapshot.rows(_KEPT_TASKS, (run_id, kept_from))
 
 
@@ -107,7 +119,10 @@ async def runs_to_search(
     until: int,
     count: int,
 ) -> list[Row]:
-    """The newest runs before an id that have output and were live between two times. None allows any value."""
+    """Return the newest runs with logs that were active between `since` and `until`, with ids below `before`.
+
+    A filter that is None matches everything.
+    """
     equal = {"project": project, "state": state, "name": name}
     given = {column: value for column, value in equal.items() if value is not None}
     sql = _TO_SEARCH.format(" AND ".join(f"{column} = ?" for column in given))
@@ -123,32 +138,41 @@ ORDER BY id DESC LIMIT ?
 
 
 async def ended_among(snapshot: Snapshot, attempt_ids: Sequence[str]) -> list[str]:
-    """Those of the attempts that have ended."""
+    """Return the ids of the given attempts that have finished."""
     return [row[0] for row in await snapshot.rows(_ENDED_AMONG, (json.dumps(attempt_ids),))]
 
 
 async def reported_streams(snapshot: Snapshot, attempt_ids: Sequence[str]) -> list[Row]:
-    """Sizes and digests of what each step printed, in those of the attempts that have ended and have their output."""
+    """Return the size and digest of each step's log streams, for the given attempts that have finished and still have
+    their logs.
+    """
     return await snapshot.rows(_REPORTED, (json.dumps(list(attempt_ids)),))
 
 
 async def attempts_that_printed(snapshot: Snapshot, run_id: str) -> set[str]:
-    """The attempts of a run that have output, according to their agents."""
+    """Return the attempts of a run that produced logs, according to their agents."""
     return {row[0] for row in await snapshot.rows(_PRINTED, (run_id,))}
 
 
 async def archivable(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
-    """Id, end, and URL and place in the archive ("" if none) of those runs that have ended and have their output."""
+    """Return the id, finish time, archive URL and archive location of the given runs that have finished and still have
+    their logs.
+
+    URL and location are "" if a run is not archived.
+    """
     return await snapshot.rows(_ARCHIVABLE, (json.dumps(run_ids),))
 
 
 async def archived(snapshot: Snapshot, after: str, count: int, *, is_dropped: bool) -> list[Row]:
-    """A page of the runs in the archive, by id: those whose output was dropped, or the others."""
+    """Return a page of archived runs, ordered by id.
+
+    `is_dropped` selects those whose logs were deleted, or those whose logs are retained.
+    """
     return await snapshot.rows(_ARCHIVED, (is_dropped, after, count))
 
 
 async def has_archived(snapshot: Snapshot) -> bool:
-    """Whether any run is in an archive."""
+    """Return whether any run is archived."""
     return await snapshot.row("SELECT 1 FROM archived LIMIT 1") is not None
 
 

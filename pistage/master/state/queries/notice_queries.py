@@ -1,4 +1,4 @@
-"""Queries for notices and their receivers."""
+"""Queries for notifications ("notices") and notification channels ("receivers")."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from pistage.value import Frozen, replace
 
 log = logging.getLogger(__name__)
 
-#: A notice: the run or the schedule, and its position among their notices.
+#: Identifies a notification by the id of its run or schedule, and its position among their notifications.
 Key = tuple[str, int]
 
 _WAITING: Final = """
@@ -34,7 +34,7 @@ _READ_AT_ONCE: Final = 1_000
 
 
 class WaitingNotice(Frozen, kw_only=False):
-    """A notice to deliver at `due_at` (milliseconds UTC). `target` identifies its receiver among others."""
+    """A pending notification, due at `due_at` (milliseconds UTC). `target` uniquely identifies its destination."""
 
     key: Key
     due_at: int
@@ -43,13 +43,13 @@ class WaitingNotice(Frozen, kw_only=False):
 
 
 async def waiting(snapshot: Snapshot) -> list[WaitingNotice]:
-    """All waiting notices, at most limits.NOTICES_WAITING_MAX."""
+    """Return all pending notifications, of which there are at most `limits.NOTICES_WAITING_MAX`."""
     rows = await snapshot.rows(f"{_WAITING} ORDER BY created_at, run_id, position")
     return [_waiting(row) for row in rows]
 
 
 async def waiting_among(snapshot: Snapshot, keys: Iterable[Key]) -> list[WaitingNotice]:
-    """The notices with these keys that still wait."""
+    """Return the notifications with these keys that are still pending."""
     wanted = sorted(keys)
     found: list[WaitingNotice] = []
     for start in range(0, len(wanted), _READ_AT_ONCE):
@@ -68,7 +68,10 @@ def _waiting(row: Row) -> WaitingNotice:
 
 
 class Notice(Frozen):
-    """A notice with all that is needed to send it. `receiver` and `told` are None if their rows cannot be read."""
+    """A notification with everything needed to send it.
+
+    `receiver` (the channel) and `told` (the content) are None if their rows cannot be read.
+    """
 
     key: Key
     tries: int
@@ -78,12 +81,12 @@ class Notice(Frozen):
 
     @property
     def delivery(self) -> str:
-        """The id of the delivery, the same at each try."""
+        """Return the delivery id, which is the same for every delivery attempt."""
         return f"{self.key[0]}-{self.key[1]}"
 
 
 async def notice(snapshot: Snapshot, key: Key) -> Notice | None:
-    """The notice with this key, None if it no longer waits."""
+    """Load the notification with this key, or return None if it is not pending."""
     row = await snapshot.row(_NOTICE, key)
     if row is None:
         return None
@@ -139,7 +142,7 @@ async def _told(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent
     rows = await snapshot.rows(_TASKS, (run_id, limits.NOTICE_TASKS_MAX))
     count = int(await snapshot.value("SELECT COUNT(*) FROM task WHERE run_id = ?", (run_id,)))
     head: dict[str, Any] = {key: run[key] for key in ("id", "project", "name", "number", "owner", "state", "retry_of")}
-    mark = mark_in(run["debugged"])  # in the reason as well, for bodies that were written without it
+    mark = mark_in(run["debugged"])  # also put into the reason, for body templates that do not show `debugged`
     reason = "; ".join(filter(None, (mark.text if mark else "", run["reason"])))
     return NoticeContent(
         event=RUN_ENDED,
@@ -166,7 +169,10 @@ async def _told(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent
 
 
 def _told_of_missed(row: Row) -> NoticeContent:
-    """The notice about missed times. It has a stand-in for a run, so that a body for ends says something."""
+    """Build the notification for missed schedule occurrences.
+
+    It includes a placeholder run, so that body templates written for finished runs still work.
+    """
     missed: MissedTimes = codec.from_json(MissedTimes, row["missed"])
     first, last = (local_rfc3339(at, missed.timezone) for at in (missed.first, missed.last))
     times = f"the time {first}" if first == last else f"{missed.count or 'many'} times from {first} to {last}"
@@ -181,7 +187,10 @@ def _told_of_missed(row: Row) -> NoticeContent:
 
 
 def _with_approval(told: NoticeContent, row: Row | None) -> NoticeContent:
-    """The notice about an approval. Its run has a reason, so that a body that was written for ends says something."""
+    """Turn a run notification into an approval request.
+
+    The run's `reason` describes the request, so that body templates written for finished runs still work.
+    """
     if row is None:
         raise PistageError(Code.INTERNAL, "its approval is not there")
     view = approval_queries.approval_view(row)
@@ -197,12 +206,15 @@ def _times(row: Row, *keys: str) -> dict[str, str | None]:
 
 
 def _printable(text: str, chars_max: int) -> str:
-    """Text that every template accepts. The reason for a failure comes from an agent and may hold any character."""
+    """Truncate and sanitize a string so that any template accepts it.
+
+    A failure reason comes from an agent and may contain any character.
+    """
     return text[:chars_max].replace("\0", "\ufffd").encode("utf-8", "replace").decode()
 
 
 async def of_run(snapshot: Snapshot, run_id: str) -> list[Row]:
-    """The notices of a run, each with the `notify` of its plan as `notifies`."""
+    """Return a run's notifications, each with the plan's `notify` settings in the column `notifies`."""
     return await snapshot.rows(_OF_RUN, (run_id,))
 
 
@@ -215,12 +227,12 @@ FROM delivery JOIN run ON run.id = delivery.run_id WHERE delivery.run_id = ? ORD
 
 
 async def receivers(snapshot: Snapshot, project: str) -> list[Row]:
-    """The receivers of a project, by name."""
+    """Return a project's notification channels, ordered by name."""
     return await snapshot.rows(f"{_RECEIVERS} ORDER BY name", (project,))
 
 
 async def receiver(snapshot: Snapshot, project: str, name: str) -> Row:
-    """One receiver. PistageError `not_found`."""
+    """Return the named notification channel, or raise PistageError `not_found`."""
     row = await snapshot.row(f"{_RECEIVERS} AND name = ?", (project, name))
     if row is None:
         raise PistageError(Code.NOT_FOUND, f"no receiver {name[:100]!r}", hint="pistage notification ls lists them")
@@ -231,7 +243,7 @@ _RECEIVERS: Final = "SELECT project, name, owner, at, spec FROM receiver WHERE p
 
 
 async def first_in_clear(snapshot: Snapshot) -> Row | None:
-    """A receiver whose credentials are not encrypted."""
+    """Return one notification channel whose credentials are not yet encrypted, or None."""
     return await snapshot.row(_IN_CLEAR)
 
 

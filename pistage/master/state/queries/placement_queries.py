@@ -1,4 +1,4 @@
-"""Queries for attempts that cannot begin where they are, and for agents that are no longer needed."""
+"""Queries for attempts that cannot start on their assigned agent, and for agents that can be retired."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from pistage.core.scheduler.recalls import UnplacedAttempt
 from pistage.master.state.database import Snapshot
 from pistage.value import replace
 
-_MOVABLE_MAX: Final = 2_000  # looked at in one round; younger ones follow when these have moved
+_MOVABLE_MAX: Final = 2_000  # attempts examined per round; newer ones follow once these have moved
 
 
 async def has_unplaced(snapshot: Snapshot) -> bool:
@@ -27,7 +27,7 @@ async def has_unplaced(snapshot: Snapshot) -> bool:
 
 
 async def movable_attempts(snapshot: Snapshot) -> list[UnplacedAttempt]:
-    """The attempts without a place that their agents would give back, those of the oldest runs first."""
+    """Return the attempts that are waiting for capacity and that their agents can give back, oldest run first."""
     found = []
     for attempt_id, agent_id, since, tried_on, *row in await snapshot.rows(_MOVABLE):
         task = waiting_task(row, json.loads(tried_on))
@@ -36,7 +36,10 @@ async def movable_attempts(snapshot: Snapshot) -> list[UnplacedAttempt]:
 
 
 async def fits_other_agent(snapshot: Snapshot, attempt_id: str) -> bool:
-    """Whether an agent that has not refused the task of an attempt could run it, now or when it has room."""
+    """Return whether another agent could run an attempt's task, now or once it has capacity.
+
+    Agents that rejected the task are excluded.
+    """
     row = await snapshot.row(_TASK_OF, (attempt_id,))
     if row is None:
         return False
@@ -62,13 +65,17 @@ async def agents_of_project(snapshot: Snapshot, project: str) -> list[AgentChang
 
 
 async def unplaced_work(snapshot: Snapshot) -> list[Shortage]:
-    """The attempts that wait on their agents, and could run on a new one."""
+    """Return the attempts that are waiting for capacity on their agents and could run on a new one, counted by project
+    and requirements.
+    """
     rows = await snapshot.rows(_UNPLACED)
     return [Shortage(project=project, demand=demands.from_json(demand), tasks=count) for project, demand, count in rows]
 
 
 async def agents_to_retire(snapshot: Snapshot, idle: Collection[str]) -> list[tuple[str, int, bool]]:
-    """Of these agents and the one-task agents, those that nothing needs: id, epoch, and whether the agent is up."""
+    """Return the id, epoch and up state of each agent that can be retired, from among the `idle` agents and the
+    one-task agents.
+    """
     rows = await snapshot.rows(_UNUSED, (json.dumps(sorted(idle)),))
     return [(agent_id, epoch, bool(is_up)) for agent_id, epoch, is_up in rows]
 
@@ -82,7 +89,8 @@ AND (state != 'up' OR NOT {IS_NEEDED}) ORDER BY id
 _OTHERS: Final = f"""{AGENTS}
 WHERE state = 'up' AND NOT is_draining AND json_valid(info) AND id != (SELECT agent_id FROM attempt WHERE id = ?)
 """
-#: Whether no other attempt of the gang of `task`, on an agent that is up, has ended or `holds` the gang there.
+#: SQL expression: whether `task` is free to change agents, because no other attempt of its co-located tasks on a live
+#: agent has finished or meets the condition `holds`.
 _IS_FREE_UNLESS: Final = """(task.gang IS NULL OR NOT EXISTS (
   SELECT 1 FROM attempt AS earlier JOIN task AS other USING (run_id, position)
   WHERE earlier.run_id = task.run_id AND other.gang = task.gang AND earlier.is_returned IS NULL
@@ -90,7 +98,7 @@ _IS_FREE_UNLESS: Final = """(task.gang IS NULL OR NOT EXISTS (
   AND EXISTS (SELECT 1 FROM agent WHERE id = earlier.agent_id AND state = 'up')))
 """
 _IS_FREE: Final = _IS_FREE_UNLESS.format(holds="other.unplaced_at IS NULL")
-#: The same for a task without a place, but worked out once for each gang.
+#: Like `_IS_FREE`, for a task that is waiting for capacity, but evaluated once per group of co-located tasks.
 _MAY_MOVE: Final = f"""(task.gang IS NULL OR (task.run_id, task.gang) IN (SELECT run_id, gang FROM (
   SELECT run_id, gang, MIN(attempt_id) AS attempt_id FROM task INDEXED BY task_unplaced
   WHERE unplaced_at IS NOT NULL AND gang IS NOT NULL GROUP BY 1, 2) AS task WHERE {_IS_FREE}))
@@ -107,7 +115,8 @@ _UNPLACED: Final = f"""
 SELECT run.project, task.demand, COUNT(*) FROM task INDEXED BY task_unplaced CROSS JOIN run ON run.id = task.run_id
 WHERE task.unplaced_at IS NOT NULL AND {_MAY_MOVE} GROUP BY 1, 2 ORDER BY 1, 2
 """
-#: Attempts that were sent together are refused one by one. If another begins after all, the task is sent there again.
+#: Attempts that were sent together are rejected one at a time. If another one starts after all, the task is sent to
+#: that agent again.
 _NONE_BEGUN: Final = _IS_FREE_UNLESS.format(
     holds="earlier.state NOT IN ('queued', 'running') "
     "OR EXISTS (SELECT 1 FROM step WHERE attempt_id = earlier.id AND started_at IS NOT NULL)"

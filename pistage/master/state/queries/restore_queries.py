@@ -1,4 +1,4 @@
-"""Whether the state comes from a restore that nobody has confirmed yet: nothing is deleted on its word then."""
+"""Queries for an unconfirmed restore. Until a restore is confirmed, nothing is deleted based on the restored state."""
 
 from __future__ import annotations
 
@@ -9,12 +9,14 @@ from pistage.core.machine.cluster.restores import RestoreMark
 from pistage.core.machine.meta import COUNTED_FROM, RESTORE
 from pistage.master.state.database import Reader, Snapshot
 
-#: What to tell an operator who waits for something to be deleted.
+#: The explanation for an administrator who is waiting for something to be deleted.
 CONFIRM: Final = "nothing old is deleted until `pistage cluster confirm`"
 
 
 async def unconfirmed_restore(reader: Reader) -> RestoreMark | None:
-    """The restore or recovery that the state comes from; None if there was none, or if it is confirmed."""
+    """Return the marker of the restore or recovery that produced this state, or None if there was none or it is
+    confirmed.
+    """
     async with reader.single() as snapshot:
         text = await snapshot.value("SELECT value FROM meta WHERE key = ?", (RESTORE,))
     mark: RestoreMark | None = None if text is None else codec.from_json(RestoreMark, text)
@@ -22,5 +24,5 @@ async def unconfirmed_restore(reader: Reader) -> RestoreMark | None:
 
 
 async def counted_from(snapshot: Snapshot) -> int:
-    """The number above which runs and versions are counted: 0 unless the state was restored."""
+    """Return the base from which run numbers and versions are counted. It is 0 unless the state was restored."""
     return int(await snapshot.value("SELECT value FROM meta WHERE key = ?", (COUNTED_FROM,)) or 0)

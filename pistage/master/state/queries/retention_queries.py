@@ -1,4 +1,4 @@
-"""Queries for retention: its settings, and the runs and output of each pipeline."""
+"""Queries for retention policies, and for the runs and logs that they apply to."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from pistage.master.state.database import Snapshot
 from pistage.value import Frozen, field
 
 _READ_AT_ONCE = 500
-# A notice of its end still waits.
+# SQL expression: whether a notification about `run` is still pending.
 _IS_TOLD: Final = "EXISTS (SELECT 1 FROM delivery WHERE delivery.run_id = run.id AND delivery.state = 'waiting')"
-# A retry that has not ended, or one of a retry, may begin with its checkpoints: see `files_at_start`.
+# SQL expression: whether an unfinished direct or indirect retry may resume from the checkpoints of `run`; see
+# `files_at_start`.
 _IS_RESUMED: Final = """
 (EXISTS (SELECT 1 FROM artifact WHERE artifact.run_id = run.id) AND run.id IN (
   WITH RECURSIVE tried (id) AS (
@@ -23,27 +24,29 @@ _IS_RESUMED: Final = """
     UNION SELECT retry.retry_of FROM tried JOIN run AS retry ON retry.id = tried.id WHERE retry.retry_of IS NOT NULL)
   SELECT id FROM tried))
 """
-# The `is_untrusted` of a query selects those runs, the others, or with None all.
+# Filters by a query's `is_untrusted` parameter: only untrusted runs, only trusted runs, or all runs for None.
 _IS_OF_TRUST: Final = "COALESCE(? = (run.is_untrusted IS NOT NULL), 1)"
 
-Pipeline = tuple[str, str]  # its project, and its name
+Pipeline = tuple[str, str]  # project and pipeline name
 
 
 class RetentionSettings(Frozen, kw_only=False):
-    """The retention settings that were made, by project and name."""
+    """All configured retention policies, keyed by project and pipeline name."""
 
     bounds: dict[Pipeline, Retention]
-    short_names: dict[Pipeline, str] = field(default_factory=dict)  # of the pipelines of working trees
+    short_names: dict[Pipeline, str] = field(default_factory=dict)  # for the pipelines of working trees
 
     def of(self, pipeline: Pipeline) -> Retention:
-        """The settings of a pipeline: its own, else those of its project, else the defaults."""
+        """Return a pipeline's retention policy: its own, or else that of its short name or its project, or else the
+        default.
+        """
         of_all = (pipeline[0], ALL_PIPELINES)
         of_all_trees = (pipeline[0], self.short_names.get(pipeline, ALL_PIPELINES))
         return self.bounds.get(pipeline) or self.bounds.get(of_all_trees) or self.bounds.get(of_all) or Retention()
 
 
 async def retention_settings(snapshot: Snapshot) -> RetentionSettings:
-    """All retention settings."""
+    """Load all retention policies."""
     rows = await snapshot.rows(_SETTINGS)
     return RetentionSettings(
         {
@@ -65,7 +68,7 @@ _SETTINGS = "SELECT project, name, age_ms, bytes_max, runs_max, history_age_ms, 
 
 
 async def pipelines(snapshot: Snapshot) -> AsyncIterator[tuple[Pipeline, int]]:
-    """Each pipeline with output that retention may drop, and the end of the oldest such run."""
+    """Yield each pipeline that has logs subject to retention, with the finish time of its oldest such run."""
     at = ("", "")
     while rows := await snapshot.rows(PIPELINES, (*at, _READ_AT_ONCE)):
         at = (rows[-1]["project"], rows[-1]["name"])
@@ -83,13 +86,16 @@ FROM pipeline WHERE (pipeline.project, pipeline.name) > (?, ?) ORDER BY pipeline
 
 
 async def usage(snapshot: Snapshot, pipeline: Pipeline, *, is_untrusted: bool | None = None) -> Kept:
-    """How much output a pipeline has; with the name "*", the whole project."""
+    """Return how many of a pipeline's runs have logs subject to retention, and their total size.
+
+    The name "*" selects the whole project.
+    """
     sql, parameters = (KEPT_OF_ALL, pipeline[:1]) if pipeline[1] == ALL_PIPELINES else (KEPT, pipeline)
     [row] = await snapshot.rows(f"{sql} AND {_IS_OF_TRUST}", (*parameters, is_untrusted))
     return Kept(runs=row["runs"], output_bytes=int(row["output_bytes"]))
 
 
-# TOTAL, not SUM: what agents report could be more than an integer holds.
+# TOTAL instead of SUM: the sizes that agents report could overflow an integer.
 _COUNTED = "SELECT COUNT(*) AS runs, TOTAL(run.output_bytes) AS output_bytes FROM run"
 KEPT: Final = f"{_COUNTED} WHERE run.project = ? AND run.name = ? AND {IS_BOUND}"
 KEPT_OF_ALL: Final = f"{_COUNTED} WHERE run.project = ? AND {IS_BOUND}"
@@ -98,7 +104,7 @@ KEPT_OF_ALL: Final = f"{_COUNTED} WHERE run.project = ? AND {IS_BOUND}"
 async def oldest(
     snapshot: Snapshot, pipeline: Pipeline, after: EndedRun | None, limit: int, *, is_untrusted: bool | None = None
 ) -> list[EndedRun]:
-    """The pipeline's oldest ended runs that have output and are not pinned, at most `limit`."""
+    """Return up to `limit` of a pipeline's oldest finished runs that have logs and are not pinned."""
     begin = (-1, "") if after is None else (after.finished_at, after.run_id)
     return [
         EndedRun(
@@ -119,12 +125,12 @@ ORDER BY run.finished_at, run.id LIMIT ?
 
 
 async def every_pipeline(snapshot: Snapshot) -> list[Pipeline]:
-    """Every pipeline that ever had a run."""
+    """Return every pipeline that has ever had a run."""
     return [(row["project"], row["name"]) for row in await snapshot.rows("SELECT project, name FROM pipeline")]
 
 
 async def history(snapshot: Snapshot, pipeline: Pipeline, *, is_untrusted: bool | None = None) -> Kept:
-    """How many ended runs of the pipeline are not pinned, with or without output."""
+    """Count a pipeline's finished, unpinned runs, whether or not they still have logs."""
     sql = "SELECT COUNT(*) FROM run WHERE project = ? AND name = ? AND finished_at IS NOT NULL AND is_pinned = 0"
     count = await snapshot.value(f"{sql} AND {_IS_OF_TRUST}", (*pipeline, is_untrusted))
     return Kept(runs=int(count), output_bytes=0)
@@ -133,7 +139,9 @@ async def history(snapshot: Snapshot, pipeline: Pipeline, *, is_untrusted: bool 
 async def oldest_runs(
     snapshot: Snapshot, pipeline: Pipeline, after: str, limit: int, *, now: int, is_untrusted: bool | None = None
 ) -> list[EndedRun]:
-    """The pipeline's ended runs that were made after run `after`, the oldest first, at most `limit`."""
+    """Return up to `limit` of a pipeline's finished, unpinned runs that were created after the run `after`, oldest
+    first.
+    """
     return [
         EndedRun(run_id=row["id"], finished_at=row["finished_at"], output_bytes=0, is_read=bool(row["is_needed"]))
         for row in await snapshot.rows(OLDEST_RUNS, (now, *pipeline, after, is_untrusted, limit))

@@ -1,4 +1,4 @@
-"""Queries for the reuse of results: the tasks whose keys are due, their earlier results, and what became of them."""
+"""Queries for result reuse: tasks that await a decision, their earlier results, and past hits and misses."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.machine.task_results import HAS_FAILED_STEP, IS_READABLE, REUSABLE
 from pistage.master.state.database import Snapshot
 
-#: For how long the task that `task` reuses has run, in milliseconds; NULL unless it is a hit.
+#: SQL expression: the duration in milliseconds of the task whose result `task` reuses, or NULL if it is not a hit.
 SAVED_MS: Final = """
 (SELECT attempt.finished_at - attempt.started_at FROM task AS ran JOIN attempt ON attempt.id = ran.attempt_id
  WHERE task.reuse_state = 'hit' AND ran.run_id = task.kept_from AND ran.position = task.kept_position)
 """
 _IS_DUE: Final = "reuse_state = 'due' AND state = 'pending'"
-#: Whether `run` waits for other runs of its concurrency group, which may leave the results that it needs.
+#: SQL expression: whether `run` is waiting for other runs in its concurrency group, which may produce results that it
+#: can reuse.
 IS_HELD: Final = """
 (run.state = 'queued' AND run.concurrency IS NOT NULL AND run.concurrency_limit <= (
   SELECT COUNT(*) FROM run AS other WHERE other.concurrency = run.concurrency AND other.state = 'running'))
@@ -78,28 +79,33 @@ FROM task_key JOIN task USING (run_id, position) WHERE run_id = ?
 
 
 async def due_runs(snapshot: Snapshot) -> dict[str, bool]:
-    """The runs with tasks whose keys are due, the oldest first, and whether each is held by its concurrency group."""
+    """Return the runs with tasks that await a reuse decision, oldest first, each mapped to whether its concurrency
+    group blocks it.
+    """
     return {run_id: bool(is_held) for run_id, is_held in await snapshot.rows(_DUE_RUNS)}
 
 
 async def due_tasks(snapshot: Snapshot, run_id: str, count: int) -> list[Row]:
-    """The next such tasks of a run."""
+    """Return the next tasks of a run that await a reuse decision."""
     return await snapshot.rows(_DUE_TASKS, (run_id, count))
 
 
 async def run(snapshot: Snapshot, run_id: str) -> Row:
-    """The run of a due task."""
+    """Return the columns of a run that reuse decisions need. The run must exist."""
     [row] = await snapshot.rows(_RUN, (run_id,))
     return row
 
 
 async def patterns_of(snapshot: Snapshot, run_id: str) -> list[tuple[str, ...]]:
-    """Each `reuse.paths` of the tasks of a run that have not ended."""
+    """Return the distinct `reuse.paths` lists of a run's unfinished tasks."""
     return [tuple(json.loads(paths)) for (paths,) in await snapshot.rows(_PATTERNS, (run_id,))]
 
 
 async def owners_in(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> dict[int, CacheOwner]:
-    """By position, whose caches these tasks use. Caches may shape a result, so that has the same owner."""
+    """Return the cache scope of each task, keyed by position.
+
+    Caches can influence a result, so the result has the same scope.
+    """
     [row] = await snapshot.rows(OWNER_OF_TASK, (run_id, due[0]["position"]))
     # A task with `reuse` has no approval, so the rows of a run's tasks differ only in their spec.
     by_spec = {spec: cache_owner((*row[:5], spec, *row[6:])) for spec in {one["spec"] for one in due}}
@@ -107,13 +113,16 @@ async def owners_in(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> dict
 
 
 async def secrets(snapshot: Snapshot, project: str, names: Iterable[str]) -> dict[str, tuple[str, str]]:
-    """By name, a text that changes with the value and the rule of a secret, and the JSON of that rule."""
+    """Map each secret's name to a version string, which changes with its value or rule, and to its rule as JSON."""
     rows = await snapshot.rows(_SECRETS, (project, json.dumps(list(names))))
     return {name: (version, rule) for name, version, rule in rows}
 
 
 async def result(snapshot: Snapshot, run_id: str, key: str, now_ms: int) -> tuple[str, str, Row] | None:
-    """Id and title of the run with the newest result that this run may reuse, and how its task ran."""
+    """Find the newest result that a run may reuse.
+
+    Return the source run's id and title and details of how its task ran, or None.
+    """
     found = await snapshot.row(REUSABLE, (run_id, key, now_ms))
     if found is None:
         return None
@@ -122,12 +131,12 @@ async def result(snapshot: Snapshot, run_id: str, key: str, now_ms: int) -> tupl
 
 
 async def last_with_key(snapshot: Snapshot, key: str) -> Row | None:
-    """The last task with this key that had to run."""
+    """Return the most recent task with this reuse key that was a miss, or None."""
     return await snapshot.row(_LAST_WITH_KEY, (key,))
 
 
 async def last_result(snapshot: Snapshot, run_id: str, task: str, refs: Iterable[str]) -> Row | None:
-    """The newest result of a task, whatever its key, on the first of these refs that has one."""
+    """Return a task's newest result, regardless of its key, from the first of these refs that has one."""
     for ref in refs:
         if (row := await snapshot.row(_LAST_RESULT, (run_id, task, ref))) is not None:
             return row
@@ -135,7 +144,7 @@ async def last_result(snapshot: Snapshot, run_id: str, task: str, refs: Iterable
 
 
 async def of_run(snapshot: Snapshot, run_id: str) -> dict[int, TaskReuse]:
-    """The hits and misses of a run, by the positions of their tasks."""
+    """Return a run's reuse hits and misses, keyed by task position."""
     return {
         position: {"is_hit": state == "hit", "reason": reason, "saved_s": saved_ms and max(0, saved_ms) / 1000}
         for position, state, reason, saved_ms in await snapshot.rows(_OF_RUN, (run_id,))

@@ -1,4 +1,4 @@
-"""Queries for lists of runs: those that a filter lets through, and the last runs of pipelines."""
+"""Queries for filtered run lists and for the latest runs of pipelines."""
 
 from __future__ import annotations
 
@@ -15,17 +15,18 @@ from pistage.master.state.queries.run_queries import RUN_COLUMNS, TIMED_COLUMNS,
 from pistage.master.state.timestamps import FOREVER
 from pistage.value import Frozen
 
-_CLOCKS_MS: Final = limits.ID_AHEAD_MAX_MS  # ids have the time of the master that made them, whose clock may be wrong
-_NAMES_EACH: Final = 20  # of so many names the runs are looked up by name
-_NAMES_MAX: Final = 2_000  # of more, each run is asked for its name
-# From the indexes of what is open, so that the time does not grow with the number of other runs.
+# Allowance for clock skew: an id has the timestamp of the master that created it.
+_CLOCKS_MS: Final = limits.ID_AHEAD_MAX_MS
+_NAMES_EACH: Final = 20  # up to this many names, runs are looked up through the name index
+_NAMES_MAX: Final = 2_000  # above this many names, each run's name is tested instead
+# Uses the indexes of pending approvals and holds, so that the cost does not grow with the number of other runs.
 _IS_WAITING: Final = """id IN (
   SELECT run_id FROM approval WHERE approval.state = 'waiting' AND approval.project = ?
   UNION ALL SELECT run_id FROM hold WHERE outcome IS NULL)"""
 
 
 class GitFilter(Frozen):
-    """Which runs of commits are wanted: None and () stand for all. `commit` is a prefix, in lower case."""
+    """Filters runs by Git context. None and () match everything. `commit` is a lower-case prefix."""
 
     repository: str | None = None
     ref: str | None = None
@@ -35,7 +36,10 @@ class GitFilter(Frozen):
 
 
 class RunFilter(Frozen):
-    """Which runs are wanted: None and () stand for all. Times are milliseconds UTC, `since` <= created < `until`."""
+    """The criteria for a run list.
+
+    None and () match everything. Times are in milliseconds UTC, with `since` <= created < `until`.
+    """
 
     project: str
     states: tuple[str, ...] = ()
@@ -51,9 +55,9 @@ class RunFilter(Frozen):
 
 
 async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor: str | None) -> Sequence[Row]:
-    """The newest runs before the cursor.
+    """Return the newest runs before the cursor that match a filter.
 
-    They are looked up by names or states where those are rare, else among all of the project. For that, the index has
+    Runs are looked up by name or state if that is selective. Otherwise the project's index is scanned, which includes
     the columns of most other conditions.
     """
     also = _conditions_of(wanted, cursor)
@@ -63,7 +67,7 @@ async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor:
     if names is None and wanted.name_part is not None:
         also.add(_HAS_PART, wanted.name_part)
     is_by_name = names is not None and len(names) <= _NAMES_EACH
-    # Most runs succeed. To look at each of them for something else would take longest.
+    # Most runs succeed, so scanning all of them for other conditions would be the slowest option.
     is_by_state = (
         bool(wanted.states)
         and not is_by_name
@@ -81,7 +85,7 @@ async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor:
 async def _newest_of_commits(
     snapshot: Snapshot, wanted: RunFilter, git: GitFilter, also: _Conditions, count: int
 ) -> Sequence[Row]:
-    """They are looked up by the narrowest of their facts."""
+    """Return the newest runs that match a Git filter, using the index of its most selective field."""
     if wanted.name is not None:
         also.add_one_of("name", await names_meant(snapshot, wanted.project, wanted.name))
     equal = {"repository": git.repository, "git_ref": git.ref, "pull_request": git.pull_request}
@@ -98,24 +102,25 @@ async def _newest_of_commits(
         return await _newest_of(snapshot, keys, also, count, source=f"run INDEXED BY {_index_for(git)}")
     also.add_one_of("git_event", events)
     also.add_one_of("state", states)
-    index = "run_by_pull_request" if git.commit is None else "run_by_commit"  # these have few runs, which are sorted
+    # A commit or pull request has few runs, so sorting them is cheap.
+    index = "run_by_pull_request" if git.commit is None else "run_by_commit"
     return await _newest_of(snapshot, [{}], also, count, source=f"run INDEXED BY {index}")
 
 
 def _index_for(git: GitFilter) -> str:
-    """Each of these has the runs of an event and a state in order."""
+    """Return the best index for a Git filter. Each candidate lists the runs of one event and state in id order."""
     if git.ref is not None:
         return "run_by_ref_alone" if git.repository is None else "run_by_ref"
     return "run_by_event" if git.repository is None else "run_by_repository"
 
 
 def _by_states(wanted: RunFilter) -> RunFilter:
-    """The same filter with no condition but the states."""
+    """Return a copy of a filter with only its project and states."""
     return RunFilter(project=wanted.project, states=wanted.states)
 
 
 async def _names_of(snapshot: Snapshot, wanted: RunFilter) -> Sequence[str] | None:
-    """The names that the filter allows; None for all, or for too many."""
+    """Return the pipeline names that a filter matches, or None if it matches all or too many."""
     if wanted.name_part is None:
         return None if wanted.name is None else await names_meant(snapshot, wanted.project, wanted.name)
     given = (wanted.name_part, wanted.project, wanted.name, _NAMES_MAX + 1)
@@ -128,7 +133,7 @@ _NAMES: Final = f"SELECT name FROM pipeline WHERE {_HAS_PART} AND project = ?2 A
 
 
 class _Conditions:
-    """Conditions in SQL, with their values."""
+    """Collects SQL conditions and their parameters."""
 
     def __init__(self) -> None:
         self.sql: list[str] = []
@@ -139,18 +144,18 @@ class _Conditions:
         self.values += values
 
     def add_one_of(self, column: str, values: Sequence[str]) -> None:
-        """The + keeps SQLite from choosing an index for this condition."""
+        """Add an IN condition. The unary + stops SQLite from choosing an index for it."""
         self.add(f"+{column} IN ({', '.join('?' * len(values))})", *values)
 
 
 async def newest_id(snapshot: Snapshot, now: int) -> str:
-    """The greatest id of a run, except for those that a wrong clock put far ahead; "" if there is none."""
+    """Return the greatest run id, ignoring ids that a wrong clock put far in the future. Return "" if there is none."""
     sql = "SELECT MAX(id) FROM run WHERE id < ?"
     return str(await snapshot.value(sql, (_id_at(now + limits.ID_AHEAD_MAX_MS),)) or "")
 
 
 def _conditions_of(wanted: RunFilter, cursor: str | None) -> _Conditions:
-    """All but those on names and states."""
+    """Return a filter's SQL conditions, except those on names, states and Git context."""
     found = _Conditions()
     found.add("project = ?", wanted.project)
     if cursor is not None:
@@ -162,7 +167,7 @@ def _conditions_of(wanted: RunFilter, cursor: str | None) -> _Conditions:
     if wanted.owner is not None:
         found.add("+owner = ?", wanted.owner)
     if wanted.starters:
-        kinds = [f'"kind":"{kind}"' for kind in wanted.starters]  # as it stands in the JSON of a Trigger
+        kinds = [f'"kind":"{kind}"' for kind in wanted.starters]  # as it appears in the JSON of a `Trigger`
         found.add(f"({' OR '.join('instr(started_by, ?) > 0' for _ in kinds)})", *kinds)
     if wanted.since:
         found.add("id >= ? AND created_at >= ?", _id_at(wanted.since - _CLOCKS_MS), wanted.since)
@@ -172,14 +177,14 @@ def _conditions_of(wanted: RunFilter, cursor: str | None) -> _Conditions:
 
 
 def _id_at(ms: int) -> str:
-    """The least id of a time."""
+    """Return the smallest id that has this timestamp."""
     return ids.make_id(min(max(ms, 0), (1 << 48) - 1), bytes(10))
 
 
 async def _newest_of(
     snapshot: Snapshot, one_of: Sequence[Mapping[str, str]], also: _Conditions, count: int, *, source: str = "run"
 ) -> Sequence[Row]:
-    """The newest runs that meet the conditions, and have all values of one of these mappings in their columns."""
+    """Return the newest runs that meet the conditions `also` and match all column values of any mapping in `one_of`."""
     parts, values = [], []
     for one in one_of:
         conditions = " AND ".join([*also.sql, *(f"{column} = ?" for column in one)])
@@ -195,13 +200,13 @@ async def _newest_of(
 
 
 async def waiting_by_pipeline(snapshot: Snapshot, project: str) -> dict[str, int]:
-    """How many runs wait for a person, for each pipeline that has any."""
+    """Count the runs that are waiting for an approval or are paused for debugging, for each pipeline that has any."""
     sql = f"SELECT name, COUNT(*) AS runs FROM run WHERE {_IS_WAITING} AND +project = ? GROUP BY +name"
     return {row["name"]: row["runs"] for row in await snapshot.rows(sql, (project, project))}
 
 
 async def last_runs(snapshot: Snapshot, project: str, names: Sequence[str], count: int) -> dict[str, list[Any]]:
-    """By pipeline, its last runs, the newest first, each as a list of its `TIMED_COLUMNS`."""
+    """Return each pipeline's latest runs, newest first, each as a list of column values from `TIMED_COLUMNS`."""
     rows = await snapshot.rows(_LAST_RUNS, (project, count, json.dumps(names)))
     return {name: json.loads(runs) for name, runs in rows}
 

@@ -1,4 +1,4 @@
-"""Queries for runs: finding one, its head, its plan, its events."""
+"""Queries for a single run: resolving a reference to it, and loading its summary, plan and events."""
 
 from __future__ import annotations
 
@@ -27,12 +27,13 @@ from pistage.value import Frozen, replace
 
 
 def debugged_view(column: str | None) -> Debugged | None:
-    """The mark of a run in JSON."""
+    """Convert a run's debug mark to its JSON form, or return None if it has none."""
     mark = mark_in(column)
     return None if mark is None else {"by": list(mark.by), "at": rfc3339(mark.at), "run": mark.run, "task": mark.task}
 
 
-#: What `caption_view` reads of `run`. Runs of earlier releases have no zone, but their schedule may still exist.
+#: The `run` columns that `caption_view` reads. Runs of earlier releases have no time zone, so that of their schedule is
+#: used if it still exists.
 CAPTION_COLUMNS: Final = """
 run.caption, run.nominal, COALESCE(run.timezone, (
   SELECT IIF(json_valid(spec), json_extract(spec, '$.timezone'), NULL) FROM schedule WHERE schedule.id = run.schedule_id
@@ -41,7 +42,7 @@ CASE WHEN run.is_backfill AND json_valid(run.plan) THEN json_extract(run.plan, '
 
 
 def caption_view(row: Row, fallback: Caption | None = None) -> RunCaption:
-    """The caption of a run in JSON; `fallback` is for a run that has stored none."""
+    """Convert a run's caption to its JSON form. `fallback` is used if the run has no stored caption."""
     caption: Caption = (row["caption"] and codec.from_json_or_none(Caption, row["caption"])) or fallback or Caption()
     return {
         "title": caption.title,
@@ -54,9 +55,10 @@ def caption_view(row: Row, fallback: Caption | None = None) -> RunCaption:
 async def earlier_request(
     snapshot: Snapshot, key: str, digests: Sequence[str], now: int
 ) -> list[tuple[str, int]] | None:
-    """Id and number of each run made by an earlier submission with this Idempotency-Key and body; None if none was.
+    """Return the id and number of each run created by an earlier submission with this Idempotency-Key and body, or
+    None.
 
-    `digests` are those that the body may have been stored with.
+    `digests` lists the digests under which the body may have been stored.
     """
     runs = await snapshot.value(
         "SELECT runs FROM request WHERE key = ? AND sha256 IN (SELECT value FROM json_each(?)) AND at >= ?",
@@ -66,7 +68,7 @@ async def earlier_request(
 
 
 async def plan_of(snapshot: Snapshot, run_id: str) -> Plan:
-    """The plan of the run, joined from its parts in `run` and `task`."""
+    """Return a run's complete plan, assembled from the `run` and `task` tables."""
     head: Plan = codec.from_json(Plan, await snapshot.value("SELECT plan FROM run WHERE id = ?", (run_id,)))
     specs = await snapshot.rows(
         "SELECT spec FROM task WHERE run_id = ? AND leg_of IS NULL ORDER BY position", (run_id,)
@@ -75,7 +77,7 @@ async def plan_of(snapshot: Snapshot, run_id: str) -> Plan:
 
 
 async def plan_of_task(snapshot: Snapshot, run_id: str, name: str) -> Plan:
-    """The plan of the run with one of its tasks alone. For a leg that is its matrix."""
+    """Return a run's plan with only the named task. For a matrix job, that task is its matrix."""
     head: Plan = codec.from_json(Plan, await snapshot.value("SELECT plan FROM run WHERE id = ?", (run_id,)))
     specs = await snapshot.rows(
         "SELECT spec FROM task WHERE run_id = ?1"
@@ -86,7 +88,7 @@ async def plan_of_task(snapshot: Snapshot, run_id: str, name: str) -> Plan:
 
 
 class RunToRetry(Frozen):
-    """A run as `core.partial_retry` needs it: its state, and its tasks with their dependencies."""
+    """The input for `core.partial_retry`: a run's state, and its tasks with their dependencies."""
 
     title: str
     state: str
@@ -94,7 +96,7 @@ class RunToRetry(Frozen):
 
 
 async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
-    """State and tasks of a run, which must exist."""
+    """Load the state and tasks of a run to be retried. The run must exist."""
     [head] = await snapshot.rows("SELECT name, number, state FROM run WHERE id = ?", (run_id,))
     rows = await snapshot.rows(
         f"SELECT name, state, needs, gang, is_skip_planned, {MATRIX_NAME} AS leg_of, {IS_REPLACED} AS is_replaced,"
@@ -102,7 +104,8 @@ async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
         (run_id,),
     )
     group_of = {row["name"]: row["leg_of"] or row["name"] for row in rows}
-    makers: dict[tuple[str, str], list[str]] = {}  # of removed artifacts, as `files` names them
+    # The tasks that produced each deleted artifact, keyed as `files` refers to it.
+    makers: dict[tuple[str, str], list[str]] = {}
     for task, artifact in await removed_artifacts(snapshot, run_id):
         makers.setdefault((group_of[task], artifact), []).append(task)
     tasks = tuple(
@@ -122,7 +125,7 @@ async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
 
 
 def _files_in(text: str | None) -> list[tuple[str, str]]:
-    """Group and name of each artifact in the JSON of a task's `files`."""
+    """Return the task name and artifact name of each entry in the JSON of a task's `files`."""
     return [(one["task"], one["artifact"]) for one in json.loads(text or "[]")]
 
 
@@ -142,7 +145,7 @@ SELECT id, run.name, number FROM ({_MEANT}) AS meant
 CROSS JOIN run ON id = (SELECT id FROM run WHERE project = ?1 AND name = meant.name ORDER BY id DESC LIMIT 1)
 ORDER BY id DESC LIMIT 1
 """
-#: Steps through the index from name to name, so that the time does not grow with the number of runs.
+#: Skips through the index from one name to the next, so that the cost does not grow with the number of runs.
 _ENDING_WITH: Final = """
 WITH RECURSIVE pipeline (name) AS (
     SELECT min(name) FROM run WHERE project = ?
@@ -155,26 +158,29 @@ SELECT name FROM pipeline WHERE substr(name, -length(?)) = ? ORDER BY name
 
 
 async def names_meant(snapshot: Snapshot, project: str, name: str) -> list[str]:
-    """The pipelines that a name stands for: `CI` also for `shop/CI`, if `shop` is a working tree."""
+    """Return the pipeline names that a name refers to.
+
+    For example, `CI` also refers to `shop/CI` if `shop` is a working tree.
+    """
     return [name, *(one for (one,) in await snapshot.rows(_OF_TREES, (project, name)))]
 
 
 async def name_last_run(snapshot: Snapshot, project: str, name: str) -> str:
-    """The one of `names_meant` that has the newest run."""
+    """Return the name from `names_meant` that has the newest run."""
     row = await snapshot.row(_NEWEST, (project, name))
     return name if row is None else str(row["name"])
 
 
 async def resolve_run(snapshot: Snapshot, reference: str, project: str = "default") -> str:
-    """The id of the project's run with that id, unique prefix of one, or `name#42`; see `find_run`."""
+    """Resolve a run id, a unique id prefix or `name#42` to the id of a run in the project; see `find_run`."""
     return (await find_run(snapshot, reference, project))[0]
 
 
 async def find_run(snapshot: Snapshot, reference: str, project: str, *, is_anywhere: bool = False) -> tuple[str, str]:
-    """Id and project of the run with that id, unique prefix of one, or `name#42`.
+    """Resolve a run id, a unique id prefix or `name#42` to the run's id and project.
 
-    Runs of other projects count for ids and prefixes if `is_anywhere`, and else not at all. PistageError `not_found` or
-    `conflict`.
+    With `is_anywhere`, ids and prefixes also match runs of other projects. Raise PistageError `not_found` if no run
+    matches, or `conflict` if the prefix is ambiguous.
     """
     if match := _NUMBERED.fullmatch(reference):
         rows = await snapshot.rows(_BY_NUMBER, (project, match["name"], int(match["number"])))
@@ -195,13 +201,13 @@ async def find_run(snapshot: Snapshot, reference: str, project: str, *, is_anywh
 
 
 async def _no_run(snapshot: Snapshot, reference: str, project: str) -> PistageError:
-    """The error for an unknown run. Its `candidates` are the runs of the project that may be meant.
+    """Return the error for an unknown run, with the project's possible matches as `candidates`.
 
-    The master never chooses one: a DELETE that is sent again would remove a second run.
+    The master never picks a candidate itself, because a retried DELETE would then delete a second run.
     """
     match = _NUMBERED.fullmatch(reference)
     name = match["name"] if match else reference
-    # A pipeline of exactly this name hides the others, also if it has no run of that number.
+    # A pipeline with exactly this name hides the others, even if it has no run with that number.
     is_exact = await snapshot.row(_NEWEST, (project, name)) is not None
     asked = (project, project, f"/{name}", f"/{name}")
     names = [name] if is_exact else [one for (one,) in await snapshot.rows(_ENDING_WITH, asked)]
@@ -228,7 +234,7 @@ async def _no_run(snapshot: Snapshot, reference: str, project: str) -> PistageEr
 
 
 async def is_over(snapshot: Snapshot, run_id: str) -> bool:
-    """Whether the run has ended. PistageError `not_found` if it was removed."""
+    """Return whether a run has finished. Raise PistageError `not_found` if it was deleted."""
     state = await snapshot.value("SELECT state FROM run WHERE id = ?", (run_id,))
     if state is None:
         raise PistageError(Code.NOT_FOUND, f"run {run_id} was removed", hint="pistage ps lists the runs")
@@ -236,7 +242,7 @@ async def is_over(snapshot: Snapshot, run_id: str) -> bool:
 
 
 async def refuse_unless_task(snapshot: Snapshot, run_id: str, task: str) -> None:
-    """PistageError `not_found`, with the names of its tasks, unless the run has a task of that name."""
+    """Raise PistageError `not_found`, listing the run's tasks, unless the run has a task with this name."""
     if await snapshot.row("SELECT 1 FROM task WHERE run_id = ? AND name = ?", (run_id, task)):
         return
     sql = "SELECT name FROM task WHERE run_id = ? ORDER BY position LIMIT ?"
@@ -250,9 +256,11 @@ async def refuse_unless_task(snapshot: Snapshot, run_id: str, task: str) -> None
 
 
 async def run_titles(snapshot: Snapshot, texts: Iterable[str], project: str | None = None) -> Callable[[str], str]:
-    """A function that replaces run ids in these texts by `name#42`: the scheduler, their author, knows only ids.
+    """Return a function that replaces the run ids in these messages with `name#42`.
 
-    Name the `project` for texts that quote a definition, which may hold the id of any run.
+    The scheduler, which writes them, knows only ids.
+
+    Pass `project` for messages that quote a pipeline file, since they may contain the id of any project's run.
     """
     named = sorted({found for text in texts for found in _ID.findall(text) if ids.is_id(found)})
     sql = "SELECT run.id, run.project, name, number FROM json_each(?) AS asked JOIN run ON run.id = asked.value"
@@ -261,7 +269,7 @@ async def run_titles(snapshot: Snapshot, texts: Iterable[str], project: str | No
     return lambda text: _ID.sub(lambda match: titles.get(match[0], match[0]), text) if titles else text
 
 
-# From indexes, without the rows of the tasks. A matrix is counted only as long as it has no legs.
+# Task counts come from indexes, without reading the task rows. A matrix is counted only until it has jobs.
 _UNPLACED = "(SELECT COUNT(*) FROM task INDEXED BY task_unplaced WHERE unplaced_at IS NOT NULL AND run_id = run.id)"
 _COUNTED = ", ".join(
     f"'{state}', (SELECT COUNT(*) FROM task INDEXED BY task_by_state WHERE state = '{state}' AND run_id = run.id)"
@@ -270,15 +278,15 @@ _COUNTED = ", ".join(
     + {State.QUEUED: f" + {_UNPLACED}", State.RUNNING: f" - {_UNPLACED}"}.get(state, "")
     for state in State
 )
-#: Whether a run waits for a person: for an approval, or paused on a failure.
+#: SQL expression: whether `run` is waiting for a user, either for an approval or paused on a failure.
 AWAITS_PERSON: Final = """(run.finished_at IS NULL AND (
   EXISTS (SELECT 1 FROM approval WHERE approval.run_id = run.id AND +approval.state = 'waiting')
   OR EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id AND outcome IS NULL)))"""
-#: What a bar of a run's duration needs.
+#: The columns needed to draw a run's duration bar.
 TIMED_COLUMNS: Final = f"""
 id, number, state, created_at, started_at, finished_at, idle_ms, is_undeployed, {AWAITS_PERSON} AS awaits_person
 """
-#: The head of a run: what is shown of it without its tasks.
+#: The columns of a run's summary: everything that is shown about it except its tasks.
 RUN_COLUMNS: Final = f"""
 id, project, name, number, owner, started_by, state, reason, priority, queue, concurrency, concurrency_limit, retry_of,
 (SELECT other.number FROM run AS other WHERE other.id = run.retry_of) AS retry_of_number,
@@ -291,14 +299,14 @@ CASE WHEN repository IS NOT NULL AND json_valid(plan) THEN json_extract(plan, '$
 json_object({_COUNTED}) AS task_counts
 """
 _APPLIED_INDEX = "(SELECT CAST(value AS INTEGER) FROM meta WHERE key = 'applied_index') AS applied_index"
-#: The warnings of a row of `run`, as a JSON list.
+#: SQL expression: the warnings of `run`, as a JSON list.
 WARNINGS: Final = "COALESCE(IIF(json_valid(plan), json_extract(plan, '$.warnings'), NULL), '[]')"
-#: The head of one run, its warnings, and the applied index of the state.
+#: Selects one run's summary, its warnings, and the state's applied index.
 RUN_HEAD: Final = f"SELECT {RUN_COLUMNS}, {WARNINGS} AS warnings, {_APPLIED_INDEX} FROM run WHERE id = ?"
 
 
 async def head(snapshot: Snapshot, run_id: str) -> Row:
-    """`RUN_COLUMNS` of a run, `warnings` and `applied_index`. PistageError `not_found`."""
+    """Return a run's `RUN_COLUMNS`, `warnings` and `applied_index`, or raise PistageError `not_found`."""
     row = await snapshot.row(RUN_HEAD, (run_id,))
     if row is None:
         raise PistageError(Code.NOT_FOUND, f"no run {run_id}", hint="pistage ps lists the runs")
@@ -306,25 +314,25 @@ async def head(snapshot: Snapshot, run_id: str) -> Row:
 
 
 async def heads(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
-    """`RUN_COLUMNS` of those of the runs that exist."""
+    """Return the `RUN_COLUMNS` of each given run that exists."""
     sql = f"SELECT {RUN_COLUMNS} FROM run WHERE id IN (SELECT value FROM json_each(?))"
     return await snapshot.rows(sql, (json.dumps(run_ids),))
 
 
 async def source_of(snapshot: Snapshot, run_id: str) -> tuple[str, str, bool]:
-    """Name and definition of a run, which must exist, and whether it is untrusted."""
+    """Return a run's name, its pipeline file, and whether it is untrusted. The run must exist."""
     [row] = await snapshot.rows("SELECT name, source, is_untrusted FROM run WHERE id = ?", (run_id,))
     return row["name"], row["source"], bool(row["is_untrusted"])
 
 
 async def events_after(snapshot: Snapshot, run_id: str, after: int, count: int) -> list[Row]:
-    """The next events of a run after the one with this id."""
+    """Return up to `count` events of a run that follow the event with id `after`."""
     sql = "SELECT id, at, kind, fields FROM event WHERE run_id = ? AND id > ? ORDER BY id LIMIT ?"
     return await snapshot.rows(sql, (run_id, after, count))
 
 
 async def retries_and_cancellations(snapshot: Snapshot, run_id: str) -> list[Row]:
-    """The events that explain how tasks of a run ended, in their order."""
+    """Return a run's task retry and cancellation events in order, to explain how its tasks finished."""
     return await snapshot.rows(_EVENTS, (run_id,))
 
 
@@ -335,13 +343,13 @@ WHERE run_id = ? AND kind IN ('task_retried', 'task_cancelling', 'run_cancelling
 
 
 async def last_notify(snapshot: Snapshot, project: str, name: str) -> tuple[Notify, ...]:
-    """Where the notices of the last run of a pipeline went; nowhere if that cannot be read."""
+    """Return the `notify` settings of a pipeline's latest run, or () if they cannot be read."""
     stored = await snapshot.value(_LAST_NOTIFY, (project, name))
     return (codec.from_json_or_none(tuple[Notify, ...], str(stored)) or ()) if stored else ()
 
 
 async def pinned_actions(snapshot: Snapshot, run_id: str) -> tuple[dict[str, str], str]:
-    """The SHA-256 of each registered action in the plan of a run, which must exist, and the run's own definition."""
+    """Return the SHA-256 of each registered action in a run's plan, and the run's pipeline file. The run must exist."""
     [(plan, source)] = await snapshot.rows("SELECT plan, source FROM run WHERE id = ?", (run_id,))
     return {pin["name"]: pin["sha256"] for pin in json.loads(plan)["pins"] if not pin["is_predefined"]}, source
 

@@ -1,4 +1,4 @@
-"""Queries for schedules."""
+"""Queries for cron schedules, their past occurrences and their backfills."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from pistage.value import Frozen, replace
 
 log = logging.getLogger(__name__)
 
-END_OF_TIME: Final = 1 << 62  # later than any time of a schedule, and still an integer for SQLite
+END_OF_TIME: Final = 1 << 62  # later than any scheduled time, but still a valid SQLite integer
 _READ_AT_ONCE: Final = 1_000
 
 
 class EnabledSchedule(Frozen, kw_only=False):
-    """A schedule that is not paused; times are milliseconds UTC."""
+    """A schedule that is not paused. Times are in milliseconds UTC."""
 
     id: str
     project: str
@@ -37,13 +37,13 @@ class EnabledSchedule(Frozen, kw_only=False):
     schedule: Schedule
     action: str | None
     start_node: str | None
-    sha256: str  # of the document
-    file: str | None = None  # of a repository, if that has it
+    sha256: str  # hash of the pipeline file
+    file: str | None = None  # path of the pipeline file, for a repository's schedule
     repository_id: str | None = None
 
 
 class DueBackfill(Frozen, kw_only=False):
-    """A backfill that has room for a run, with its schedule."""
+    """A backfill that can start another run, together with its schedule."""
 
     record: Backfill
     project: str
@@ -53,7 +53,7 @@ class DueBackfill(Frozen, kw_only=False):
 
 
 async def enabled(snapshot: Snapshot) -> list[EnabledSchedule]:
-    """All schedules that are not paused."""
+    """Return all schedules that are not paused."""
     found: list[EnabledSchedule] = []
     last = ""
     while rows := await snapshot.rows(f"{_ENABLED} AND id > ? ORDER BY id LIMIT {_READ_AT_ONCE}", (last,)):
@@ -63,18 +63,18 @@ async def enabled(snapshot: Snapshot) -> list[EnabledSchedule]:
 
 
 async def enabled_among(snapshot: Snapshot, schedule_ids: Collection[str]) -> list[EnabledSchedule]:
-    """The schedules with these ids that exist and are not paused."""
+    """Return the schedules with these ids that exist and are not paused."""
     sql = f"{_ENABLED} AND id IN (SELECT value FROM json_each(?))"
     return list(_readable(await snapshot.rows(sql, (json.dumps(sorted(schedule_ids)),))))
 
 
 async def source_of(snapshot: Snapshot, schedule_id: str) -> str:
-    """The document that a schedule runs; "" if it runs an action, or no longer exists."""
+    """Return the pipeline file that a schedule runs, or "" if it runs an action or was deleted."""
     return str(await snapshot.value("SELECT source FROM schedule WHERE id = ?", (schedule_id,)) or "")
 
 
 async def commit_of(snapshot: Snapshot, schedule_id: str) -> Commit | None:
-    """The commit that a repository's schedule runs; None for any other, and if it no longer exists."""
+    """Return the commit that a repository's schedule runs, or None for a deleted schedule or one without a repository."""
     if (row := await snapshot.row(_COMMIT, (schedule_id,))) is None:
         return None
     stored: StoredCommit = codec.from_json(StoredCommit, row["spec"])
@@ -82,18 +82,20 @@ async def commit_of(snapshot: Snapshot, schedule_id: str) -> Commit | None:
 
 
 async def repository_of(snapshot: Snapshot, schedule_id: str) -> Row | None:
-    """`id`, `name`, `is_lost` and `problem` of the repository that has a schedule; None for any other schedule."""
+    """Return the `id`, `name`, `is_lost` and `problem` of a schedule's repository, or None if it has none."""
     return await snapshot.row(_REPOSITORY, (schedule_id,))
 
 
 async def files_with_schedules(snapshot: Snapshot, repository_id: str) -> set[str]:
-    """The files of a repository that have set any."""
+    """Return the paths of a repository's pipeline files that declare schedules."""
     rows = await snapshot.rows("SELECT file FROM schedule WHERE repository_id = ?", (repository_id,))
     return {row["file"] for row in rows}
 
 
 async def queue_of(snapshot: Snapshot, group: str) -> tuple[int, bool]:
-    """How many runs of a concurrency group wait, and whether the plan of an unfinished one names the group itself."""
+    """Return how many runs in a concurrency group are waiting, and whether any unfinished run's plan names the group
+    explicitly.
+    """
     ((waiting, named),) = await snapshot.rows(_QUEUE, (group,))
     return waiting, named > 0
 
@@ -120,20 +122,20 @@ def _readable(rows: Iterable[Row]) -> Iterator[EnabledSchedule]:
         fields: dict[str, Any] = dict(row)
         try:
             schedule = codec.from_json(Schedule, fields.pop("spec"))
-        except PistageError as error:  # a row that cannot be read must not stop the others
+        except PistageError as error:  # one unreadable row must not block the other schedules
             log.error("schedule=%s does not fire: %s", row["name"], error)
         else:
             yield EnabledSchedule(schedule=schedule, **fields)
 
 
 async def schedules(snapshot: Snapshot, project: str, after: str, count: int) -> list[Row]:
-    """A page of schedules, by name."""
+    """Return a page of a project's schedules, ordered by name."""
     sql = f"SELECT {_COLUMNS} FROM schedule WHERE project = ? AND name > ? ORDER BY name LIMIT ?"
     return await snapshot.rows(sql, (project, after, count))
 
 
 async def schedule(snapshot: Snapshot, project: str, name: str, *, with_source: bool = False) -> Row:
-    """One schedule. PistageError `not_found`."""
+    """Return the named schedule, or raise PistageError `not_found`."""
     sql = f"SELECT {_COLUMNS}{', source' if with_source else ''} FROM schedule WHERE project = ? AND name = ?"
     if (row := await snapshot.row(sql, (project, name))) is None:
         raise PistageError(Code.NOT_FOUND, f"no schedule {name[:100]!r}", hint="pistage cron ls lists them")
@@ -141,30 +143,30 @@ async def schedule(snapshot: Snapshot, project: str, name: str, *, with_source: 
 
 
 async def has_schedules(snapshot: Snapshot, project: str, definition: str) -> bool:
-    """Whether the definition of this name has set any."""
+    """Return whether the named pipeline has any schedules."""
     sql = "SELECT 1 FROM schedule WHERE project = ? AND definition = ? LIMIT 1"
     return await snapshot.row(sql, (project, definition)) is not None
 
 
 async def of_definition(snapshot: Snapshot, project: str, definition: str) -> list[Row]:
-    """The schedules that the definition of this name has set, each with its `source`."""
+    """Return the schedules of the named pipeline, each with its `source`."""
     sql = f"SELECT {_COLUMNS}, source FROM schedule WHERE project = ? AND definition = ? ORDER BY name"
     return await snapshot.rows(sql, (project, definition))
 
 
 async def fires(snapshot: Snapshot, schedule_id: str, count: int, *, before: int = END_OF_TIME) -> list[Row]:
-    """The past times of a schedule with their runs, the latest first."""
+    """Return a schedule's past occurrences with their runs, latest first."""
     return await snapshot.rows(_FIRES, (schedule_id, before, count))
 
 
 async def backfill_of(snapshot: Snapshot, schedule_id: str) -> Backfill | None:
-    """The latest backfill of a schedule, if it has had one."""
+    """Return a schedule's latest backfill, or None if it has had none."""
     row = await snapshot.row(BACKFILL, (schedule_id,))
     return None if row is None else backfill_in(*row)
 
 
 async def due_backfills(snapshot: Snapshot) -> list[DueBackfill]:
-    """The backfills to which the leader owes a run."""
+    """Return the backfills for which the leader should start another run."""
     return [
         DueBackfill(record, project, name, fence, schedule)
         for spec, owner, project, name, fence, said in await snapshot.rows(_DUE_BACKFILLS)
@@ -181,7 +183,9 @@ async def load_timeline(
     *,
     count: int = -1,
 ) -> Timeline:
-    """Load the timeline for (after, until], with one stored period on each side, and at most `count` in all."""
+    """Load a schedule's timeline for (after, until], plus one stored period on each side, up to `count` periods in
+    total.
+    """
     rows = await snapshot.rows(_AROUND, (schedule_id, after, until, count))
     if len(rows) > _ROWS_INLINE_MAX:  # inferring thousands of intervals would block the event loop for a second
         return await asyncio.to_thread(_timeline_in, rows, schedule)
@@ -197,7 +201,7 @@ def _timeline_in(rows: Sequence[Row], schedule: Schedule) -> Timeline:
 
 
 async def load_dates(snapshot: Snapshot, schedule_id: str, schedule: Schedule, first: date, last: date) -> Timeline:
-    """Load the timeline for the dates from `first` to `last`."""
+    """Load a schedule's timeline for the dates from `first` to `last`."""
     after, until = Recurrence(schedule.cron, schedule.timezone).bounds(first, last)
     return await load_timeline(snapshot, schedule_id, schedule, after - DRIFT_MS, until + DRIFT_MS)
 
@@ -211,7 +215,8 @@ def _period_in(row: Row, schedule: Schedule, earlier: Sequence[Period]) -> Perio
 
 
 _ROWS_INLINE_MAX: Final = 100
-# One statement, so that it is consistent without a transaction. A schedule without results gives one row of NULLs.
+# A single statement, so that it is consistent without a transaction. A schedule without results yields one row with
+# NULL results.
 _AROUND: Final = """
 SELECT retimed_at, forgotten_until, nominal, since, day, cron, timezone, run_id, state FROM schedule LEFT JOIN (
   SELECT nominal, since, day, cron, timezone, run_id, state FROM time_result WHERE schedule_id = ?1

@@ -1,4 +1,4 @@
-"""Queries for the scheduler: the view of a new leader, and the queues."""
+"""Queries that build a new leader's scheduler view from the state, and that list the queues."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ from pistage.master.state.database import Snapshot
 
 log = logging.getLogger(__name__)
 
-_READ_AT_ONCE = 1_000  # rows; between them the loop is free for others
+_READ_AT_ONCE = 1_000  # rows per query; other tasks can run between queries
 
 
 async def changes(snapshot: Snapshot) -> AsyncIterator[list[Change]]:
-    """The current state as changes for the scheduler, in batches: how a new leader builds its view."""
+    """Yield the current state as batches of scheduler changes, from which a new leader builds its view."""
     queues = await snapshot.rows("SELECT name, priority, run_limit, placing FROM queue ORDER BY name")
     yield [QueueChanged(QueueSettings(name=row[0], priority=row[1], limit=row[2], placing=row[3])) for row in queues]
     yield [QueuesCounted(is_by_project=bool(await snapshot.value(f"SELECT {HAS_WALLS}")))]
@@ -81,7 +81,7 @@ FROM attempt JOIN run ON run.id = attempt.run_id
 JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position
 """
 _LIVE_ATTEMPTS = f"{_ATTEMPTS} WHERE attempt.state IN ('queued', 'running') ORDER BY attempt.fence, attempt.id"
-# The latest attempt of a gang, live or not, tells which agent has its networks and volumes.
+# The latest attempt of co-located tasks, finished or not, identifies the agent that has their networks and volumes.
 _GANG_ATTEMPTS = f"""{_ATTEMPTS}
 WHERE run.state = 'running' AND (task.gang IS NOT NULL OR task.has_volumes) AND attempt.is_returned IS NULL
 ORDER BY attempt.fence, attempt.id
@@ -89,7 +89,9 @@ ORDER BY attempt.fence, attempt.id
 
 
 def schedulable(change: Change) -> Change:
-    """The change for the scheduler. A task whose needs cannot be read is reported as not queued."""
+    """Filter a change for the scheduler: a queued task whose agent requirements cannot be parsed is reported as not
+    queued.
+    """
     if isinstance(change, TaskQueued) and not _can_be_read(change.task.demand):
         return TaskUnqueued(run_id=change.task.run_id, position=change.task.position)
     return change
@@ -99,7 +101,7 @@ def schedulable(change: Change) -> Change:
 def _can_be_read(demand: str) -> bool:
     try:
         demands.from_json(demand)
-    except PistageError as error:  # a row that cannot be read must not stop the others
+    except PistageError as error:  # one unreadable row must not block the other tasks
         log.error("a task cannot be scheduled: %s", error)
         return False
     return True
@@ -124,7 +126,7 @@ def _attempt_begun(row: Row) -> AttemptBegun:
 def _agent(row: Row) -> AgentChanged | None:
     try:
         return agent_in(tuple(row))
-    except PistageError as error:  # a row that cannot be read must not stop the others
+    except PistageError as error:  # one unreadable row must not block the other agents
         log.error("an agent gets no work: %s", error)
         return None
 
@@ -132,9 +134,10 @@ def _agent(row: Row) -> AgentChanged | None:
 async def queues(
     snapshot: Snapshot, projects: Collection[str] | None = None
 ) -> list[tuple[QueueSettings, bool, int, int]]:
-    """Each queue that has settings or live runs: (settings, whether they were set, runs running, runs waiting).
+    """Return (settings, is configured, running runs, waiting runs) for each queue that is configured or has unfinished
+    runs.
 
-    With `projects`, only their runs count.
+    If `projects` is given, only their runs are counted.
     """
     settings = {
         row["name"]: QueueSettings(
@@ -153,7 +156,7 @@ async def queues(
 
 
 async def closed_queues(snapshot: Snapshot) -> set[str]:
-    """The queues that strangers may not name."""
+    """Return the names of the queues that untrusted runs may not use."""
     sql = "SELECT name FROM queue WHERE NOT allows_untrusted AND name != 'default'"
     return {name for (name,) in await snapshot.rows(sql)}
 

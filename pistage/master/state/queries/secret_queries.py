@@ -1,4 +1,4 @@
-"""Queries for secrets, the logins of registries, and the keys that encrypt them."""
+"""Queries for secrets, container registry logins, and the keys that encrypt them."""
 
 from __future__ import annotations
 
@@ -18,38 +18,39 @@ from pistage.master.state.database import Snapshot, connect_reader
 
 
 async def listed_secrets(snapshot: Snapshot, project: str, after: str, count: int) -> list[Row]:
-    """A page of secrets without their values, by name."""
+    """Return a page of a project's secrets without their values, ordered by name."""
     sql = f"{_SECRETS} WHERE project = ? AND name > ? ORDER BY name LIMIT ?"
     return await snapshot.rows(sql, (project, after, count))
 
 
 async def rule_and_owner(snapshot: Snapshot, project: str, name: str) -> Row | None:
-    """The rule of any kind of secret, who has set or given it, and when."""
+    """Return the rule of any kind of secret, the user who set or supplied it, and the time."""
     return await snapshot.row("SELECT rule, owner, at FROM secret WHERE project = ? AND name = ?", (project, name))
 
 
 async def listed_secret(snapshot: Snapshot, project: str, name: str) -> Row | None:
-    """One secret without its value."""
+    """Return the named secret without its value, or None."""
     return await snapshot.row(f"{_SECRETS} WHERE project = ? AND name = ?", (project, name))
 
 
 async def rules(snapshot: Snapshot, project: str) -> dict[str, str]:
-    """The JSON of the `SecretRule` of each secret of a project."""
+    """Return the `SecretRule` of each secret in a project as JSON, keyed by name."""
     return {row["name"]: row["rule"] for row in await snapshot.rows(f"{_SECRETS} WHERE project = ?", (project,))}
 
 
 async def registries(snapshot: Snapshot, project: str, after: str, count: int) -> list[Row]:
-    """A page of the registries that have a login, by name."""
+    """Return a page of the container registries that have a stored login, ordered by name."""
     sql = f"{_REGISTRIES} WHERE project = ? AND name > ? ORDER BY name LIMIT ?"
     return await snapshot.rows(sql, (project, after, count))
 
 
 async def registry(snapshot: Snapshot, project: str, name: str) -> Row | None:
-    """One registry that has a login."""
+    """Return the named container registry if it has a stored login, otherwise None."""
     return await snapshot.row(f"{_REGISTRIES} WHERE project = ? AND name = ?", (project, name))
 
 
-#: Secrets of webhooks and the like have names with a colon, and are listed with what they belong to.
+#: Internal secrets, such as those of webhooks, have a colon in their name and are listed with the objects that they
+#: belong to.
 _SECRETS: Final = "SELECT * FROM (SELECT project, name, version, owner, at, rule FROM secret WHERE name NOT LIKE '%:%')"
 
 _REGISTRIES: Final = f"""
@@ -59,28 +60,28 @@ SELECT * FROM (SELECT project, substr(name, {len(SECRET_OF_REGISTRY) + 1}) AS na
 
 
 async def cluster_keys(snapshot: Snapshot) -> list[str]:
-    """The ids of the cluster keys that data keys are encrypted with."""
+    """Return the ids of the cluster keys that encrypt the stored data keys."""
     return [key for (key,) in await snapshot.rows("SELECT DISTINCT wrapped_by FROM data_key ORDER BY wrapped_by")]
 
 
 async def data_keys(snapshot: Snapshot) -> list[Row]:
-    """Every data key, the newest first."""
+    """Return all data keys, newest first."""
     return await snapshot.rows(f"{_DATA_KEYS} ORDER BY at DESC, id DESC")
 
 
 async def newest_data_key(snapshot: Snapshot) -> Row | None:
-    """The data key that encrypts new values."""
+    """Return the data key that encrypts new values, or None if there is none."""
     return await snapshot.row(f"{_DATA_KEYS} ORDER BY at DESC, id DESC LIMIT 1")
 
 
 async def data_key(snapshot: Snapshot, key_id: str) -> Row:
-    """A data key that a secret names."""
+    """Return the data key with this id, which must exist."""
     [row] = await snapshot.rows(f"{_DATA_KEYS} WHERE id = ?", (key_id,))
     return row
 
 
 def data_keys_in(state: Path) -> list[tuple[str, str, str]]:
-    """The data keys in a state file of any version."""
+    """Read the data keys from a state file of any schema version."""
     with closing(open_read_only(state)) as db:
         if db.execute("SELECT 1 FROM sqlite_master WHERE name = 'data_key'").fetchone() is None:
             return []
@@ -88,36 +89,41 @@ def data_keys_in(state: Path) -> list[tuple[str, str, str]]:
 
 
 async def sealed(snapshot: Snapshot, project: str, names: Iterable[str]) -> dict[str, Row]:
-    """Those of the secrets that exist, with their encrypted values, by name."""
+    """Return the named secrets that exist, with their encrypted values, keyed by name."""
     return {row["name"]: row for row in await snapshot.rows(_SEALED, (project, json.dumps(list(names))))}
 
 
 async def sealed_by_others(snapshot: Snapshot, key_id: str, lost: Sequence[str], count: int) -> list[Row]:
-    """Some secrets that another data key encrypts, except those that need one of the `lost` cluster keys."""
+    """Return up to `count` secrets that are encrypted with a data key other than `key_id`.
+
+    Secrets that need one of the `lost` cluster keys are skipped.
+    """
     return await snapshot.rows(_SEALED_BY_OTHERS, (key_id, json.dumps(lost), count))
 
 
 async def set_after(snapshot: Snapshot, project: str, names: Iterable[str], at: int) -> set[str]:
-    """Those of the secrets that were set after a time."""
+    """Return the names of the given secrets that were set after the time `at`."""
     return {name for (name,) in await snapshot.rows(_FRESH, (project, json.dumps(list(names)), at))}
 
 
 async def given_until(snapshot: Snapshot, at: int) -> list[tuple[str, str]]:
-    """Project and name of the values that runs were given no later than a time."""
+    """Return the project and name of the secret values that were last passed to a run at or before `at`."""
     return [(project, name) for project, name in await snapshot.rows(_OLD, (at,))]
 
 
 def texts_naming_given(state: Path) -> Iterator[str]:
-    """Every stored text that may name a given value. Blocks."""
+    """Yield every stored source that may refer to a secret value passed to a run (`SECRET_GIVEN`). This call blocks."""
     with closing(connect_reader(state)) as db:
-        db.execute("BEGIN")  # one view of all tables: a name may go from one to the next
+        db.execute("BEGIN")  # read all tables consistently, because a reference may move between them
         for table, column, _ in TEXTS.values():
             for (text,) in db.execute(f"SELECT {column} FROM {table} WHERE instr({column}, ?)", (SECRET_GIVEN,)):
                 yield text
 
 
 def texts_with_passwords(db: sqlite3.Connection, of: TextOf, after: int) -> Iterator[Any]:
-    """The texts after a row that may have a password of a registry, as (row, text, project, *key)."""
+    """Return the stored sources after rowid `after` that may contain a registry password, as (rowid, text, project,
+    *key).
+    """
     table, column, keys = TEXTS[of]
     project = "(SELECT project FROM run WHERE id = run_id)" if of is TextOf.TASK else "project"
     sign = '"password":"' if of is TextOf.TASK else "auth"

@@ -1,4 +1,4 @@
-"""Queries for the statistics of pipelines. Each reads a bounded number of rows, however many runs there are."""
+"""Queries for pipeline statistics. Each reads a bounded number of rows, regardless of the number of runs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.reuse_queries import SAVED_MS
 from pistage.master.state.queries.run_queries import TIMED_COLUMNS
 
-#: Of a pipeline with so many, fewer runs are looked at: the newest.
+#: Row limits. If a pipeline exceeds one of them, only its newest runs are examined.
 _TASKS_MAX, _SPECS_MAX, _REPORTS_MAX = 10_000, 200, 300
 _STEPS_MAX: Final = 10_000
 
@@ -22,13 +22,13 @@ _STEPS_MAX: Final = 10_000
 async def pipelines(
     snapshot: Snapshot, project: str, after: str, count: int, *, name_part: str, among: Sequence[str] | None = None
 ) -> list[str]:
-    """A page of the names of pipelines that have runs: of all, or of those `among` some."""
+    """Return a page of the names of pipelines that have runs, optionally restricted to those in `among`."""
     only = None if among is None else json.dumps(among)
     return [name for (name,) in await snapshot.rows(_PIPELINES, (project, after, name_part, count, only))]
 
 
 async def default_branch(snapshot: Snapshot, project: str, name: str) -> str | None:
-    """The default branch of the repository whose pipeline this is, if the pipeline has run there."""
+    """Return the default branch of the pipeline's repository if the pipeline has run on that branch, otherwise None."""
     beginnings = [name[:at] for at, char in enumerate(name) if char == "/"]
     branch: str | None = None
     if beginnings:
@@ -37,9 +37,10 @@ async def default_branch(snapshot: Snapshot, project: str, name: str) -> str | N
 
 
 async def last_runs(snapshot: Snapshot, project: str, name: str, branch: str | None, count: int) -> list[Row]:
-    """The last runs of a pipeline, or those on a branch, the newest first.
+    """Return a pipeline's latest runs, optionally only those on a branch, newest first.
 
-    Backfills count only if it has no other trusted runs, and untrusted ones only if it has no others at all.
+    Backfill runs are used only if there are no other trusted runs, and untrusted runs only if there are no others at
+    all.
     """
     sql, ref = (_LAST_RUNS, ()) if branch is None else (_LAST_RUNS_OF_REF, (BRANCHES + branch,))
     for is_untrusted, is_backfill in ((None, 0), (None, 1), (1, 0)):
@@ -49,27 +50,27 @@ async def last_runs(snapshot: Snapshot, project: str, name: str, branch: str | N
 
 
 async def schedules_of(snapshot: Snapshot, project: str, names: Sequence[str]) -> list[Row]:
-    """The schedules of these pipelines that are not paused: `pipeline`, `spec`, `decided_until`."""
+    """Return `pipeline`, `spec` and `decided_until` for each enabled schedule of these pipelines."""
     return await snapshot.rows(_SCHEDULES, (project, json.dumps(names), BRANCHES))
 
 
 async def tasks_of(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
-    """The tasks that have run in these runs themselves or were hits, in the order of the runs."""
+    """Return the tasks that were executed in these runs or reused a result, in run order."""
     return await snapshot.rows(_TASKS, (json.dumps(run_ids), _TASKS_MAX))
 
 
 async def specs_of(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
-    """`name`, `spec` and `attempt_id` of the first tasks that have run in these runs themselves."""
+    """Return `name`, `spec` and `attempt_id` for a limited number of the tasks that were executed in these runs."""
     return await snapshot.rows(_SPECS, (json.dumps(run_ids), _SPECS_MAX))
 
 
 async def steps_of(snapshot: Snapshot, attempt_ids: Sequence[str]) -> list[Row]:
-    """The steps of these attempts that have run."""
+    """Return the steps that were executed in these attempts."""
     return await snapshot.rows(_STEPS, (json.dumps(attempt_ids), _STEPS_MAX))
 
 
 async def reports_of(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
-    """The summaries of test reports in these runs, in the order of the runs: `run_id`, `task`, `attempt`, `summary`."""
+    """Return `run_id`, `task`, `attempt` and `summary` for the test reports of these runs, in run order."""
     return await snapshot.rows(_REPORTS, (json.dumps(run_ids), _REPORTS_MAX))
 
 
@@ -103,7 +104,8 @@ WHERE project = ?1 AND name = ?2 AND is_untrusted IS ?4 AND git_ref = ?6 AND rep
   AND git_event IS NOT 'manual' AND is_backfill = ?5
 ORDER BY id DESC LIMIT ?3
 """
-# Only a plan knows the name of what a schedule runs. So that is taken from its last run, or from that of its file.
+# Only a plan has the name of the pipeline that a schedule runs, so take it from the latest run of the schedule or of
+# its file.
 _SCHEDULES: Final = """
 SELECT pipeline, spec, decided_until FROM (
   SELECT spec, decided_until, COALESCE(
@@ -115,7 +117,7 @@ SELECT pipeline, spec, decided_until FROM (
   FROM schedule WHERE project = ?1 AND is_enabled = 1)
 WHERE pipeline IN (SELECT value FROM json_each(?2))
 """
-# CROSS JOIN keeps the order of the list, so that LIMIT ends the reading.
+# CROSS JOIN preserves the order of the list, so that LIMIT stops the scan early.
 _OF_RUNS: Final = "FROM json_each(?) AS asked CROSS JOIN task ON task.run_id = asked.value"
 _HAS_RUN: Final = "task.attempt_id IS NOT NULL AND task.kept_from IS NULL AND task.finished_at IS NOT NULL"
 _TASKS: Final = f"""

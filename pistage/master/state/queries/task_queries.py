@@ -16,7 +16,10 @@ from pistage.master.state.queries.reuse_queries import IS_HELD
 
 
 async def tasks_to_show(snapshot: Snapshot, run_id: str, task_name: str | None) -> list[Row]:
-    """The tasks of a run, or only this one. Large outputs are left out where many tasks are shown."""
+    """Return the tasks of a run for display, or only the named task.
+
+    Large outputs are omitted when many tasks are shown.
+    """
     [outputs] = await snapshot.rows(_OUTPUTS, (run_id,))
     is_small = task_name is not None or outputs["size"] <= limits.SHOWN_OUTPUTS_CHARS_MAX
     chars_max = _ANY_LENGTH if is_small else limits.SHOWN_OUTPUTS_CHARS_MAX // outputs["count"]
@@ -38,7 +41,7 @@ WHERE task.run_id = ?1 AND name = COALESCE(?2, name) ORDER BY task.position
 
 
 async def tasks_to_explain(snapshot: Snapshot, run_id: str) -> list[Row]:
-    """The tasks of a run, with what they may wait for."""
+    """Return the tasks of a run, with the columns needed to explain what each is waiting for."""
     return await snapshot.rows(_TO_EXPLAIN, (run_id,))
 
 
@@ -55,7 +58,7 @@ FROM task WHERE run_id = ? ORDER BY position
 
 
 async def attempts_by_position(snapshot: Snapshot, run_id: str) -> dict[int, list[Row]]:
-    """The attempts of each task of a run that has any, the oldest first."""
+    """Return the attempts of a run's tasks, keyed by task position, oldest first."""
     found: dict[int, list[Row]] = {}
     for attempt in await snapshot.rows(ATTEMPTS, (run_id,)):
         found.setdefault(attempt["position"], []).append(attempt)
@@ -63,7 +66,7 @@ async def attempts_by_position(snapshot: Snapshot, run_id: str) -> dict[int, lis
 
 
 async def steps_by_attempt(snapshot: Snapshot, run_id: str) -> dict[str, dict[str, Row]]:
-    """The steps that have begun, by the id of their attempt and their own."""
+    """Return the started steps of a run, keyed by attempt id and step id."""
     found: dict[str, dict[str, Row]] = {}
     for step in await snapshot.rows(_STEPS, (run_id,)):
         found.setdefault(step["attempt_id"], {})[step["id"]] = step
@@ -73,9 +76,9 @@ async def steps_by_attempt(snapshot: Snapshot, run_id: str) -> dict[str, dict[st
 _THEIR_ATTEMPTS = f"""
 task JOIN attempt ON (attempt.run_id, attempt.position) = {HOME}
 """
-#: The name of the `agent` of an `attempt`. Of a retired agent, only the credential is left.
+#: SQL expression: the name of the agent of `attempt`. For a retired agent, it comes from the remaining credential.
 AGENT_NAME: Final = "COALESCE(agent.name, (SELECT MAX(name) FROM agent_credential WHERE agent_id = attempt.agent_id))"
-#: The attempts of a run's tasks, in their order.
+#: Selects the attempts of a run's tasks, in order.
 ATTEMPTS: Final = f"""
 SELECT attempt.id, task.position, attempt.number, attempt.agent_id, attempt.fence,
   {AGENT_NAME} AS agent_name, attempt.is_returned,
@@ -96,7 +99,7 @@ FROM {_THEIR_ATTEMPTS} JOIN step ON step.attempt_id = attempt.id WHERE task.run_
 
 
 async def running_with_async_steps(snapshot: Snapshot, run_id: str) -> list[tuple[int, Task, dict[str, State]]]:
-    """Each running task that has an `async` step: its position, its plan, and the states of its begun steps."""
+    """Return the position, plan and step states of each running task that has an `async` step."""
     return [
         (position, codec.from_json(Task, spec), {step: State(state) for step, state in json.loads(states).items()})
         for position, spec, states in await snapshot.rows(_RUNNING, (run_id,))
@@ -111,12 +114,15 @@ FROM task WHERE run_id = ? AND state = 'running' AND {SPEC} LIKE '%"is_async":tr
 
 
 async def due_to_resolve(snapshot: Snapshot, count: int) -> list[Row]:
-    """The next tasks whose late values are to be evaluated."""
+    """Return the next tasks whose runtime expressions the leader must evaluate."""
     return await snapshot.rows(_DUE, (count,))
 
 
 async def needed_by(snapshot: Snapshot, due: Row, read: Sequence[str]) -> tuple[int, list[Row]]:
-    """The length of the outputs of the tasks `read`, and the tasks that a due one needs: none if it is too long."""
+    """Return the total length of the outputs of the tasks in `read`, and the dependencies of the task `due`.
+
+    The list is empty if the outputs exceed the size limit.
+    """
     about = (due["run_id"], due["needs"], json.dumps(read))
     size = int(await snapshot.value(_READ_CHARS, about) or 0)
     return size, await snapshot.rows(_NEEDED, about) if size <= limits.READ_OUTPUTS_CHARS_MAX else []

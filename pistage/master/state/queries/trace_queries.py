@@ -1,4 +1,4 @@
-"""Queries for the runs that have ended, in that order, and for the parts of a run that become spans."""
+"""Queries for trace export: finished runs in order, and the tasks, attempts and steps that become spans."""
 
 from __future__ import annotations
 
@@ -34,39 +34,42 @@ _STEPS: Final = "SELECT id, state, failure, exit_code, started_at, finished_at F
 
 
 async def cursor(snapshot: Snapshot) -> int | None:
-    """The event up to which the traces of all ended runs are exported; None if tracing was never on."""
+    """Return the id of the event up to which traces have been exported, or None if tracing was never enabled."""
     text = await snapshot.value("SELECT value FROM meta WHERE key = ?", (meta.TRACED_UNTIL,))
     return None if text is None else int(text)
 
 
 async def last_event(snapshot: Snapshot) -> int:
-    """The id of the newest event; 0 if there is none."""
+    """Return the id of the newest event, or 0 if there is none."""
     return int(await snapshot.value("SELECT MAX(id) FROM event") or 0)
 
 
 async def events_after(snapshot: Snapshot, event_id: int, count: int) -> list[Row]:
-    """The next events of all runs. `is_end` marks the end of a run."""
+    """Return the next events of all runs after `event_id`. The column `is_end` marks the end of a run."""
     sql = "SELECT id, run_id, at, kind = 'run_finished' AS is_end FROM event WHERE id > ? ORDER BY id LIMIT ?"
     return await snapshot.rows(sql, (event_id, count))
 
 
 async def run_with_tasks(snapshot: Snapshot, run_id: str) -> tuple[Row | None, list[Row]]:
-    """A run, unless it was removed, and its tasks. A matrix comes before its legs, and starts with the first."""
+    """Return a run, or None if it was deleted, and its tasks.
+
+    A matrix precedes its jobs, and has the start time of the first one.
+    """
     return await snapshot.row(_RUN, (run_id,)), await snapshot.rows(_TASKS, (run_id,))
 
 
 async def plan_of_task(snapshot: Snapshot, run_id: str, position: int) -> Task | None:
-    """The plan of a task that is no leg; None if it was removed or is damaged."""
+    """Return the plan of a task that is not a matrix job, or None if it was deleted or is corrupt."""
     spec = await snapshot.value("SELECT spec FROM task WHERE run_id = ? AND position = ?", (run_id, position))
     task: Task | None = codec.from_json_or_none(Task, spec or "")
     return task
 
 
 async def attempts(snapshot: Snapshot, run_id: str, position: int) -> list[Row]:
-    """The attempts that a task made in this run, oldest first."""
+    """Return a task's attempts in this run, oldest first."""
     return await snapshot.rows(_ATTEMPTS, (run_id, position))
 
 
 async def steps(snapshot: Snapshot, attempt_id: str) -> list[Row]:
-    """The steps and services that an attempt has reported."""
+    """Return the steps and services that an attempt has reported."""
     return await snapshot.rows(_STEPS, (attempt_id,))

@@ -11,34 +11,37 @@ from pistage.master.state.database import Snapshot
 
 
 async def webhooks(snapshot: Snapshot, project: str, after: str, count: int) -> list[Row]:
-    """A page of webhooks, by name."""
+    """Return a page of a project's webhooks, ordered by name."""
     sql = f"{_WEBHOOKS} WHERE project = ? AND name > ? ORDER BY name LIMIT ?"
     return await snapshot.rows(sql, (project, after, count))
 
 
 async def webhook(snapshot: Snapshot, project: str, name: str) -> Row | None:
-    """The webhook of this name."""
+    """Return the named webhook, or None."""
     return await snapshot.row(f"{_WEBHOOKS} WHERE project = ? AND name = ?", (project, name))
 
 
 async def webhook_with_id(snapshot: Snapshot, webhook_id: str) -> Row | None:
-    """The webhook with this id."""
+    """Return the webhook with this id, or None."""
     return await snapshot.row(f"{_WEBHOOKS} WHERE id = ?", (webhook_id,))
 
 
 async def signing(snapshot: Snapshot, project: str, name: str) -> Row | None:
-    """What checks a delivery to a webhook. Anybody can cause this query, so it does not read the definition."""
+    """Return the columns needed to verify a delivery's signature.
+
+    Unauthenticated requests trigger this query, so it does not read the pipeline file.
+    """
     sql = "SELECT id, project, name, spec, secret FROM webhook WHERE project = ? AND name = ?"
     return await snapshot.row(sql, (project, name))
 
 
 async def deliveries(snapshot: Snapshot, webhook_id: str, count: int) -> list[Row]:
-    """The latest deliveries that made runs."""
+    """Return a webhook's latest deliveries that created runs."""
     return await snapshot.rows(_DELIVERIES, (webhook_id, count))
 
 
 async def earlier_delivery(snapshot: Snapshot, webhook_id: str, keys: Sequence[str], now: int) -> Row | None:
-    """The run of the first delivery that had one of these keys, and is still remembered."""
+    """Return the run of the earliest remembered delivery that had one of these keys, or None."""
     return await snapshot.row(_EARLIER, (webhook_id, codec.canonical_json(keys), now))
 
 
@@ -58,5 +61,5 @@ ORDER BY delivery.at, delivery.key LIMIT 1
 
 
 async def first_in_clear(snapshot: Snapshot) -> Row | None:
-    """A webhook whose secret is not encrypted."""
+    """Return one webhook whose secret is not yet encrypted, or None."""
     return await snapshot.row(f"{_WEBHOOKS} WHERE secret <> '' ORDER BY id LIMIT 1")

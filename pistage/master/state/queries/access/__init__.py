@@ -1,1 +1,5 @@
-"""The SQL that reads who may do what, and who did what."""
+"""Queries for access control and auditing.
+
+The modules cover users and tokens, single sign-on, projects and their strictness, objects that depend on a user's role,
+debug shells, and the audit log. See docs/internals/decisions/0024-access.md.
+"""

@@ -1,4 +1,7 @@
-"""Queries for the lists of users, members and tokens. Checks of requests read the `Directory` instead."""
+"""Queries for listing users, project members and API tokens.
+
+Request authorization uses the in-memory `Directory` instead.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ SELECT member.user AS name, kind, project, is_operator OR is_operator_by_group A
   MAX(CASE WHEN is_by_group THEN role END) AS role_by_group
 FROM member JOIN user ON user.name = member.user
 """
-#: The tokens that a caller could have made; `token_rules` says which those are, and `_seen_by` gives ?1 to ?5.
+#: Selects the tokens that a caller could have created, as defined by `token_rules`. `_seen_by` supplies ?1 to ?5.
 _TOKENS: Final = """
 SELECT id, name, user, project, role, owner, made_at, ends_at, used_at FROM token
 WHERE (?1
@@ -34,7 +37,10 @@ WHERE (?1
 
 
 async def users(snapshot: Snapshot, after: str, count: int) -> list[Row]:
-    """Some users after a name. `roles` is a JSON list of project and role, where a project can stand twice."""
+    """Return a page of users, ordered by name.
+
+    `roles` is a JSON list of project and role pairs, in which a project can appear twice.
+    """
     return await snapshot.rows(f"{_USERS} WHERE name > ? ORDER BY name LIMIT ?", (after, count))
 
 
@@ -43,7 +49,7 @@ async def user(snapshot: Snapshot, name: str) -> Row | None:
 
 
 async def members(snapshot: Snapshot, project: str, after: str, count: int) -> list[Row]:
-    """Some members of a project after a name, each with `role_by_hand` and `role_by_group`."""
+    """Return a page of a project's members, ordered by name, each with `role_by_hand` and `role_by_group`."""
     sql = f"{_MEMBERS} WHERE project = ? AND member.user > ? GROUP BY member.user ORDER BY member.user LIMIT ?"
     return await snapshot.rows(sql, (project, after, count))
 
@@ -55,14 +61,14 @@ async def member(snapshot: Snapshot, project: str, name: str) -> Row | None:
 async def tokens(
     snapshot: Snapshot, caller: Caller, of_user: str | None, after: tuple[str, str], count: int
 ) -> list[Row]:
-    """Some of the tokens that the caller may see and revoke, after a user and an id."""
+    """Return a page of the tokens that the caller may view and revoke, ordered by user and id."""
     only = "?6 IS NULL" if of_user is None else "user = ?6"
     sql = f"{_TOKENS} AND {only} AND (user, id) > (?7, ?8) ORDER BY user, id LIMIT ?9"
     return await snapshot.rows(sql, (*_seen_by(caller), of_user, *after, count))
 
 
 async def token(snapshot: Snapshot, caller: Caller, token_id: str) -> Row | None:
-    """A token, if the caller may see and revoke it."""
+    """Return a token if the caller may view and revoke it, otherwise None."""
     return await snapshot.row(f"{_TOKENS} AND id = ?6", (*_seen_by(caller), token_id))
 
 

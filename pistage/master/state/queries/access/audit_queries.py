@@ -1,4 +1,4 @@
-"""Reads the audit trail."""
+"""Queries for the audit log."""
 
 from __future__ import annotations
 
@@ -10,12 +10,15 @@ from pistage.core.commands import AuditOutcome
 from pistage.master.state.database import Snapshot
 from pistage.value import Frozen
 
-_PROBED_MAX: Final = 20_000  # entries of an index that are counted
+_PROBED_MAX: Final = 20_000  # index entries to count when estimating an index's selectivity
 _COLUMNS: Final = "id, at, first_at, count, outcome, user, project, action, credential, address, target, details"
 
 
 class AuditFilter(Frozen):
-    """Which rows are wanted; None is any. They are from `since` on, and before the time and the id in `before`."""
+    """The criteria for an audit log query.
+
+    None matches everything. Entries start at the time `since`, and precede the time and id in `before`.
+    """
 
     since: int
     before: tuple[int, int]
@@ -26,11 +29,11 @@ class AuditFilter(Frozen):
 
 
 async def newest_rows(snapshot: Snapshot, wanted: AuditFilter, count: int) -> list[Row]:
-    """The newest of the wanted rows, in that order."""
+    """Return the audit log entries that match a filter, newest first."""
     named = {"user": wanted.user, "action": wanted.action, "project": wanted.project, "outcome": wanted.outcome}
     given = {column: str(value) for column, value in named.items() if value is not None}
     indexed = {column: value for column, value in given.items() if (column, value) != ("outcome", "done")}
-    # Without statistics SQLite cannot know which index narrows most.
+    # Without statistics, SQLite cannot know which index is the most selective, so measure that here.
     sizes = dict.fromkeys(indexed or ["time"], 0)
     for column in indexed if len(indexed) > 1 else ():
         sql, parameters = _query("1", wanted, {column: given[column]}, column, _PROBED_MAX)
@@ -50,7 +53,7 @@ def _query(
 
 
 async def last_done(snapshot: Snapshot, action: str, target: str) -> int | None:
-    """When this was last done to that target, if a row says so."""
+    """Return the time at which `action` last succeeded on `target` according to the audit log, or None."""
     at: int | None = await snapshot.value(
         """
         SELECT at FROM audit INDEXED BY audit_by_action
@@ -62,5 +65,5 @@ async def last_done(snapshot: Snapshot, action: str, target: str) -> int | None:
 
 
 async def has_rows_before(snapshot: Snapshot, at: int) -> bool:
-    """Whether any row is older than that."""
+    """Return whether any audit log entry is older than `at`."""
     return await snapshot.row("SELECT 1 FROM audit WHERE at < ? LIMIT 1", (at,)) is not None

@@ -1,4 +1,4 @@
-"""Queries for what depends on the roles of users."""
+"""Queries for the triggers, notification channels and tokens that depend on a user's role."""
 
 from __future__ import annotations
 
@@ -18,12 +18,15 @@ SELECT EXISTS (SELECT 1 FROM former_user WHERE name = ?1) AS was_user,
 
 
 async def of_user(snapshot: Snapshot, name: str, now: int) -> list[Row]:
-    """The rows for `owners.lost_among`."""
+    """Return the objects that depend on a user's role, as rows for `owners.lost_among`."""
     return await snapshot.rows(owners.DEPENDENTS, (name, now))
 
 
 async def stop_reason(snapshot: Snapshot, kind: DependentKind, project: str, name: str, *makers: str) -> str:
-    """Why a trigger or a receiver has stopped, as the state machine decides it; "" if it has not."""
+    """Return the reason why a trigger or notification channel has stopped, or "" if it has not.
+
+    This applies the same rule as the state machine.
+    """
     for maker in makers:
         ((was_user, is_editor),) = await snapshot.rows(_STANDING, (maker, project))
         if is_editor == 0 or (is_editor is None and was_user):
@@ -32,12 +35,15 @@ async def stop_reason(snapshot: Snapshot, kind: DependentKind, project: str, nam
 
 
 async def stop_reason_of_schedule(snapshot: Snapshot, row: Row) -> str:
-    """The same for a schedule. One that a repository has is taken over with that."""
+    """Return the reason why a schedule has stopped, or "".
+
+    A repository's schedule is taken over together with its repository.
+    """
     kind = DependentKind.REPOSITORY if row["repository"] else DependentKind.SCHEDULE
     return await stop_reason(snapshot, kind, row["project"], row["repository"] or row["name"], row["owner"])
 
 
 async def tokens_of_others(snapshot: Snapshot, maker: str) -> dict[str, Row]:
-    """The tokens of others that a user has seen, by id."""
+    """Return the tokens of other users that this user created or has seen, keyed by id."""
     sql = f"SELECT id, user, project, role, ends_at, name FROM token WHERE {owners.HAS_SEEN.format('token')}"
     return {row["id"]: row for row in await snapshot.rows(f"{sql} AND user != ?1", (maker,))}

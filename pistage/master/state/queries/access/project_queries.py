@@ -1,4 +1,4 @@
-"""Queries for projects: their settings, and what they use."""
+"""Queries for project settings and quota usage."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _USES: Final = (
 
 
 class ProjectSettings(Frozen):
-    """What an operator has set for a project."""
+    """The settings that a cluster administrator has configured for a project."""
 
     is_public: bool = False
     is_strict: bool = False
@@ -38,7 +38,7 @@ class ProjectSettings(Frozen):
 
 
 async def settings_of(snapshot: Snapshot, names: Sequence[str]) -> dict[str, ProjectSettings]:
-    """The settings of these projects; the defaults for those without a row."""
+    """Return the settings of each project, using the defaults for projects without a row."""
     found = dict.fromkeys(names, ProjectSettings())
     for row in await snapshot.rows(_SETTINGS, (json.dumps(names),)):
         found[row["name"]] = ProjectSettings(
@@ -51,7 +51,7 @@ async def settings_of(snapshot: Snapshot, names: Sequence[str]) -> dict[str, Pro
 
 
 async def use_of(snapshot: Snapshot, names: Sequence[str]) -> dict[str, ProjectUse]:
-    """What each of these projects uses, by the fields of a quota."""
+    """Return each project's current usage of the resources that a quota can limit."""
     found = {name: dict.fromkeys(_QUOTA_KEYS, 0) for name in names}
     for sql in _USES:
         for row in await snapshot.rows(sql, (json.dumps(names),)):

@@ -1,4 +1,4 @@
-"""Queries for shells: where one can be opened, and what it would reach."""
+"""Queries for debug shells: the steps in which one can be opened, and the tasks that it could access."""
 
 from __future__ import annotations
 
@@ -36,21 +36,24 @@ ORDER BY task.position <> ?2, task.position
 
 
 async def running_attempt(snapshot: Snapshot, run_id: str, task: str) -> Row | None:
-    """The attempt of a task that its agent works on, with its run and that agent."""
+    """Return a task's running attempt with its run and agent, or None."""
     return await snapshot.row(_RUNNING, (run_id, task))
 
 
 async def title_and_state(snapshot: Snapshot, run_id: str, task: str) -> tuple[str, str]:
-    """The title of a run, and the state of a task that it has."""
+    """Return a run's title (`name#42`) and the state of one of its tasks, which must exist."""
     [(name, number, state)] = await snapshot.rows(_TITLE_AND_STATE, (run_id, task))
     return f"{name}#{number}", state
 
 
 async def open_steps(snapshot: Snapshot, attempt_id: str) -> list[Row]:
-    """The steps of an attempt that have begun and not ended, and whether each `is_held`."""
+    """Return an attempt's running steps. The column `is_held` marks those that are paused for debugging."""
     return await snapshot.rows(_OPEN_STEPS, (attempt_id,))
 
 
 async def begun_within_reach(snapshot: Snapshot, run_id: str, position: int) -> list[Row]:
-    """A task, and those of its gang that have had an attempt: they share volumes or networks."""
+    """Return a task and its co-located tasks that have had an attempt.
+
+    A shell can reach them through shared volumes or networks.
+    """
     return await snapshot.rows(_WITHIN_REACH, (run_id, position))

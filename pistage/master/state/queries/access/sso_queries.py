@@ -1,4 +1,4 @@
-"""Queries for users of single sign-on."""
+"""Queries for single sign-on (SSO) users."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from pistage.master.state.database import Snapshot
 
 
 async def name_of(snapshot: Snapshot, subject: str) -> str | None:
-    """The name of the user with this subject, if there is one."""
+    """Return the name of the user with this single sign-on subject, or None."""
     name: str | None = await snapshot.value("SELECT name FROM user WHERE subject = ?", (subject,))
     return name
 
 
 async def is_taken(snapshot: Snapshot, name: str) -> bool:
-    """Whether a user has this name, or had it."""
+    """Return whether this is the current or former name of a user."""
     return await snapshot.row(IS_NAME_OF_USER, (name,)) is not None
 
 
 async def has_lapsed_groups(snapshot: Snapshot, at: int) -> bool:
-    """Whether `LapseGroups` would end a role at this time."""
+    """Return whether `LapseGroups` would remove any group-based role at this time."""
     return await snapshot.row(group_expiry.DUE, (None, at)) is not None

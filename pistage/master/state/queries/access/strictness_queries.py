@@ -1,4 +1,4 @@
-"""Queries for the parts of a project that strictness affects."""
+"""Queries for the secrets, repositories, agents and members that are affected when a project is strict."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ ORDER BY agent.name, agent.id
 
 
 async def secret_rules(snapshot: Snapshot, project: str) -> list[Row]:
-    """The name and the rule of each secret that a step can name."""
+    """Return the name and rule of each secret that a step can reference."""
     sql = "SELECT name, rule FROM secret WHERE project = ? AND NOT instr(name, ':') ORDER BY name"
     return await snapshot.rows(sql, (project,))
 
 
 async def repositories_by_secret(snapshot: Snapshot, project: str) -> dict[str, set[str]]:
-    """The repositories whose recent runs name each secret."""
+    """Map each secret to the repositories whose recent runs reference it."""
     found: dict[str, set[str]] = {}
     for repository, spec in await snapshot.rows(_RECENT_TASKS, (project,)):
         for use in secret_uses_of(json.loads(spec), None):
@@ -52,33 +52,33 @@ async def repositories_by_secret(snapshot: Snapshot, project: str) -> dict[str, 
 
 
 async def recent_warnings(snapshot: Snapshot, project: str) -> list[Row]:
-    """Load the repository, the file and the warnings of the latest run of each pipeline, except for pull requests."""
+    """Load the repository, file and warnings of each pipeline's latest run, excluding pull requests."""
     return await snapshot.rows(_RECENT_WARNINGS, (project,))
 
 
 async def forges_in_use(snapshot: Snapshot, project: str) -> list[Row]:
-    """The name and the settings of each forge that has a repository."""
+    """Return the name and settings of each Git provider that has a repository."""
     sql = """SELECT name, spec FROM forge WHERE project = ?1
     AND name IN (SELECT forge FROM repository WHERE project = ?1) ORDER BY name"""
     return await snapshot.rows(sql, (project,))
 
 
 async def has_repositories(snapshot: Snapshot, project: str) -> bool:
-    """Whether the project has a repository."""
+    """Return whether a project has any repositories."""
     return await snapshot.row("SELECT 1 FROM repository WHERE project = ? LIMIT 1", (project,)) is not None
 
 
 async def agents_of(snapshot: Snapshot, project: str) -> list[Row]:
-    """The agents that take tasks of the project, and whether each used a join token."""
+    """Return the agents that accept a project's tasks, and whether each joined with a join token."""
     return await snapshot.rows(_AGENTS, (project,))
 
 
 async def members_by_group(snapshot: Snapshot, project: str) -> list[str]:
-    """The users who have a role in the project through a group of single sign-on."""
+    """Return the users who have a role in a project through a single sign-on group."""
     sql = "SELECT user FROM member WHERE project = ? AND is_by_group ORDER BY user"
     return [name for (name,) in await snapshot.rows(sql, (project,))]
 
 
 async def is_strict(snapshot: Snapshot, project: str) -> bool:
-    """Whether the project is strict."""
+    """Return whether a project is strict."""
     return bool(await snapshot.value(f"SELECT {strict_sql('?')}", (project,)))

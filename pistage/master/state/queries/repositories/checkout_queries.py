@@ -1,4 +1,4 @@
-"""Queries for what the checkout of a run may read."""
+"""Queries that determine which repositories a run's checkout may read."""
 
 from __future__ import annotations
 
@@ -13,12 +13,15 @@ SELECT COALESCE(repository, ''), IIF(is_untrusted, COALESCE(NULLIF(stranger, '')
 
 
 async def repository_and_stranger(snapshot: Snapshot, run_id: str) -> tuple[str, str]:
-    """The name of a run's repository, and whose the run is if it is untrusted; "" for either if there is none."""
+    """Return the name of a run's repository, and its external contributor key if it is untrusted.
+
+    Each is "" if there is none.
+    """
     ((name, stranger),) = await snapshot.rows(_OF_RUN, (run_id,))
     return name, stranger
 
 
 async def of_project(snapshot: Snapshot, project: str) -> list[StoredRepository]:
-    """The repositories of a project."""
+    """Return a project's repositories, ordered by name."""
     rows = await snapshot.rows(f"SELECT {COLUMNS} FROM repository WHERE project = ? ORDER BY name", (project,))
     return [StoredRepository.of(tuple(row)) for row in rows]

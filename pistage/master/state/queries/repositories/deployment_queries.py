@@ -1,4 +1,4 @@
-"""Queries for the leader's verdicts on deployments."""
+"""Queries that give the leader the data it needs to decide whether deployments may proceed."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from pistage.core.repositories.environments import EnvironmentRule
 from pistage.master.state.database import Snapshot
 from pistage.value import Frozen
 
-_AT_ONCE: Final = 20  # verdicts in a command; each may skip thousands of tasks
-# A holder whose run has not started gives way to a run that has: see `environments`.
+_AT_ONCE: Final = 20  # verdicts per command; each may skip thousands of tasks
+# A lock holder whose run has not started yields to a run that has; see `environments`.
 _HAS_TURN: Final = """
 deployment.state = 'queued' AND NOT EXISTS (
   SELECT 1 FROM deployment AS holder JOIN run ON run.id = holder.run_id
@@ -40,7 +40,8 @@ _BEGUN: Final = f"""
 SELECT {_ORDERED} FROM deployment WHERE project = ? AND environment = ? AND begun IS NOT NULL
 ORDER BY begun DESC LIMIT ?
 """
-# The name of its home outlives that repository, so a removal opens the environment to nobody.
+# The name of the environment's home repository outlives that repository, so removing it does not open the environment
+# to others.
 _ENVIRONMENT: Final = """
 SELECT fence, rule, (
   SELECT repository FROM deployment WHERE project = ?1 AND environment = ?2 AND +repository_id = home_id
@@ -51,19 +52,22 @@ _HEAD: Final = "SELECT commit_id FROM head WHERE repository_id = ? AND ref = 're
 
 
 class OrderedDeployment(Frozen):
-    """What orders a deployment. A higher `age` means that its first run was made later."""
+    """The attributes that determine the order of deployments.
+
+    A higher `age` means that the original run was created later.
+    """
 
     title: str
     age: int
     is_rollback: bool = False
-    is_protected: bool = False  # it is of the default branch, or a rule has allowed it
+    is_protected: bool = False  # it is from the default branch, or the environment's rule allowed it
     repository: str | None = None
     commit: str = ""
     begun_at: int = 0
 
 
 class DeploymentCase(Frozen):
-    """A deployment that waits for a verdict, and its environment as it is at `fence`."""
+    """A deployment that awaits the leader's verdict, with the state of its environment as of `fence`."""
 
     run_id: str
     position: int
@@ -71,25 +75,25 @@ class DeploymentCase(Frozen):
     has_problem: bool
     is_untrusted: bool
     repository_id: str | None
-    stored: StoredRepository | None  # None without a repository, or if that was removed
+    stored: StoredRepository | None  # None if the run has no repository, or it was removed
     ref: str
     default_branch: str
     default_head: str | None
     environment: str
     fence: int
     rule: EnvironmentRule
-    home: str | None  # the repository of the last protected deployment
-    begun: tuple[OrderedDeployment, ...]  # the last one first
-    known_since: int = 0  # `begun` may lack deployments from before this time
+    home: str | None  # repository of the last protected deployment
+    begun: tuple[OrderedDeployment, ...]  # the environment's started deployments, latest first
+    known_since: int = 0  # `begun` may be missing deployments from before this time
 
 
 async def due_environments(snapshot: Snapshot) -> list[tuple[str, str]]:
-    """Project and name of the environments in which a deployment waits for a verdict."""
+    """Return the project and name of each environment in which a deployment awaits a verdict."""
     return [(project, name) for project, name in await snapshot.rows(_DUE)]
 
 
 async def due_cases(snapshot: Snapshot, project: str, name: str) -> list[DeploymentCase]:
-    """The next deployments of an environment that wait for a verdict, in the order in which they get the lock."""
+    """Return an environment's next deployments that await a verdict, in the order in which they would get the lock."""
     fence, rule, home = await snapshot.row(_ENVIRONMENT, (project, name)) or (0, "{}", None)
     begun = tuple(map(_ordered, await snapshot.rows(_BEGUN, (project, name, limits.DEPLOYMENTS_KEPT))))
     (restored_at,) = await snapshot.row("SELECT value FROM meta WHERE key = ?", (meta.RESTORED_AT,)) or (0,)
@@ -121,7 +125,7 @@ async def due_cases(snapshot: Snapshot, project: str, name: str) -> list[Deploym
 
 
 async def repository_of(snapshot: Snapshot, repository_id: str | None) -> StoredRepository | None:
-    """The repository of a deployment; None if it has none, or that was removed."""
+    """Return a deployment's repository, or None if it has none or the repository was removed."""
     row = await snapshot.row(f"SELECT {COLUMNS} FROM repository WHERE id = ?", (repository_id,))
     return None if row is None else StoredRepository.of(tuple(row))
 

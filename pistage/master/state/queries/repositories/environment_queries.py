@@ -1,4 +1,4 @@
-"""Queries for environments and their history, and the JSON of these."""
+"""Queries for environments and their deployment history, and their conversion to JSON for the API."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ ORDER BY name LIMIT ?3
 
 
 async def page(snapshot: Snapshot, project: str, after: str, count: int, *, pipeline: str | None) -> list[Row]:
-    """The environments after a name; with a `pipeline`, those that it has deployments for."""
+    """Return a page of environments, ordered by name. With `pipeline`, return only those that it has deployments for."""
     return await snapshot.rows(_PAGE, (project, after, count, pipeline))
 
 
 async def named(snapshot: Snapshot, project: str, name: str) -> Row:
-    """PistageError `not_found` if the project has no such environment."""
+    """Return the named environment, or raise PistageError `not_found`."""
     sql = "SELECT project, name, rule, home_id FROM environment WHERE project = ? AND name = ?"
     if (row := await snapshot.row(sql, (project, name))) is None:
         raise PistageError(Code.NOT_FOUND, f"no environment {name[:200]!r}", hint="pistage environment ls lists them")
@@ -54,25 +54,26 @@ async def named(snapshot: Snapshot, project: str, name: str) -> Row:
 
 
 async def current(snapshot: Snapshot, project: str, name: str) -> Row | None:
-    """The last deployment that has begun."""
+    """Return an environment's most recently started deployment, or None."""
     return await snapshot.row(_LAST.format(""), (project, name))
 
 
 async def of_task(snapshot: Snapshot, run_id: str, task: str) -> Row | None:
-    """The deployment of a task."""
+    """Return a task's deployment, or None if the task does not deploy."""
     return await snapshot.row(f"{_SELECT} WHERE run_id = ? AND task = ?", (run_id, task))
 
 
 async def success_of(snapshot: Snapshot, name: str, run_id: str) -> Row | None:
-    """The deployment of a run to an environment, if it has succeeded."""
+    """Return a run's deployment to an environment if it succeeded, otherwise None."""
     sql = f"{_SELECT} WHERE run_id = ? AND environment = ? AND +deployment.state = 'succeeded'"
     return await snapshot.row(sql, (run_id, name))
 
 
 async def previous_success(snapshot: Snapshot, project: str, name: str) -> Row | None:
-    """The success before the current release was first deployed, so that a second rollback goes further back.
+    """Return the default rollback target: the last success before the current release was first deployed.
 
-    A rollback that has not succeeded is repeated. Of a release that was deployed several times, this is the last run.
+    A second rollback therefore goes further back, but a rollback that did not succeed is repeated. If the target
+    release was deployed several times, its last run is returned.
     """
     row = await current(snapshot, project, name)
     if row is not None and not (row["is_rollback"] and row["state"] != State.SUCCEEDED):
@@ -81,7 +82,7 @@ async def previous_success(snapshot: Snapshot, project: str, name: str) -> Row |
 
 
 async def environment_view(snapshot: Snapshot, row: Row) -> Environment:
-    """An environment in JSON."""
+    """Convert an environment to its JSON form for the API."""
     place, rule = (row["project"], row["name"]), codec.from_json(EnvironmentRule, row["rule"])
     return {
         "name": row["name"],
@@ -95,7 +96,7 @@ async def environment_view(snapshot: Snapshot, row: Row) -> Environment:
 
 
 async def shown(snapshot: Snapshot, project: str, name: str) -> ShownEnvironment:
-    """An environment with its history. PistageError `not_found`."""
+    """Return an environment with its deployment history in JSON form, or raise PistageError `not_found`."""
     return {
         **await environment_view(snapshot, await named(snapshot, project, name)),
         "history": [_view(row) for row in await snapshot.rows(_HISTORY, (project, name))],
@@ -104,7 +105,7 @@ async def shown(snapshot: Snapshot, project: str, name: str) -> ShownEnvironment
 
 
 def optional_view(row: Row | None) -> Deployment | None:
-    """A deployment in JSON, if there is one."""
+    """Convert a deployment row to its JSON form. None is passed through."""
     return None if row is None else _view(row)
 
 

@@ -1,4 +1,4 @@
-"""Queries for forges."""
+"""Queries for Git providers ("forges")."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ FROM forge WHERE project = ? AND name > ? ORDER BY name LIMIT ?
 
 
 async def forges(snapshot: Snapshot, project: str, after: str, count: int) -> list[Row]:
-    """A page of forges, by name, each with the number of its repositories."""
+    """Return a page of a project's Git providers, ordered by name, each with its number of repositories."""
     return await snapshot.rows(_LISTED, (project, after, count))
 
 
 async def named(snapshot: Snapshot, project: str, name: str) -> Row | None:
-    """The settings of a forge."""
+    """Return the settings of the named Git provider, or None."""
     return await snapshot.row("SELECT spec FROM forge WHERE project = ? AND name = ?", (project, name))

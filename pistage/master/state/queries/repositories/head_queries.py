@@ -1,4 +1,4 @@
-"""Queries for repositories as people see them: their heads with the newest runs, and their deliveries."""
+"""Queries for displaying repositories: their refs ("heads") with the latest runs, and their event history."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ SELECT id, git_file, git_event, IIF(is_undeployed, 'succeeded', state) AS state,
   (finished_at IS NULL OR failed_before != '[]') AND {HAS_DEPLOYMENTS} AS has_deployments FROM run
 """
 _BASE: Final = "IIF(pull_request IS NULL, '', json_extract(plan, '$.git.pull_request.base'))"
-# Runs outlast their repository, and another may take its name. A run for a former base says nothing of a pull request.
-# That of a backfill says something of its day only.
+# Runs outlive their repository, whose name may be reused, so match by id. A run for an earlier base branch does not
+# reflect the pull request, and a backfill run reflects only its own date.
 _OF_COMMIT: Final = f"""{_RUN} WHERE id IN (
   SELECT MAX(id) FROM run INDEXED BY run_by_commit
   WHERE project = ?1 AND git_commit = ?2 AND repository_id = ?3 AND git_ref IN (?4, ?5) AND git_event != 'manual'
@@ -41,7 +41,7 @@ _REMOVED: Final = """
 SELECT context FROM commit_status WHERE repository_id = ? AND commit_id = ? AND ref IN (?, ?)
 AND NOT EXISTS (SELECT 1 FROM run WHERE run.id = run_id)
 """
-# It steps from file to file in the index, and so does not read the older runs.
+# Skips through the index from one file to the next, so that older runs are not read.
 _OF_REF: Final = f"""
 WITH RECURSIVE file (path) AS (
   SELECT ''
@@ -73,34 +73,39 @@ WHERE repository_id = ? AND number < ? ORDER BY number DESC LIMIT ?
 
 
 async def repositories(snapshot: Snapshot, project: str, after: str, count: int) -> list[Row]:
-    """The next repositories of a project after this name."""
+    """Return a page of a project's repositories, ordered by name."""
     sql = f"{_REPOSITORIES} AND repository.name > ? ORDER BY repository.name LIMIT ?"
     return await snapshot.rows(sql, (project, after, count))
 
 
 async def repository(snapshot: Snapshot, project: str, name: str) -> Row | None:
-    """A repository as in `repositories`, None if there is none."""
+    """Return the named repository with the same columns as `repositories`, or None."""
     return await snapshot.row(f"{_REPOSITORIES} AND repository.name = ?", (project, name))
 
 
 async def head(snapshot: Snapshot, repository_id: str, ref: str) -> Row | None:
-    """A head, None if there is none."""
+    """Return the stored row of a ref, or None."""
     return await snapshot.row(f"{_HEADS} AND ref = ?", (repository_id, ref))
 
 
 async def heads(snapshot: Snapshot, repository_id: str, prefix: str, after: tuple[int, str], count: int) -> list[Row]:
-    """The next heads whose refs have a prefix that ends in a slash, the last moved first, after a time and a ref."""
+    """Return a page of the refs under `prefix`, which must end in a slash, most recently updated first.
+
+    `after` is the time and name of the previous page's last ref.
+    """
     sql = f"{_HEADS} AND ref > ? AND ref < ? AND (at < ? OR (at = ? AND ref > ?)) ORDER BY at DESC, ref LIMIT ?"
     at, ref = after
-    return await snapshot.rows(sql, (repository_id, prefix, prefix[:-1] + "0", at, at, ref, count))  # "0" follows "/"
+    # "0" sorts right after "/".
+    return await snapshot.rows(sql, (repository_id, prefix, prefix[:-1] + "0", at, at, ref, count))
 
 
 async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[HeadRun]:
-    """For each file, its newest runs of the head's commit; else the run that `paths` relies on; else its newest run.
+    """Return the runs that represent a ref's current status, for each pipeline file.
 
-    Those of its branch count for a pull request. Beside a push, a schedule counts only by a later failure. Deleted
-    files and manual runs do not count, and the file "" stands for all of a commit that could not be read. No success is
-    current beside a failure that was removed.
+    These are the file's newest runs of the ref's commit, or else the run that a `paths` skip relies on, or else its
+    newest run. A pull request includes the runs of its branch. If a push run exists, a scheduled run counts only if it
+    failed later. Deleted files and manual runs are ignored, and the file "" represents a whole commit that could not be
+    read. A success is not marked as current if a failed run of the same status was deleted.
     """
     project, ref = repository["project"], head["ref"]
     about: PullRequest | None = head["pull_request"] and codec.from_json(PullRequest, head["pull_request"])
@@ -131,12 +136,12 @@ async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[H
 
 
 async def pull_request_runs(snapshot: Snapshot, repository: Row, commit: str) -> list[Row]:
-    """`pull_request` and `state` of each file's newest trusted run of a commit in a pull request, the newest first."""
+    """Return `pull_request` and `state` for each file's newest trusted pull request run of a commit, newest first."""
     return await snapshot.rows(_IN_PULL_REQUESTS, (repository["project"], commit, repository["id"]))
 
 
 def due_files(head: Row) -> dict[str, bool]:
-    """For each file, whether the head's commit has asked for a run of it; empty if that is not known."""
+    """Map each pipeline file to whether the ref's commit required a run of it. The result is empty if that is unknown."""
     if head["skips"] is None:
         return {}
     skips = json.loads(head["skips"])
@@ -168,10 +173,10 @@ def _run_of(row: Row, state: State, *, is_current: bool) -> HeadRun:
 
 
 async def unposted_statuses(snapshot: Snapshot, repository_id: str, count: int) -> list[Row]:
-    """The newest statuses whose last try has failed, of commits that are heads."""
+    """Return the newest commit statuses whose last posting attempt failed, for commits that a ref still points to."""
     return await snapshot.rows(_UNPOSTED, (repository_id, count))
 
 
 async def deliveries(snapshot: Snapshot, repository_id: str, before: int, count: int) -> list[Row]:
-    """The newest deliveries before the one with this number."""
+    """Return the newest entries of a repository's event history with a number below `before`."""
     return await snapshot.rows(_DELIVERIES, (repository_id, before, count))

@@ -1,4 +1,4 @@
-"""Queries for repositories as the masters work with them."""
+"""Queries that the masters use to synchronize Git repositories and create their runs."""
 
 from __future__ import annotations
 
@@ -28,29 +28,29 @@ AND repository_id = ?1 AND git_ref = ?2 AND (git_event != 'manual' OR is_untrust
 
 
 async def every(snapshot: Snapshot) -> list[StoredRepository]:
-    """The repositories of all projects."""
+    """Return the repositories of all projects."""
     return [StoredRepository.of(tuple(row)) for row in await snapshot.rows(f"{_ALL} ORDER BY id")]
 
 
 async def ids(snapshot: Snapshot) -> set[str]:
-    """The ids of the same."""
+    """Return the ids of the repositories of all projects."""
     return {row["id"] for row in await snapshot.rows("SELECT id FROM repository")}
 
 
 async def named(snapshot: Snapshot, project: str, name: str) -> StoredRepository | None:
-    """A repository of a project, None if there is none."""
+    """Return the named repository of a project, or None."""
     row = await snapshot.row(f"{_ALL} WHERE project = ? AND name = ?", (project, name))
     return None if row is None else StoredRepository.of(tuple(row))
 
 
 async def with_id(snapshot: Snapshot, repository_id: str) -> StoredRepository | None:
-    """The repository with this id, None if there is none."""
+    """Return the repository with this id, or None."""
     row = await snapshot.row(f"{_ALL} WHERE id = ?", (repository_id,))
     return None if row is None else StoredRepository.of(tuple(row))
 
 
 async def commits_of_heads(snapshot: Snapshot, repository_id: str) -> dict[str, str]:
-    """The commit of each head whose runs are made, by its ref."""
+    """Map each ref of a repository to the latest commit for which runs were created."""
     rows = await snapshot.rows("SELECT ref, commit_id FROM head WHERE repository_id = ? ORDER BY ref", (repository_id,))
     return {row["ref"]: row["commit_id"] for row in rows}
 
@@ -58,19 +58,24 @@ async def commits_of_heads(snapshot: Snapshot, repository_id: str) -> dict[str, 
 async def pusher_of(
     snapshot: Snapshot, repository_id: str, ref: str, commit: str, before: str | None = None
 ) -> str | None:
-    """The login of who pushed or merged a commit to a ref that was at `before`, or at any; None while not known."""
+    """Return the login of the account that pushed or merged a commit to a ref, or None if it is not yet known.
+
+    If `before` is given, only a push from that commit counts.
+    """
     login: str | None = await snapshot.value(_PUSHER, (repository_id, ref, commit, before))
     return login
 
 
 async def past_of_commit(snapshot: Snapshot, repository_id: str, ref: str, commit: str) -> tuple[bool, bool]:
-    """Whether a commit is known to have been the head of a ref, and whether its runs were untrusted then."""
+    """Return whether a ref is known to have pointed to a commit, and whether the commit's runs were untrusted at that
+    time.
+    """
     ((was_head, was_untrusted),) = await snapshot.rows(_PAST, (repository_id, ref, commit))
     return bool(was_head), bool(was_untrusted)
 
 
 async def pull_requests(snapshot: Snapshot, repository_id: str) -> tuple[SeenHead, ...]:
-    """The open pull requests as they were when they last moved."""
+    """Return a repository's open pull requests as of their last update."""
     rows = await snapshot.rows(_PULL_REQUESTS, (repository_id,))
     return tuple(
         SeenHead(commit=commit, git_ref=ref, pull_request=codec.from_json(PullRequest, about))

@@ -1,4 +1,4 @@
-"""Queries for the last results of tasks, by which `paths` skips them, and for where they last passed."""
+"""Queries for the latest task results, which let `paths` skip tasks, and for where each task last passed."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from pistage.core.plans.git import BRANCHES, GitFacts
 from pistage.master.state.database import Snapshot
 from pistage.value import Frozen
 
-_COUNTS: Final = "run.debugged IS NULL AND (run.is_untrusted IS NULL OR ?4)"  # for a run that ?4 says is untrusted
-# A deployment has passed only for as long as it is what its environment has.
+_COUNTS: Final = "run.debugged IS NULL AND (run.is_untrusted IS NULL OR ?4)"  # ?4 is true if the new run is untrusted
+# A deployment counts as passed only while it is still the current one in its environment.
 _IS_UNDONE: Final = f"""
 EXISTS (SELECT 1 FROM task WHERE task.run_id = result.run_id AND {IS_REPLACED}
         AND COALESCE(COALESCE(task.leg_of, task.position) = result.position, 1))
@@ -42,7 +42,10 @@ WHERE repository_id = ? AND ref = ? AND (ref != '' OR project = ?) AND pipeline 
 
 
 class LastPass(Frozen):
-    """Where a task last passed. For a working tree `ref` is empty, and `patterns` are those that selected files."""
+    """The ref and commit where a task last passed.
+
+    For a working tree, `ref` is empty and `patterns` lists the patterns that matched files.
+    """
 
     ref: str
     commit: str
@@ -52,9 +55,10 @@ class LastPass(Frozen):
 async def last_passes(
     snapshot: Snapshot, repository_id: str, git: GitFacts, key: str, *, tree: tuple[str, str] = ("", "")
 ) -> dict[str, LastPass]:
-    """Load where each task with `key` last passed on the ref of `git`, else on the default branch, else on any ref.
+    """Load where each task with `key` last passed: on the ref of `git`, or else on the default branch, or else on any
+    ref.
 
-    For a working tree, `repository_id` is empty and `tree` has the project and the pipeline's name.
+    For a working tree, `repository_id` is empty and `tree` holds the project and the pipeline's name.
     """
     refs = (ANY_REF, BRANCHES + git.default_branch, git.ref) if repository_id else ("",)
     project, pipeline = ("", git.file) if repository_id else tree
@@ -68,9 +72,11 @@ async def last_passes(
 async def last_results(
     snapshot: Snapshot, repository_id: str, git: GitFacts, stands_for: Sequence[str] = ()
 ) -> dict[str, LastResult]:
-    """By task of the file in `git`, its last result on that ref; without one there, on the default branch.
+    """Return the latest result of each task in the pipeline file of `git`, from its ref or else from the default
+    branch.
 
-    There is none if the task has not passed in a later run on one of the refs that this run `stands_for`.
+    A task is omitted if it did not pass in a later run on one of the refs in `stands_for`, which this run also
+    represents.
     """
     found = await _of_ref(snapshot, repository_id, BRANCHES + git.default_branch, git)
     found |= await _of_ref(snapshot, repository_id, git.ref, git)

@@ -1,4 +1,4 @@
-"""Queries for the statuses of commits that forges have yet to be told of."""
+"""Queries for the commit statuses that have yet to be posted to Git providers."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ ORDER BY task.position
 
 
 class OpenStatus(Frozen):
-    """The part of one ref in a status of a commit. `posted` and `problem` are of the last tries."""
+    """One ref's contribution to a commit status. `posted` and `problem` describe the latest attempts to post it."""
 
     run_id: str
     commit: str
@@ -47,10 +47,10 @@ class OpenStatus(Frozen):
     ref: str
     posted: str
     problem: str
-    run: RunStanding | None  # None: it was removed
+    run: RunStanding | None  # None if the run was deleted
     finished_at: int | None
     source_ref: str = ""
-    is_final: bool = False  # the end of its run is posted, or was given up
+    is_final: bool = False  # the run's final result was posted, or posting was abandoned
     is_at_head: bool = True
     is_of_fork: bool = False
     is_covered: bool = False
@@ -68,7 +68,9 @@ class OpenStatus(Frozen):
 
 
 async def open_statuses(snapshot: Snapshot, repository_id: str) -> list[OpenStatus]:
-    """All parts of the statuses of commits that have one whose end is not posted, the oldest run first."""
+    """Return all status contributions of the commits that have at least one whose final result is not posted, oldest
+    run first.
+    """
     found = [
         await _with_deployments(snapshot, row, await _with_tests(snapshot, _status_of(row)))
         for row in await snapshot.rows(_OPEN, (repository_id,))
@@ -84,7 +86,10 @@ async def open_statuses(snapshot: Snapshot, repository_id: str) -> list[OpenStat
 
 
 async def checked_tasks(snapshot: Snapshot, run: Row, run_id: str) -> tuple[list[CheckedTask], set[str]]:
-    """The tasks of a run and its `failed_before`, for `check_without_gates`. No tasks unless it `has_deployments`."""
+    """Return a run's tasks and its `failed_before` set, for `check_without_gates`.
+
+    Both are empty unless the run `has_deployments`.
+    """
     if not run["has_deployments"]:
         return [], set()
     return [CheckedTask(*row) for row in await snapshot.rows(CHECKED_TASKS, (run_id,))], set(

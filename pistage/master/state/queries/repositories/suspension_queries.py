@@ -1,4 +1,4 @@
-"""Queries for the bindings of secrets that are suspended."""
+"""Queries for the suspended bindings of bound secrets."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ SELECT secret, repository, branch, reason FROM (
   WHERE suspension.project = ?1 AND secret BETWEEN ?2 AND ?3 AND renewed_at IS NULL)
 WHERE reason IS NOT NULL AND repository = COALESCE(?4, repository) ORDER BY secret, repository, branch
 """
-# After a renewal: a commit that came before it may be of whoever had taken the name, unless the ref still has it.
+# After a renewal, an earlier commit may come from an impostor who had taken the name, unless the ref still points to
+# it.
 _BARRING: Final = """
 SELECT branch, suspension.reason, renewed_at FROM run JOIN suspension ON suspension.project = run.project
   AND suspension.repository_id = run.repository_id AND (branch = '' OR 'refs/heads/' || branch = git_ref)
@@ -36,7 +37,7 @@ ORDER BY branch
 async def suspended(
     snapshot: Snapshot, project: str, *, secret: str | None = None, repository: str | None = None
 ) -> list[SuspendedBinding]:
-    """The suspended bindings of a secret or to a repository, in JSON."""
+    """Return the suspended bindings of a secret or to a repository, in JSON form."""
     return [
         {"secret": row["secret"], "repository": row["repository"], "branch": row["branch"], "reason": row["reason"]}
         for row in await snapshot.rows(_SUSPENDED, (project, secret or "", secret or "~", repository))
@@ -44,5 +45,5 @@ async def suspended(
 
 
 async def barring(snapshot: Snapshot, run_id: str, secret: str) -> list[Row]:
-    """The suspensions that keep a secret from a run; those of all of its repository first."""
+    """Return the suspensions that deny a run access to a secret, with repository-wide ones first."""
     return await snapshot.rows(_BARRING, (run_id, secret))

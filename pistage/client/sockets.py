@@ -204,7 +204,7 @@ class _Connection:
             # Send in parts so that each part gets its own timeout, because the link may be slow.
             for start in range(0, len(request), _SENT_AT_ONCE):
                 self._socket.sendall(request[start : start + _SENT_AT_ONCE])
-        except ConnectionError as error:  # a server that rejects a body need not read it, and may have responded
+        except ConnectionError as error:  # a server may reject a body unread, and still have sent a response
             self._refusal = error
 
     def read_head(self) -> HTTPResponse:

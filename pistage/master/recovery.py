@@ -58,7 +58,10 @@ class MasterFiles(Frozen):
 
 
 class PreparedMaster(Frozen):
-    """A master whose data directory is ready for startup. `aside` is the directory that the previous data was moved to."""
+    """A master whose data directory is ready for startup.
+
+    `aside` is the directory that the previous data was moved to.
+    """
 
     identity: Identity
     index: int = 0

@@ -48,7 +48,10 @@ class Guesses:
         return len(self._counts) + len(self._waiting)
 
     def refuse_if_slowed(self, user: str, origin: str, now_s: float) -> None:
-        """Raise PistageError `forbidden` if this login attempt is too early. The wait doubles with each wrong password."""
+        """Raise PistageError `forbidden` if this login attempt is too early.
+
+        The wait doubles with each wrong password.
+        """
         left_s = self._count_of(user, origin, now_s).left_s(now_s)
         if left_s > 0:
             raise PistageError(

@@ -121,7 +121,10 @@ def hash_of(password: str) -> str:
 
 
 def is_password(password: str, stored: str | None) -> bool:
-    """Return whether the password matches the stored hash. This call blocks; on the event loop, use `Passwords.check`."""
+    """Return whether the password matches the stored hash.
+
+    This call blocks; on the event loop, use `Passwords.check`.
+    """
     from cryptography.exceptions import InvalidKey  # noqa: PLC0415 - takes long to import
     from cryptography.hazmat.primitives.kdf.argon2 import Argon2id  # noqa: PLC0415
 

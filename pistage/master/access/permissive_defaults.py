@@ -19,7 +19,10 @@ from pistage.master.state.queries.access import strictness_queries as queries
 
 
 async def load_open_defaults(snapshot: Snapshot, project: str) -> list[OpenDefault]:
-    """Return the project's risks from permissive defaults. The list is the same whether or not the project is strict."""
+    """Return the project's risks from permissive defaults.
+
+    The list is the same whether or not the project is strict.
+    """
     rules = {name: codec.from_json(SecretRule, rule) for name, rule in await queries.secret_rules(snapshot, project)}
     found: list[OpenDefault] = []
     if await queries.has_repositories(snapshot, project):

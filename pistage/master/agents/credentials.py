@@ -30,7 +30,10 @@ class TakenIdError(PistageError):
 
 
 class InvitedAgent(Frozen, kw_only=False):
-    """An agent that authenticated with its own secret, obtained with a join token. `credential` is the secret's digest."""
+    """An agent that authenticated with its own secret, obtained with a join token.
+
+    `credential` is the secret's digest.
+    """
 
     agent_id: str
     credential: str

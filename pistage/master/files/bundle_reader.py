@@ -26,7 +26,10 @@ class PlacedEntry(Frozen, kw_only=False):
 
 
 class BundleReader:
-    """Reads bundles of stored files for users. Only a few blocks are in memory at a time, however large the files are."""
+    """Reads bundles of stored files for users.
+
+    Only a few blocks are in memory at a time, however large the files are.
+    """
 
     def __init__(self, blocks: BlockStore) -> None:
         self._blocks = blocks
@@ -77,7 +80,10 @@ class BundleReader:
         await self._blocks.refuse_unless_there([block.digest for block in (*root.contents, *root.entries)])
 
     async def contents(self, root: BundleRoot, start: int, end: int) -> AsyncGenerator[memoryview, None]:
-        """Yield bytes `start` to `end` of the concatenated content of all files. The caller must close the generator."""
+        """Yield bytes `start` to `end` of the concatenated content of all files.
+
+        The caller must close the generator.
+        """
         ends = list(accumulate(block.length for block in root.contents))
         number = bisect_right(ends, start)
         while start < end:

@@ -54,7 +54,10 @@ class BlockTransport(Protocol):
 
 
 class BlockStore:
-    """Reads and writes blocks across all masters, with the `archive`, if any, as a fallback. Call `close` on shutdown."""
+    """Reads and writes blocks across all masters, with the `archive`, if any, as a fallback.
+
+    Call `close` on shutdown.
+    """
 
     def __init__(
         self,

@@ -154,7 +154,10 @@ def _compress(codec: Codec, data: bytes) -> tuple[Codec, bytes]:
 
 
 class SealedFile:
-    """A reader for a compacted log file or its stub. It is thread-safe, and closes when the last reference is dropped."""
+    """A reader for a compacted log file or its stub.
+
+    It is thread-safe, and closes when the last reference is dropped.
+    """
 
     def __init__(self, path: Path, fd: int) -> None:
         """Take ownership of the file descriptor and read the directory. Callers use `open` instead."""

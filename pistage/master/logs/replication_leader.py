@@ -79,7 +79,10 @@ class ReplicationGroup(Protocol):
 
 
 class ReplicationLeader:
-    """Replicates logs during one of this master's terms as leader. Run `serve` while the term lasts, then call `close`."""
+    """Replicates logs during one of this master's terms as leader.
+
+    Run `serve` while the term lasts, then call `close`.
+    """
 
     def __init__(
         self,
@@ -286,7 +289,10 @@ class ReplicationLeader:
         return run
 
     def _evict_idle_runs(self) -> None:
-        """Evict some idle runs from memory. If a follower still lacks some of their logs, the next sweep detects that."""
+        """Evict some idle runs from memory.
+
+        If a follower still lacks some of their logs, the next sweep detects that.
+        """
         idle = [run_id for run_id, run in self._runs.items() if run.is_idle and run_id not in self._to_survey]
         for run_id in idle[: _RUNS_MAX // 4]:
             del self._runs[run_id]

@@ -112,7 +112,10 @@ def scheduled_submission(commit: Commit, parameters: dict[str, Any]) -> Submissi
 
 
 def submission_of(commit: Commit) -> Submission:
-    """Return the submission for `commit.git.file`. Its `text`, shown to users, is empty for a binary or oversized file."""
+    """Return the submission for `commit.git.file`.
+
+    Its `text`, shown to users, is empty for a binary or oversized file.
+    """
     content, text = commit.files[commit.git.file], ""
     if len(content) <= limits.DOCUMENT_BYTES_MAX:
         with suppress(NoTextError):
@@ -183,7 +186,10 @@ async def _checked(planner: Planner, commit: Commit, project: str) -> Lint | Non
 
 
 def _schedules_in(repository: str, file: str, found: Lint | None) -> Iterator[FileSchedule]:
-    """Yield the schedules of a file. They are named after the file, so that files with the same `name` do not collide."""
+    """Yield the schedules of a file.
+
+    They are named after the file, so that files with the same `name` do not collide.
+    """
     for name, schedule in found.schedules.items() if found is not None else ():
         key = "" if found is not None and name == found.name else name
         whole = "/".join(filter(None, (repository, name_by_file(file) or _NAMELESS, key)))

@@ -259,7 +259,10 @@ class Planner:
         self._check_paths: CheckPaths | None = None
 
     def check_paths_with(self, check: CheckPaths) -> None:
-        """Set the check for stale path patterns. It needs the repository mirrors, which are set up after the planner."""
+        """Set the check for stale path patterns.
+
+        It needs the repository mirrors, which are set up after the planner.
+        """
         self._check_paths = check
 
     async def plan(self, submission: Submission, project: str) -> tuple[Planned, str]:

@@ -22,7 +22,10 @@ from pistage.value import replace
 
 
 class EventRate:
-    """Rate limit on the events of a repository that create runs. Forks and tags each have separate per-minute counts."""
+    """Rate limit on the events of a repository that create runs.
+
+    Forks and tags each have separate per-minute counts.
+    """
 
     def __init__(self) -> None:
         self._times: defaultdict[tuple[bool, bool], deque[float]] = defaultdict(deque)

@@ -23,7 +23,10 @@ _trusting: Final = lru_cache(maxsize=64)(trusting)  # connections are pooled per
 
 
 class HeadLister:
-    """An HTTP client that lists the refs of Git repositories. Create one per term as leader, and close it afterwards."""
+    """An HTTP client that lists the refs of Git repositories.
+
+    Create one per term as leader, and close it afterwards.
+    """
 
     def __init__(self) -> None:
         self._session = aiohttp.ClientSession(

@@ -98,7 +98,10 @@ class MasterMirror:
         )
 
     async def definitions_of(self, commit: str) -> dict[str, bytes]:
-        """Return the contents of a commit's pipeline files by path. Raises PistageError `too_large` above the limits."""
+        """Return the contents of a commit's pipeline files by path.
+
+        Raises PistageError `too_large` above the limits.
+        """
         listed = await self._read(
             "ls-tree", "-r", "-l", "-z", commit, "--", f"{DIRECTORY}/", output_bytes_max=limits.MIB
         )

@@ -36,7 +36,10 @@ class MirrorSpace:
 
     @contextmanager
     def reading(self, repository_id: str) -> Iterator[None]:
-        """Protect a mirror from eviction while it is read without its lock. A half-deleted mirror gives wrong results."""
+        """Protect a mirror from eviction while it is read without its lock.
+
+        A half-deleted mirror gives wrong results.
+        """
         with suppress(OSError):
             os.utime(self._directory / repository_id)
         self._is_used.set()
@@ -70,7 +73,10 @@ class MirrorSpace:
                 await run_in_thread(self._remove, mirror)
 
     def _remove(self, mirror: Path) -> None:
-        """Delete a mirror. The eviction is counted here, in the thread, which finishes even if the caller is cancelled."""
+        """Delete a mirror.
+
+        The eviction is counted here, in the thread, which finishes even if the caller is cancelled.
+        """
         (mirror / "HEAD").unlink(missing_ok=True)  # first, because without HEAD Git does not read the remaining files
         shutil.rmtree(mirror)
         self.evictions += 1

@@ -27,7 +27,10 @@ Attributes = Mapping[str, str | int | None]
 
 
 class TraceSpan(Frozen):
-    """An OpenTelemetry span. Ids are hex, and times are milliseconds UTC. The attribute `error.type` marks a failure."""
+    """An OpenTelemetry span.
+
+    Ids are hex, and times are milliseconds UTC. The attribute `error.type` marks a failure.
+    """
 
     trace_id: str
     id: str

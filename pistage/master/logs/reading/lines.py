@@ -56,7 +56,10 @@ class LineSplitter:
         self.number = number  # number of the next line to be completed
 
     def unknown_streams(self, pieces: Collection[OutputPiece]) -> dict[int, set[StreamKey]]:
-        """Return the streams, by source, that these chunks enter midway. Call `set_line_starts` for them before `feed`."""
+        """Return the streams, by source, that these chunks enter midway.
+
+        Call `set_line_starts` for them before `feed`.
+        """
         first: dict[Key, OutputPiece] = {}
         for piece in pieces:
             first.setdefault((piece.source, piece.record.key), piece)
@@ -75,7 +78,10 @@ class LineSplitter:
             )
 
     def feed(self, piece: OutputPiece, data: bytes) -> Iterator[LineSpan | OutputPiece]:
-        """Yield the lines that end in this chunk. For a gap, yield the line that it interrupts, if any, then the gap."""
+        """Yield the lines that end in this chunk.
+
+        For a gap, yield the line that it interrupts, if any, then the gap.
+        """
         key = (piece.source, piece.record.key)
         open_line = self._open_lines.get(key)
         if open_line is None:

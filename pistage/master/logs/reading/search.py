@@ -416,7 +416,10 @@ class _SearchTask:
         return all([(await found).more is None for _, found in self.steps if found is not None])
 
     async def more(self) -> tuple[_Chunk, int]:
-        """Return the chunk and the offset to continue from. The task must have a single, incompletely searched chunk."""
+        """Return the chunk and the offset to continue from.
+
+        The task must have a single, incompletely searched chunk.
+        """
         ((chunk, found),) = self.steps
         assert isinstance(chunk, _Chunk) and found is not None, "it has more"
         more = (await found).more

@@ -76,7 +76,10 @@ class _Hook(ForgeItem):
 
 
 class RestRepository:
-    """Base class of the `ForgeRepository` implementations. `path` is the repository's API path, and `url` its web page."""
+    """Base class of the `ForgeRepository` implementations.
+
+    `path` is the repository's API path, and `url` its web page.
+    """
 
     _GIT_USER = "pistage"
     _PAGE_SIZE = ("per_page", 100)

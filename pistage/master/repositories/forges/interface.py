@@ -44,7 +44,10 @@ class ForgeAccess(Frozen):
 
 
 class OpenPullRequest(Frozen):
-    """An open pull request with its latest commit. `git_ref` is the ref that has the commit in the target repository."""
+    """An open pull request with its latest commit.
+
+    `git_ref` is the ref that has the commit in the target repository.
+    """
 
     about: PullRequest
     commit: str

@@ -29,7 +29,10 @@ class _Pull(ClosedPull):
 
 
 class ForgePayload(Model):
-    """The body of a Git provider's webhook delivery. `user_id`, `user_username` and `checkout_sha` are GitLab's fields."""
+    """The body of a Git provider's webhook delivery.
+
+    `user_id`, `user_username` and `checkout_sha` are GitLab's fields.
+    """
 
     action: str = ""
     ref: str = ""

@@ -100,7 +100,10 @@ def offered(found: Sequence[Gpu], wanted: int | None) -> tuple[Gpu, ...]:
 
 
 def environment_of(gpus: Sequence[Gpu], has_any: Vendor | None) -> Mapping[str, str]:
-    """Return the environment variables that restrict a host process to `gpus`. `has_any` is the machine's GPU vendor."""
+    """Return the environment variables that restrict a host process to `gpus`.
+
+    `has_any` is the machine's GPU vendor.
+    """
     match has_any:
         case "nvidia":
             ids = ",".join(gpu.id for gpu in gpus)
@@ -147,7 +150,10 @@ class GpuPool:
         return [holder for holder in self._holders if holder.startswith(prefix)]
 
     def held_by(self, holder: str) -> tuple[Gpu, ...] | None:
-        """Return the GPUs allocated to `holder`, or None if it has no allocation. Devices that disappeared are omitted."""
+        """Return the GPUs allocated to `holder`, or None if it has no allocation.
+
+        Devices that disappeared are omitted.
+        """
         ids = self._holders.get(holder)
         return None if ids is None else tuple(self._gpus[gpu_id] for gpu_id in ids if gpu_id in self._gpus)
 

@@ -145,7 +145,10 @@ class AgentService:
         self._settled.set()
 
     def request_leave(self) -> None:
-        """Stop accepting tasks, and make `run` return once the running tasks finish. A second call stops immediately."""
+        """Stop accepting tasks, and make `run` return once the running tasks finish.
+
+        A second call stops immediately.
+        """
         if self._admission.leaving.is_set():
             self.request_stop()
         self._admission.leave()

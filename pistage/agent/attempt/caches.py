@@ -167,7 +167,10 @@ class _Places(LinkedTree):
 
     @classmethod
     async def of(cls, step: Step, tree: FileTree, home: str) -> _Places:
-        """Create the tree for `step`. `home` is the step's HOME variable, if set, which its shell uses to expand `~`."""
+        """Create the tree for `step`.
+
+        `home` is the step's HOME variable, if set, which its shell uses to expand `~`.
+        """
         return cls(step, tree, posixpath.normpath(posixpath.join(step.workdir, home)) if home else await tree.home())
 
     def _absolute(self, path: str) -> str:

@@ -50,7 +50,10 @@ class AttemptOutputs:
             self._entry.write(note, files)
 
     async def with_values(self, result: Result) -> tuple[Result, str]:
-        """Return the attempt's result and its outputs as JSON. A missing or invalid output turns success into failure."""
+        """Return the attempt's result and its outputs as JSON.
+
+        A missing or invalid output turns success into failure.
+        """
         if not self._task.outputs or result.state is State.LOST:
             return result, ""
         files = {name: data for _, some in self._entry.notes(_NOTE) for name, data in some.items()}

@@ -343,7 +343,10 @@ class Runner:
                 await asyncio.sleep(wait_s)
 
     async def _report(self, event: AttemptEvent) -> None:
-        """Mask, journal and publish an event. Apart from logs, every string must leave the attempt through this method."""
+        """Mask, journal and publish an event.
+
+        Apart from logs, every string must leave the attempt through this method.
+        """
         if self.is_abandoned:
             return
         event = masked(event, self._masks)
@@ -434,7 +437,10 @@ class Runner:
         return next((event.at for event in self._entry.events if isinstance(event, Accepted)), now_ms())
 
     async def _wait_for_place(self) -> None:
-        """Wait until the runtime has capacity for the attempt. The wait counts against `queue_timeout`, not `timeout`."""
+        """Wait until the runtime has capacity for the attempt.
+
+        The wait counts against `queue_timeout`, not `timeout`.
+        """
         if self._steps.has_begun(self._assign.task.body):
             return
         most_s, deadline = self._assign.task.queue_timeout_s, None

@@ -284,7 +284,10 @@ class StepRunner:
         return result
 
     async def _bring_edits(self, step: Step, hold: StepHold, output: StepOutput, cases: Cases) -> Result | None:
-        """Apply the user's edits if this is a run of a working tree. Return a failed result on error, otherwise None."""
+        """Apply the user's edits if this is a run of a working tree.
+
+        Return a failed result on error, otherwise None.
+        """
 
         async def run(script: str) -> None:
             command = replace(

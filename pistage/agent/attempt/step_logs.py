@@ -34,7 +34,10 @@ class OutputPlace(Frozen):
 
 
 class StepOutput:
-    """The stdout and stderr log streams of a step. Each of its commands (including retries and hooks) appends one part."""
+    """The stdout and stderr log streams of a step.
+
+    Each of its commands (including retries and hooks) appends one part.
+    """
 
     is_discarding = False
 
@@ -81,7 +84,10 @@ class StepOutput:
             stream.length, stream.tail, stream.is_hashed = kept[0], last, not kept[0]
 
     async def say(self, line: str) -> None:
-        """Write a Pistage message to stderr between two commands. Readers receive it before the next command's output."""
+        """Write a Pistage message to stderr between two commands.
+
+        Readers receive it before the next command's output.
+        """
         for stream in self._streams.values():
             if stream.tail[-1:] not in {b"", b"\n"}:
                 await self._send(stream, b"\n")

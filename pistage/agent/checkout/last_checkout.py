@@ -81,7 +81,10 @@ class LastCheckout:
         return pointers
 
     def add_to(self, files: CheckoutFiles, entries: Sequence[TreeEntry], prefix: str, lfs: Mapping[str, Path]) -> None:
-        """Add the checkout's files under `prefix`, replacing LFS pointers with the objects in `lfs`. This call blocks."""
+        """Add the checkout's files under `prefix`, replacing LFS pointers with the objects in `lfs`.
+
+        This call blocks.
+        """
         for entry in entries:
             if entry.mode in {listing.DIRECTORY, listing.SUBMODULE}:
                 files.add_directory(prefix + entry.path)

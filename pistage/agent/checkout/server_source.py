@@ -155,7 +155,10 @@ async def _check_out(
 
 
 async def _fetch_history(work: _Collection, part: _Part, mirror: Mirror, remote: GitRemote) -> History:
-    """Fetch a repository's history. If the server is unreachable, a shallow checkout falls back to the mirror's copy."""
+    """Fetch a repository's history.
+
+    If the server is unreachable, a shallow checkout falls back to the mirror's copy.
+    """
     try:
         return await mirror.history(remote, part.commit, part.depth, part.pull_request)
     except UnreachableError as error:

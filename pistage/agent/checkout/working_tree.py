@@ -60,7 +60,10 @@ class WorkingTreeSource:
 async def _add_repository(
     files: CheckoutFiles, tree: _Tree, place: CheckoutPlace, commit: str, checkout: Checkout
 ) -> dict[str, bool]:
-    """Add the files and the `.git` of one repository. Return a map from each submodule's path to whether it is shallow."""
+    """Add the files and the `.git` of one repository.
+
+    Return a map from each submodule's path to whether it is shallow.
+    """
     listed = await list_tree(tree.git)
     copied = await run_in_thread(_add_files, files, tree.top, place.prefix, listed)
     scratch = Path(tempfile.mkdtemp(dir=files.scratch))

@@ -218,7 +218,10 @@ class FileTransfers:
             await tree.write(entries, _arriving(pieces))
 
     async def _has_fetched(self, blocks: Sequence[FileBlock]) -> bool:
-        """Download missing blocks into the local cache. Return whether all are cached, which fails if space is short."""
+        """Download missing blocks into the local cache.
+
+        Return whether all are cached, which fails if space is short.
+        """
         names = [block.name for block in blocks]
         here = await run_in_thread(self._kept.find_all, names)
         missing = [name for name in dict.fromkeys(names) if name not in here]

@@ -78,7 +78,10 @@ class Lease:
         return self._from_s + self._length_s * (1 + _GRACE_SHARE) - self._now()
 
     def resume(self) -> None:
-        """Restore the lease of the previous agent process. After a reboot it is ignored, since none of its tasks run."""
+        """Restore the lease of the previous agent process.
+
+        After a reboot it is ignored, since none of its tasks run.
+        """
         try:
             known = json.loads(self._file.read_text(encoding="utf-8"))
             is_of_this_boot = bool(self._boot) and known["boot_id"] == self._boot
@@ -92,7 +95,10 @@ class Lease:
             self._from_s, self._length_s = since, length
 
     def renew(self, sent_s: float, *, length_s: float | None = None) -> None:
-        """Extend the lease after a response to a message sent at `sent_s`. If it has expired, `on_end` is called first."""
+        """Extend the lease after a response to a message sent at `sent_s`.
+
+        If it has expired, `on_end` is called first.
+        """
         self.check()
         if length_s is not None:
             self._length_s = length_s

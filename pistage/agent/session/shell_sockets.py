@@ -1,4 +1,7 @@
-"""The agent's WebSocket for a debug shell. It is a separate connection to the leader, so it never blocks the session."""
+"""The agent's WebSocket for a debug shell.
+
+It is a separate connection to the leader, so it never blocks the session.
+"""
 
 from __future__ import annotations
 

@@ -25,7 +25,10 @@ _FILE_BYTES_MAX: Final = 4096
 
 
 class ClusterKey:
-    """One cluster key. The key is never displayed. Its `fingerprint` identifies it without revealing anything about it."""
+    """One cluster key.
+
+    The key is never displayed. Its `fingerprint` identifies it without revealing anything about it.
+    """
 
     __slots__ = ("_root", "fingerprint")
 

@@ -31,7 +31,10 @@ _KEPT_MS: Final = 86_400_000  # minimum retention even if unreferenced: a run ma
 
 
 class GivenValues:
-    """Stores the secret values that are submitted with runs, and deletes unreferenced ones. Run `serve` on the leader."""
+    """Stores the secret values that are submitted with runs, and deletes unreferenced ones.
+
+    Run `serve` on the leader.
+    """
 
     def __init__(self, replica: Replica, store: SecretStore) -> None:
         self._replica, self._store = replica, store
@@ -42,7 +45,10 @@ class GivenValues:
         return self._store.name_given(value)
 
     async def keep(self, project: str, values: Mapping[str, str], owner: str) -> None:
-        """Store these values under their names. Call this on the leader, before a run or pipeline file refers to them."""
+        """Store these values under their names.
+
+        Call this on the leader, before a run or pipeline file refers to them.
+        """
         if not values:
             return
         async with self._replica.reader.single() as snapshot:

@@ -78,7 +78,10 @@ class SecretStore:
         return is_known and bool(self._keys) and self._others_have(next(iter(self._keys)))
 
     async def refuse_foreign_key(self) -> None:
-        """Raise PistageError `usage` if this master's keys cannot decrypt the stored secrets. Having no key is allowed."""
+        """Raise PistageError `usage` if this master's keys cannot decrypt the stored secrets.
+
+        Having no key is allowed.
+        """
         if self._keys:
             async with self._replica.reader.single() as snapshot:
                 for row in await secret_queries.data_keys(snapshot):

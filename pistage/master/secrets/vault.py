@@ -28,7 +28,10 @@ _RENEW_EVERY_MAX_S: Final = 3_600.0
 
 
 class VaultReader:
-    """A client for the Vault server in this master's settings. It caches engine mount paths, but never secret values."""
+    """A client for the Vault server in this master's settings.
+
+    It caches engine mount paths, but never secret values.
+    """
 
     def __init__(self, settings: MasterConfig) -> None:
         self._settings = settings
@@ -162,7 +165,10 @@ class VaultReader:
 
     @cached_property
     def _tls(self) -> ssl.SSLContext:
-        """Return the TLS context. It is cached because loading the system's CA certificates takes tens of milliseconds."""
+        """Return the TLS context.
+
+        It is cached because loading the system's CA certificates takes tens of milliseconds.
+        """
         return tls_trusting_file(self._settings.vault_ca, what="vault_ca")
 
 

@@ -87,7 +87,10 @@ class MasterCertificates:
         self._made_at = now
 
     def read_files(self) -> None:
-        """Load the browser certificate. Raises PistageError `usage` if it is unusable, leaving the previous one active."""
+        """Load the browser certificate.
+
+        Raises PistageError `usage` if it is unusable, leaving the previous one active.
+        """
         assert self._files is not None, "there are none"
         self._changed_at = _changes_of(self._files)
         certificate, key = self._files

@@ -13,7 +13,10 @@ NeededImages = Callable[[], Collection[str]]
 
 
 class CachedItem(Frozen):
-    """A cache item that was unused when it was listed. `evict` returns False and does nothing if it is in use by then."""
+    """A cache item that was unused when it was listed.
+
+    `evict` returns False and does nothing if it is in use by then.
+    """
 
     name: str
     used_ns: int  # time of last use, by the wall clock

@@ -17,7 +17,10 @@ Contents = AsyncGenerator[bytes | bytearray, None]
 
 
 class FoundFiles(Frozen):
-    """The entries that match a selection, each directory before its contents. `others` lists special files like pipes."""
+    """The entries that match a selection, each directory before its contents.
+
+    `others` lists special files like pipes.
+    """
 
     entries: Sequence[BundleEntry]
     others: Sequence[str] = ()

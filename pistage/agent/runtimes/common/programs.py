@@ -89,7 +89,10 @@ def in_container(command: StepCommand, program: Program, packages: str) -> StepC
 
 
 def archive_of(program: Program, directory: str, packages: str) -> bytes:
-    """Build a tar archive of the script's directory, to unpack at `/`. All users can read it, and only root can write."""
+    """Build a tar archive of the script's directory, to unpack at `/`.
+
+    All users can read it, and only root can write.
+    """
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w", format=tarfile.PAX_FORMAT) as tar:
         parts = directory.strip("/").split("/")

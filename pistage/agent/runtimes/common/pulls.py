@@ -54,7 +54,10 @@ class AttemptPulls:
 
     @property
     def sentence(self) -> str:
-        """Describe the pulls in progress, or return "". Image names come last, since narrow screens truncate the line."""
+        """Describe the pulls in progress, or return "".
+
+        Image names come last, since narrow screens truncate the line.
+        """
         pulls = {name: progress for name, progress in self._awaited if progress.has_begun}
         what = "an image" if len(pulls) == 1 else f"{len(pulls)} images"
         return f"pulling {what} ({'; '.join(map(str, pulls.values()))}): {', '.join(pulls)}" if pulls else ""

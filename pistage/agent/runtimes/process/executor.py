@@ -299,7 +299,10 @@ class ProcessExecutor(ABC):
         self._resources.executors.discard(self)
 
     def _is_removed_as_empty(self) -> bool:
-        """Remove the attempt's directories if they are empty, which avoids using a thread. Return whether that worked."""
+        """Remove the attempt's directories if they are empty, which avoids using a thread.
+
+        Return whether that worked.
+        """
         contexts = [self._root / context.id for context in self._assign.task.contexts]
         try:
             for directory in contexts:

@@ -39,7 +39,10 @@ class HostRuntime(ProcessRuntime):
         )
 
     async def gpus(self) -> Sequence[Gpu]:
-        """Return the machine's GPUs. Isolation is advisory: tools respect the variables, but a process can use any GPU."""
+        """Return the machine's GPUs.
+
+        Isolation is advisory: tools respect the variables, but a process can use any GPU.
+        """
         return await asyncio.to_thread(found_below)
 
     def executor(

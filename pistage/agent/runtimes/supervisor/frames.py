@@ -87,7 +87,10 @@ class FrameReader:
         self._buffer += data
 
     def next(self) -> SupervisorFrame | None:
-        """Return the next frame, or None if it is incomplete. Raises for invalid data, such as a node's error message."""
+        """Return the next frame, or None if it is incomplete.
+
+        Raises for invalid data, such as a node's error message.
+        """
         if len(self._buffer) < _HEAD.size:
             return None
         letter, length = _HEAD.unpack_from(self._buffer)

@@ -33,7 +33,10 @@ class PulledImages(Protocol[Image_co]):
         """
 
     def progress_of(self, name: str) -> PullProgress:
-        """Return the progress object that `ensure` updates during a pull. It exists only while a caller references it."""
+        """Return the progress object that `ensure` updates during a pull.
+
+        It exists only while a caller references it.
+        """
 
     def forget(self, name: str) -> None:
         """Discard cached information about the image, so that the next request checks for it again."""

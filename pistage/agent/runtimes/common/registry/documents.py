@@ -90,7 +90,10 @@ class ImageConfiguration(Frozen):
 
 
 class ImageLayer(Frozen):
-    """An image layer. `size` and `digest` (if known) describe the downloaded blob, and `diff_id` the uncompressed tar."""
+    """An image layer.
+
+    `size` and `digest` (if known) describe the downloaded blob, and `diff_id` the uncompressed tar.
+    """
 
     digest: str
     size: int

@@ -30,7 +30,10 @@ FindAuth = Callable[[], Awaitable[RegistryAuth | None]]
 
 
 class ImageSource(Protocol):
-    """A runtime's access to local images and to their registries. Methods raise ExecutionError unless noted otherwise."""
+    """A runtime's access to local images and to their registries.
+
+    Methods raise ExecutionError unless noted otherwise.
+    """
 
     #: Whether other machines pull and store the images, so that the agent cannot see which are present.
     is_remote: bool
@@ -72,7 +75,10 @@ class TagResolver:
     async def resolve(
         self, name: str, policy: PullPolicy | None, find_auth: FindAuth, *, looks_up_missing: bool
     ) -> ResolvedTag:
-        """Find the image that a task gets for `name`. Raises ExecutionError if the registry fails under `pull: always`."""
+        """Find the image that a task gets for `name`.
+
+        Raises ExecutionError if the registry fails under `pull: always`.
+        """
         if policy in {PullPolicy.MISSING, PullPolicy.NEVER}:
             return ResolvedTag(pin="" if self.source.is_remote else await self.source.find_local(name))
         local = await self.source.find_local(name)

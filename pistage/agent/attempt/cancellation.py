@@ -37,7 +37,7 @@ class Stop(Frozen):
 
 
 class StopConditions(NamedTuple):
-    """The conditions that interrupt a command: a deadline in event loop time, and any stop that does not spare `cases`."""
+    """The conditions that interrupt a command: a deadline in event loop time, or a stop that does not spare `cases`."""
 
     deadline: float | None = None
     cases: Cases = NO_CASES

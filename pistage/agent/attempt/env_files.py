@@ -69,7 +69,7 @@ class HandedVariables:
             raise ValueError(f"the variables in ${ENV} have {size} bytes; {most}: keep data in files")
 
     def _refuse_secrets(self, variables: Mapping[str, str], masks: Masks) -> None:
-        """Raise ValueError if a variable contains a secret, because the journal and the engine write variables to disk."""
+        """Raise ValueError if a variable contains a secret, since the journal and the engine write them to disk."""
         for name, value in variables.items():
             if (secret := masks.secret_in(name) or masks.secret_in(value)) is not None:
                 has = (

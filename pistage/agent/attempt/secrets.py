@@ -68,7 +68,7 @@ class _SecretCalls:
         return await self._ask(assign) if values is None else values
 
     async def _begin(self, assign: Assign) -> Mapping[str, str] | None:
-        """Start a batch, collect attempts until the previous request completes, and fetch the secrets of all of them."""
+        """Start a batch, collect attempts until the previous request completes, then fetch all their secrets."""
         together = self._next = _Together({assign.attempt_id: assign.fence})
         values: Mapping[str, Mapping[str, str]] = {}
         try:

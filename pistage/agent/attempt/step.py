@@ -393,7 +393,7 @@ class StepRunner:
         return self._assign.task.context_of(step), self._command_of(step, key)
 
     def _deadline(self, step: Step, *, since: int | None = None) -> float | None:
-        """Return the step's deadline in event loop time, counted from the resume at `since` or from the step's start."""
+        """Return the step's deadline in event loop time, counted from its start or from the resume at `since`."""
         if step.timeout_s is None:
             return None
         if since is None and step.id in self._started:

@@ -38,7 +38,7 @@ _NAMED_MAX: Final = 5
 
 
 class WorkingTreeSource:
-    """A `CheckoutSource` for the working tree at `top`: its tracked files and the untracked files that are not ignored."""
+    """A `CheckoutSource` for the working tree at `top`: its tracked files, and untracked ones that are not ignored."""
 
     def __init__(self, top: Path, *, timeout_s: float) -> None:
         self._top = top

@@ -349,7 +349,7 @@ class OutputStream:
                 queue.popleft()
 
     def _lose(self, ack: OutputAck, at: int) -> None:
-        """Record a gap and continue when the master has less than was acknowledged, which means that masters were lost."""
+        """Record a gap for acknowledged data that the master lacks, which happens when masters were lost."""
         self._rewind()
         first = self._waiting[0] if self._waiting else None
         if isinstance(first, QueuedGap) and first.reason is GapReason.LOST and first.offset == self.acked:

@@ -42,5 +42,5 @@ class AgentClock:
 
     @property
     def offset_ms(self) -> int | None:
-        """Return how far this machine's clock is ahead of the masters', or None until a master has reported its time."""
+        """Return how far this machine's clock is ahead of the masters' time, or None if that is not known yet."""
         return None if self._reading is None else clock.own_base_ms() - self._reading.base_ms

@@ -1,7 +1,7 @@
 """The cluster key: a secret shared by all masters, from which they derive a separate key for each purpose.
 
-It is stored in a text file, as 32 random bytes in base64 on the first line. During a rotation, the previous key is on
-the second line. This module does not know what the derived keys are used for.
+The first line of the key file contains 32 random bytes in base64. During a rotation, the previous key is on the second
+line. This module does not know what the derived keys are used for.
 """
 
 from __future__ import annotations

@@ -64,7 +64,7 @@ class Credentials:
             return await self._replica.propose(command)
 
     async def put_receiver(self, command: PutReceiver) -> Outcome:
-        """Propose a notification channel, with its URL, headers and secret encrypted if every master can decrypt them."""
+        """Propose a notification channel, with its credentials encrypted if every master can decrypt them."""
         name, receiver = SECRET_OF_RECEIVER + command.name, command.receiver
         async with self._store.sealing(command.project, name) as seal:
             if seal is not None:
@@ -127,7 +127,7 @@ class Credentials:
         await self._replica.propose(ForgetLog())  # purge the entries added meanwhile, and flush the state
 
     async def _next_in_clear(self) -> PutWebhook | PutReceiver | None:
-        """Return a command that re-stores one webhook or channel with plaintext credentials, or None if there is none."""
+        """Return a command that re-stores the next webhook or channel with plaintext credentials, or None."""
         async with self._replica.reader.snapshot() as snapshot:
             webhook = await webhook_queries.first_in_clear(snapshot)
             receiver = await notice_queries.first_in_clear(snapshot)

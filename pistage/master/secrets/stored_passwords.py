@@ -33,7 +33,7 @@ _AT_ONCE: Final = 100  # documents per Raft command
 
 
 class _Found(Mutable, kw_only=False):
-    """One batch of the migration: the rewritten documents, their passwords by project and name, and the last row read."""
+    """One batch of the migration: rewritten documents, their passwords by project and name, and the last row read."""
 
     row: int
     texts: list[StoredText] = field(default_factory=list)

@@ -199,7 +199,7 @@ def _refusal(status: int, body: Mapping[str, Any], place: str) -> PistageError:
 
 
 def _reason_in(body: Mapping[str, Any]) -> str:
-    """Join the errors of a response into one line, removing the heading and bullets that Vault adds to multiple errors."""
+    """Join a response's errors into one line, without the heading and bullets that Vault adds to a list of them."""
     errors = body.get("errors")
     lines = [line.strip() for error in errors for line in str(error).splitlines()] if isinstance(errors, list) else []
     bullets = [line.removeprefix("* ") for line in lines if line.startswith("* ")]

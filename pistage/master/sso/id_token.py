@@ -50,7 +50,7 @@ def verified_claims(
                 continue
             _refuse_foreign(claims, client_id, nonce)
             return claims
-    except (jwt.PyJWTError, ValueError, TypeError, OverflowError) as error:  # the last for times that are none
+    except (jwt.PyJWTError, ValueError, TypeError, OverflowError) as error:  # OverflowError: invalid timestamps
         reasons = ((reason, hint) for kind, reason, hint in _REASONS if isinstance(error, kind))
         raise refusal(*next(reasons, (beginning_of(str(error), 200), ""))) from None
     return None
@@ -75,7 +75,7 @@ def _keys_for(header: Mapping[str, Any], keys: Sequence[Mapping[str, Any]]) -> I
         if is_named and key.get("use", "sig") == "sig" and key.get("alg", algorithm) == algorithm:
             try:
                 yield jwt.PyJWK(dict(key), algorithm)
-            except (jwt.PyJWTError, ValueError, TypeError):  # of another type, or damaged (RFC 7517, section 5)
+            except (jwt.PyJWTError, ValueError, TypeError):  # unsupported or malformed key (RFC 7517, section 5)
                 continue
 
 

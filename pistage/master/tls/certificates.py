@@ -59,7 +59,7 @@ class MasterCertificates:
         self.renew(datetime.now(UTC))
 
     async def serve(self) -> None:
-        """Renew the master's certificate before it expires, and reload the browser certificate when its files change."""
+        """Renew the master's certificate before it expires, and reload the browser certificate when it changes."""
         while True:
             await asyncio.sleep(_LOOK_S)
             if datetime.now(UTC) - self._made_at > _RENEWED_AFTER:

@@ -47,7 +47,7 @@ class AttemptGpus:
         return gpus.environment_of(taken, self._pool.vendor)
 
     def container_environment(self, env: Mapping[str, str], taken: Sequence[Gpu]) -> Mapping[str, str]:
-        """Return `env` for a container with the GPUs `taken`, overriding any device selection by the step or its image."""
+        """Return `env` for a container with the GPUs `taken`, overriding the step's or image's device selection."""
         own = {name: value for name, value in env.items() if name not in _CHOOSES_DEVICES}
         if self._pool.vendor != "nvidia":
             return own

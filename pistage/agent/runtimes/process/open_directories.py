@@ -38,7 +38,7 @@ class Place(Frozen):
 
 
 class OpenDirectories:
-    """A cache of open descriptors for the ancestors of the last accessed file, since the next file is usually nearby."""
+    """Caches open descriptors for the ancestors of the last accessed file, since the next one is usually nearby."""
 
     def __init__(self, places: Sequence[Place], *, makes: bool = False) -> None:
         self._places = places

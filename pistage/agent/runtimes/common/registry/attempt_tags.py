@@ -42,7 +42,7 @@ class AttemptTags:
         return self._pins.get(name, "")
 
     def used_images(self) -> dict[str, RegistryAuth | None]:
-        """Return the images of all services and non-skipped steps, with the credentials that the task gives for each."""
+        """Return the images of all services and non-skipped steps, each with its credentials from the task."""
         task = self._assign.task
         used = {step.context for step in task.steps() if step.skip_reason is None}
         containers = [one for one in task.containers if isinstance(one, Service) or one.id in used]

@@ -106,8 +106,8 @@ class Admission:
         if self._refusals.pop(what, None):
             self._changed.set()  # the remaining reason may allow the masters to send some tasks
             if not self._refusals:
-                log.info("new work is taken again")
+                log.info("accepting new tasks again")
 
     @staticmethod
     def _say_closed(reason: str) -> None:
-        log.error("no new work is taken: %s", reason)
+        log.error("not accepting new tasks: %s", reason)

@@ -163,7 +163,7 @@ class GpuPool:
         Raises ValueError if the agent has fewer than `count` GPUs in total.
         """
         if count > len(self._gpus):
-            raise ValueError(f"{count} GPUs are asked for, and this agent has {len(self._gpus)}")
+            raise ValueError(f"{count} GPUs were requested, but this agent has {len(self._gpus)}")
         request = _Request(holder, count, asyncio.get_running_loop().create_future())
         self._waiting.append(request)
         self._assign_waiting()

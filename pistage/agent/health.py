@@ -62,7 +62,7 @@ class HealthPort:
             except (OSError, ValueError) as error:
                 hint = "choose a free port, and an address of this machine"
                 raise PistageError(Code.USAGE, f"health_listen: cannot use {address}: {error}", hint=hint) from None
-            log.info("the health port listens host=%s port=%d", *runner.addresses[0][:2])
+            log.info("health port listening host=%s port=%d", *runner.addresses[0][:2])
             yield
         finally:
             await runner.cleanup()

@@ -25,7 +25,7 @@ async def retry_until_done(job: Callable[[], Awaitable[None]], what: str) -> Non
             await log_errors(job(), what)
             return
         except ExecutionError as failure:
-            log.debug("%s failed, retries in %g s: %s", what, wait_s, failure.reason)
+            log.debug("%s failed; retrying in %g s: %s", what, wait_s, failure.reason)
         await asyncio.sleep(wait_s)
         wait_s = min(wait_s * 2, _RETRY_MAX_S)
 

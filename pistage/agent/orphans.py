@@ -69,7 +69,7 @@ class OrphanSweeper:
         try:
             orphaned = await self._fetch_orphaned(tuple(await self._finder.other_owners(self.cluster_id)))
         except (ExecutionError, PistageError) as error:  # masters of earlier versions have no such route
-            log.debug("orphans are looked for later: %s", error)
+            log.debug("checking for orphans failed; will retry: %s", error)
             return
         # Containers first: they use their run's volumes.
         for owner in sorted(orphaned, key=lambda one: not one.attempt_id):
@@ -78,7 +78,7 @@ class OrphanSweeper:
                 await self._finder.remove_owned(owner)
                 log.info("agent=%s run=%s attempt=%s left orphans, which were removed", *about)
             except ExecutionError as error:
-                log.warning("agent=%s run=%s attempt=%s left orphans, which are removed later: %s", *about, error)
+                log.warning("agent=%s run=%s attempt=%s left orphans; removal failed, will retry: %s", *about, error)
 
     async def _fetch_orphaned(self, owners: tuple[WorkOwner, ...]) -> set[WorkOwner]:
         orphaned: set[WorkOwner] = set()

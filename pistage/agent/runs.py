@@ -74,7 +74,7 @@ class RunsHere:
         if other := next((one.cluster_id for one in self._held() if one.cluster_id != cluster_id), None):
             raise PistageError(
                 Code.CONFLICT,
-                f"it is of the cluster {cluster_id}, and this agent has work of the cluster {other}",
+                f"the master belongs to the cluster {cluster_id}, but this agent has tasks of the cluster {other}",
                 hint="restore that cluster, or discard the work: stop the agent and remove `journal` from its data_dir",
             )
 

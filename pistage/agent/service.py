@@ -182,7 +182,7 @@ class AgentService:
         for runner in self._runners.values():
             self._drain_holds(runner)
         wait_s = self._settings.drain_timeout
-        log.info("leaving: %d attempts have up to %g s to end", self.attempt_count, wait_s)
+        log.info("leaving: %d attempts have up to %g s to finish", self.attempt_count, wait_s)
         if await self._wait_until_drained(wait_s) or self._runtime.is_lasting or not self._session.is_connected:
             return
         # Report attempts that cannot outlive the agent as lost while a master is still connected.
@@ -238,7 +238,7 @@ class AgentService:
                 for entry in self._entries.values():
                     devices.claim(self._gpus, entry.attempt_id, entry, entry.contexts_left())
                 group.create_task(self._lease.watch())
-                group.create_task(log_errors(self._checkouts.serve(), "tidying the mirrors"))
+                group.create_task(log_errors(self._checkouts.serve(), "cleaning up Git mirrors"))
                 group.create_task(log_errors(self._housekeeper.serve(self._disk_caches()), "freeing disk space"))
                 group.create_task(log_errors(self._orphans.serve(), "removing orphans"))
                 self._is_open = True
@@ -325,7 +325,7 @@ class AgentService:
         Resumes the attempts of an earlier agent process, abandons those that the masters reject, and resends
         unacknowledged messages.
         """
-        assert self._lease is not None, "there is no session before there is a lease"
+        assert self._lease is not None, "the lease is created before any session"
         self._runs.refuse_other_cluster(welcome.cluster_id)
         # The registration was committed before this welcome, so it renews the lease like a heartbeat response.
         self._lease.renew(sent_s, length_s=welcome.lease_s)
@@ -361,7 +361,7 @@ class AgentService:
 
     def answered(self, sent_s: float) -> None:
         """Handle a heartbeat response: renew the lease from the send time `sent_s`, and check the runtime's health."""
-        assert self._lease is not None, "there is no session before there is a lease"
+        assert self._lease is not None, "the lease is created before any session"
         self._lease.renew(sent_s)
         if self._is_open or self._runtime.trouble:
             self._admission.note_trouble(self._runtime.trouble)
@@ -373,7 +373,7 @@ class AgentService:
             case Assign():
                 self._on_assign(message)
             case UnknownAssign(part=part):
-                self._refuse(message, f"the agent {self._name} is too old for a part of it ({part}): upgrade it")
+                self._refuse(message, f"the agent {self._name} is too old for a part of the task ({part}): upgrade it")
             case Cancel() | Evict():
                 self._stop(message)
             case EndHold(attempt_id=attempt_id) if attempt_id in self._runners:
@@ -441,7 +441,7 @@ class AgentService:
 
     async def _begin(self, pending: PendingAssignment) -> None:
         """Write an assignment to the journal, start it, and apply any stop request that arrived meanwhile."""
-        assert self._journal is not None, "assignments come over a session, and that begins after the journal"
+        assert self._journal is not None, "the journal is opened before any session"
         attempt_id = pending.assign.attempt_id
         if pending.assign.number > 1:
             await self._orphans.sweep_before_retry()
@@ -519,17 +519,17 @@ class AgentService:
         if (trouble := journal_error_in(error)) is not None:
             self._suspend(trouble)
             reason = str(trouble)
-            log.error("attempt=%s is given up: %s", runner.attempt_id, reason)
+            log.error("attempt=%s aborted: %s", runner.attempt_id, reason)
         else:
             reason = f"internal error of the agent: {error!r}"
-            log.exception("attempt=%s is given up after an internal error", runner.attempt_id)
+            log.exception("attempt=%s aborted after an internal error", runner.attempt_id)
         try:
             await runner.give_up(reason)
         except Exception:
             log.exception("attempt=%s could not be cleaned up", runner.attempt_id)
 
     def _suspend(self, error: JournalError) -> None:
-        assert self._journal is not None, "it cannot be written"
+        assert self._journal is not None, "only an open journal can fail"
         if not self._admission.is_suspended:
             self._admission.suspend(str(error))
             self._run_in_background(self._admission.resume_with(self._journal))
@@ -566,7 +566,7 @@ class AgentService:
             self._pending.abandon(attempt_id)
             return
         if not runner.is_acknowledged:
-            log.info("attempt=%s is given up: %s", attempt_id, reason)
+            log.info("attempt=%s abandoned: %s", attempt_id, reason)
         self._reports.forget(attempt_id)
         runner.abandon(reason)
         if runner.is_done:

@@ -78,7 +78,7 @@ class StepCaches:
                     stored = await self._transfers.put(found.bundle, places, placed=places.located, is_kept=True)
                     before = replace(before, stored=stored, is_exact=found.is_exact, seen=_digest(await places.all()))
         except ExecutionError as error:
-            self._remarks.add(f"the cache {step.cache.key} was not put back: {error.reason}")
+            self._remarks.add(f"the cache {step.cache.key} was not restored: {error.reason}")
         if before is not None:  # recorded last, so that an interrupted restore is repeated
             self._note(step, before)
 
@@ -101,7 +101,7 @@ class StepCaches:
             places = await _Places.of(step, await self._executor.files_of(step), home)
             store = partial(self._store, step.cache, places, before)
             if restless := await store_at_rest(places.all, store, lambda *_: None):
-                self._remarks.add(f"the cache {step.cache.key} is without files that never rest: {some_of(restless)}")
+                self._remarks.add(f"the cache {step.cache.key} omits files that keep changing: {some_of(restless)}")
         except ExecutionError as error:
             self._remarks.add(f"the cache {step.cache.key} was not stored: {error.reason}")
 
@@ -153,7 +153,7 @@ class _Places(LinkedTree):
 
     def __init__(self, step: Step, tree: FileTree, home: str) -> None:
         super().__init__(tree)
-        assert step.cache is not None, "a step without a cache has no places for one"
+        assert step.cache is not None, "the step must have a cache"
         self._workdir = step.workdir
         self._home = home.strip("/")
         paths = step.cache.paths

@@ -32,7 +32,7 @@ class Stop(Frozen):
 
     def result(self, cases: Cases = NO_CASES) -> Result:
         """Return the result of the stopped attempt, or of a stopped step with the `when` conditions `cases`."""
-        more = ", and the time for clean-up is over" if cases & self.spares else ""
+        more = ", and the cleanup time ran out" if cases & self.spares else ""
         return Result(state=self.state, failure=self.failure, reason=self.reason + more)
 
 

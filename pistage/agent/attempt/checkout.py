@@ -75,7 +75,7 @@ class AttemptCheckout:
                 raise ExecutionError(FailureClass.LOST, "the machine was restarted right after the checkout")
             return
         if assign.git is None or self._checkouts is None:
-            raise ExecutionError(FailureClass.REFUSED, "the task asks for a checkout, and its run has no commit")
+            raise ExecutionError(FailureClass.REFUSED, "the task needs a checkout, but its run has no commit")
         if "" in mounted_directories(assign.task):
             self._remarks.add("there is no checkout: the task mounts something at /workspace")
             return
@@ -117,7 +117,7 @@ class AttemptCheckout:
 
     async def _bring_edits(self, run: Callable[[str], Awaitable[None]]) -> tuple[str, str]:
         assign, tree, old = self._entry.assign, await self._executor.workspace(), json.loads(self._entry.read(_DIGESTS))
-        assert self._checkouts and assign.git and assign.task.checkout, "it has made the first copy"
+        assert self._checkouts and assign.git and assign.task.checkout, "the initial checkout has been created"
         script, written, gone = "", list[str](), list[str]()
 
         async def make_room(new: Mapping[str, str]) -> set[str]:

@@ -65,14 +65,12 @@ class HandedVariables:
         earlier = {name: value for _, some in self._entry.notes(_NOTE) for name, value in some.items()}
         size = sum(len(name) + bytes_of(value) for name, value in {**earlier, **variables}.items())
         if size > limits.OUTPUTS_BYTES_MAX:
-            most = f"at most {limits.OUTPUTS_BYTES_MAX} are handed on"
+            most = f"at most {limits.OUTPUTS_BYTES_MAX} can be passed on"
             raise ValueError(f"the variables in ${ENV} have {size} bytes; {most}: keep data in files")
 
     def _refuse_secrets(self, variables: Mapping[str, str], masks: Masks) -> None:
         """Raise ValueError if a variable contains a secret, since the journal and the engine write them to disk."""
         for name, value in variables.items():
             if (secret := masks.secret_in(name) or masks.secret_in(value)) is not None:
-                has = (
-                    f"the variable '{name}' in ${ENV} has a secret in it ({self._title_of(secret)}, or a part of that)"
-                )
-                raise ValueError(f"{has}: name it in 'secrets' of the steps that need it")
+                has = f"the variable '{name}' in ${ENV} contains a secret ({self._title_of(secret)}, or a part of it)"
+                raise ValueError(f"{has}: list it in 'secrets' of the steps that need it")

@@ -78,7 +78,7 @@ def of_reuse(task: Task, step: Step, last_words: str) -> str:
     if task.checkout is None:
         return ""
     if _NEEDS_GIT.search(last_words):
-        return "a task with 'reuse' has no .git: pass what Git would tell in with 'env'"
+        return "a task with 'reuse' has no .git: use 'env' to pass in the values that it needs from Git"
     path = PurePosixPath(posixpath.normpath(_missing_file(step, last_words) or "/"))
     name = str(path.relative_to(_WORKSPACE)) if path.parent.is_relative_to(_WORKSPACE) else ""
     brought = [posixpath.normpath(one.directory) for one in task.files if one.directory]  # provided by artifacts
@@ -110,7 +110,7 @@ def _of_file_of_machine(task: Task, step: Step, path: PurePosixPath) -> str:
     if any(path.is_relative_to(mount.target) for mount in task.context_of(step).mounts):
         return ""
     if any(path.is_relative_to(place) for place in _PLACES_OF_PEOPLE):
-        return f"if {path.parent} is a directory of your machine, give it to the step by 'volumes' or --mount"
+        return f"if {path.parent} is a directory of your machine, mount it with 'volumes' or --mount"
     is_empty = next(task.steps()).id == step.id and not task.files and task.checkout is None and step.cache is None
     if is_empty and path.is_relative_to(_WORKSPACE):
         return f"{_WORKSPACE} is empty at first: clone your files into it, or mount them (pistage run --mount .:/src)"

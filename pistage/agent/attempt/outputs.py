@@ -73,7 +73,7 @@ class AttemptOutputs:
             for text in (data.decode(errors="replace"), *map(str, value if isinstance(value, list) else [value])):
                 if (secret := self.masks.secret_in(text)) is not None:
                     has = f"the output '{name}' contains a secret ({self._title_of(secret)}, or a part of it)"
-                    raise ExecutionError(FailureClass.FAILURE, f"{has}, and everybody may read outputs")
+                    raise ExecutionError(FailureClass.FAILURE, f"{has}, and outputs are not confidential")
 
 
 def _values(task: Task, files: Mapping[str, bytes]) -> tuple[str, tuple[str, ...]]:

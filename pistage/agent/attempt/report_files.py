@@ -61,10 +61,10 @@ class ReportFiles:
                 notes += await _read(tree, self._asked.junit, tests)
                 if self._asked.junit and not (tests.count or notes):
                     tests.is_incomplete = True
-                    notes.append("the reports of tests have no <testcase>: no test was run")
+                    notes.append("the test reports have no <testcase>: no test was run")
                 notes += await _read(tree, self._asked.coverage, coverage)
         except TimeoutError:
-            notes.append(f"reports were not read to their end within {_WITHIN_S:g} s")
+            notes.append(f"reports could not be read completely within {_WITHIN_S:g} s")
         except ExecutionError as error:
             notes.append(f"reports could not be read: {error.reason}")
         for note in notes:

@@ -176,7 +176,7 @@ class Runner:
     def recall(self) -> None:
         """Return the attempt to the masters if it is still waiting for capacity in the runtime."""
         if self._is_unplaced:
-            self.evict(f"moved before it began: {self._waits_for()}"[: limits.REASON_CHARS_MAX])
+            self.evict(f"moved before it started: {self._waits_for()}"[: limits.REASON_CHARS_MAX])
 
     def fence_off(self, reason: str, *, grace_s: float) -> Awaitable[None]:
         """Stop the attempt as lost because the lease expired. `run` retains its result and logs for the next master.
@@ -334,7 +334,7 @@ class Runner:
             except ExecutionError as failure:
                 if failure.reason != last_reason:
                     log.warning(
-                        "attempt=%s could not be removed yet, retries in %g s: %s",
+                        "attempt=%s could not be removed; retrying in %g s: %s",
                         self.attempt_id,
                         wait_s,
                         failure.reason,
@@ -452,7 +452,7 @@ class Runner:
                     self._entry.write(_PLACED, now_ms())
         except StoppedError as stopped:
             if stopped.stop is None:
-                reason = f"it waited for a place for longer than its queue_timeout of {results.seconds(most_s or 0)}"
+                reason = f"it waited for capacity for longer than its queue_timeout of {results.seconds(most_s or 0)}"
                 last = self._waits_for()
                 self._fail_at_once(ExecutionError(FailureClass.TIMEOUT, f"{reason}{last and ': '}{last}"))
         except ExecutionError as failure:

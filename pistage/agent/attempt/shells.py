@@ -104,7 +104,9 @@ class AttemptShells:
         await asyncio.wait([one.is_gone for one in shells], timeout=_GRACE_S)
         for one in shells:
             if not one.to_end.done():
-                one.to_end.set_result("the last step in its container has ended" if context_id else "its task is over")
+                one.to_end.set_result(
+                    "the last step in its container has ended" if context_id else "its task has finished"
+                )
         await asyncio.wait([one.is_gone for one in shells])
 
 

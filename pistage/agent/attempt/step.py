@@ -191,7 +191,7 @@ class StepRunner:
         except OutputRefusedError as refusal:
             if result is None or result.state is State.SUCCEEDED:
                 return results.failed(FailureClass.FAILURE, f"its log could not be stored: {refusal}")
-        assert result is not None, "output that was refused once is not kept after all"
+        assert result is not None, "a rejected log stays rejected"
         return self._with_hint(step, result, output)
 
     def _with_hint(self, step: Step, result: Result, output: StepOutput) -> Result:
@@ -225,7 +225,7 @@ class StepRunner:
     def note_stop(self) -> Stop:
         """Record in the journal that the stop has affected a step's result, and return the stop."""
         stop = self._brake.stop
-        assert stop is not None, "nothing is over without a stop"
+        assert stop is not None, "a stop must have been requested"
         if self.was_untouched:
             self.was_untouched = False
             self._entry.write(_STOP, [codec.to_jsonable(Stop, stop), now_ms() / 1000 + self._brake.cleanup_left_s])
@@ -303,7 +303,7 @@ class StepRunner:
         except ExecutionError as error:
             if error.failure is FailureClass.LOST:
                 raise
-            return results.failed(FailureClass.FAILURE, f"the edits were not brought in: {error.reason}")
+            return results.failed(FailureClass.FAILURE, f"the edits could not be applied: {error.reason}")
         return None
 
     async def _own_tries(self, step: Step, output: StepOutput, cases: Cases) -> tuple[Result, int]:

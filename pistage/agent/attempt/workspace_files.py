@@ -98,7 +98,7 @@ class WorkspaceFiles:
                 await self._transfers.put(files.bundle, tree, directory=below, mtime_ns=mtime_ns)
             except ExecutionError as error:
                 what = f"the files for {files.directory}" if files.directory else "the files of an earlier attempt"
-                raise ExecutionError(error.failure, f"{what} could not be put there: {error.reason}") from None
+                raise ExecutionError(error.failure, f"{what} could not be restored: {error.reason}") from None
         for artifact in self._assign.task.artifacts:
             if artifact.is_resumed and artifact.every_s is not None:
                 found = await tree.find(Selection(artifact.paths, artifact.exclude))
@@ -114,7 +114,7 @@ class WorkspaceFiles:
             yield
 
     async def _store_again_and_again(self, artifact: Artifact) -> None:
-        assert artifact.every_s is not None, "it is stored once"
+        assert artifact.every_s is not None, "only checkpoints are stored repeatedly"
         while not self._is_given_up:
             await asyncio.sleep(artifact.every_s)
             try:
@@ -172,7 +172,7 @@ class WorkspaceFiles:
             async with asyncio.timeout(within_s) as self._last_chance:
                 await self._store(artifact, is_last=is_wanted)
         except TimeoutError:
-            return "there was no time"
+            return "the time for storing it ran out"
         except ExecutionError as error:
             return error.reason
         finally:
@@ -198,7 +198,7 @@ class WorkspaceFiles:
 
         settle = partial(in_checkpoint, self._sizes.get(artifact.name, {}))
         if restless := await store_at_rest(find, store, (lambda file, _: file) if is_last else settle):
-            self._remarks.add(f"a checkpoint of {artifact.name} is without files that never rest: {some_of(restless)}")
+            self._remarks.add(f"a checkpoint of {artifact.name} omits files that keep changing: {some_of(restless)}")
         if is_last:
             self._entry.write(_STORED + artifact.name, True)
 
@@ -244,10 +244,10 @@ class WorkspaceFiles:
             else:
                 kept.append(replace(entry, target=target) if target != entry.target else entry)
         if lost:
-            self._remarks.add(f"artifact {artifact.name} is without links that lead out of it: {some_of(lost)}")
+            self._remarks.add(f"artifact {artifact.name} omits links that point outside it: {some_of(lost)}")
         if found.others:
             others = some_of([shown(path) for path in found.others])
-            self._remarks.add(f"artifact {artifact.name} is without what is neither file, directory nor link: {others}")
+            self._remarks.add(f"artifact {artifact.name} omits special files, such as sockets and pipes: {others}")
         return kept, top
 
 

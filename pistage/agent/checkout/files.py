@@ -62,7 +62,7 @@ class CheckoutFiles:
         if len(self._entries) + count > limits.BUNDLE_FILES_MAX:
             raise refusal(f"it has more than {limits.BUNDLE_FILES_MAX:,} files")
         if self.size + size > self._bytes_max:
-            raise refusal(f"it has more than {size_text(self._bytes_max)}, which is mirror_max of the agent")
+            raise refusal(f"it has more than {size_text(self._bytes_max)}, the agent's mirror_max")
 
     def add_directory(self, path: str) -> None:
         """Add an empty directory."""
@@ -77,7 +77,7 @@ class CheckoutFiles:
     def add_link(self, path: str, target: bytes) -> None:
         """Add a symbolic link. Its target is unrestricted, because only steps follow it."""
         if not 0 < len(target) <= _TARGET_BYTES_MAX or b"\0" in target:
-            raise refusal(f"the link {shown(path)} has a target that no link can have")
+            raise refusal(f"the link {shown(path)} has an invalid target")
         self._add(BundleEntry(path=path, kind=FileKind.LINK, mode=0o777, target=os.fsdecode(target)))
 
     def add_text(self, path: str, text: str) -> None:
@@ -136,13 +136,13 @@ class CheckoutFiles:
 
     def overwrite(self, path: str, content: bytes) -> None:
         """Replace a file's content with content of the same size."""
-        assert len(content) == self._entries[path].size, "its entry stays valid"
+        assert len(content) == self._entries[path].size, "the size must not change"
         self._contents[path] = content
 
     def _add(self, entry: BundleEntry) -> None:
         parent = entry.path.rpartition("/")[0]
         if entry.path in self._entries or (parent and not self.has_directory(parent)) or not is_clean(entry.path):
-            raise refusal(f"it has the path {shown(entry.path)} twice, or where no file can be")
+            raise refusal(f"the path {shown(entry.path)} is a duplicate or is invalid")
         self.refuse_unless_room(1, entry.size)
         self._entries[entry.path] = entry
         self.size += entry.size

@@ -28,7 +28,7 @@ _OUTPUT_BYTES_MAX: Final = 256 * limits.MIB  # enough to list a million files
 _MEASURE_EVERY_S: Final = 1.0
 _REFS_WAIT_S: Final = 20.0  # the mirror already has the commit, so the refs are optional
 _LOCATION: Final = re.compile(r"<= Recv header: location: *(\S*)/info/refs\?service=git-upload-pack", re.IGNORECASE)
-_NEEDS_LOGIN: Final = "the server asks for credentials, and has refused them or was given none"
+_NEEDS_LOGIN: Final = "the server requires credentials, but none were given or they were rejected"
 _LOGIN_HELPER: Final = """!f() { printf 'username=%s\\npassword=%s\\n' "$LFS_USERNAME" "$LFS_PASSWORD"; }; f"""
 _EVERYTHING: Final = (f"+{BRANCHES}*:{REMOTE_BRANCHES}*", f"+{TAGS}*:{TAGS}*")
 _PLAIN: Final = ("--quiet", "--prune", "--no-tags", "--no-write-fetch-head", "--no-auto-gc", "--no-recurse-submodules")
@@ -270,7 +270,7 @@ class Mirror:
             await asyncio.sleep(_MEASURE_EVERY_S)
             if await run_in_thread(size_of, self.repository) > self._bounds.bytes_max:
                 most = size_text(self._bounds.bytes_max)
-                raise PistageError(Code.TOO_LARGE, f"its mirror has more than {most}, which is mirror_max of the agent")
+                raise PistageError(Code.TOO_LARGE, f"its mirror has more than {most}, the agent's mirror_max")
 
     # --- submodules -----------------------------------------------------------------------------------------
 

@@ -73,7 +73,7 @@ class Mirrors:
             directory.mkdir(exist_ok=True)
             opened = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             try:
-                while not has_locked(opened):  # noqa: ASYNC110 - the Git of a killed agent has it, and tells nobody
+                while not has_locked(opened):  # noqa: ASYNC110 - a killed agent's Git may hold it; must poll
                     await asyncio.sleep(_LOCK_RETRY_S)
                 yield Mirror(directory, opened, self._bounds)
             finally:
@@ -87,7 +87,7 @@ class Mirrors:
             try:
                 await self.tidy()
             except OSError as error:
-                log.warning("mirrors=%s cannot be tidied: %s", self._directory, error)
+                log.warning("mirrors=%s cleanup failed; will retry: %s", self._directory, error)
             with suppress(TimeoutError):
                 async with asyncio.timeout(_TIDY_EVERY_S):
                     await self._was_used.wait()

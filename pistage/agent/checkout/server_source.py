@@ -73,7 +73,7 @@ class ServerSource:
     async def collect(self, assign: Assign, git: GitFacts, checkout: Checkout, files: CheckoutFiles) -> None:
         """Add the repository and its submodules to `files`, locking only one mirror at a time."""
         if not is_commit_name(git.commit):
-            raise refusal("that is not the name of a commit")
+            raise refusal("the commit id is not valid")
         number = None if git.pull_request is None else git.pull_request.number
         top = _Part(
             commit=git.commit,
@@ -119,7 +119,7 @@ async def _add(work: _Collection, part: _Part, mirror: Mirror, access: CheckoutA
     except GitError:
         if not (was_there and await mirror.is_damaged()):
             raise
-        log.warning("mirror=%s is damaged, and is fetched again", mirror.directory)
+        log.warning("mirror=%s is corrupt; fetching it again", mirror.directory)
         await mirror.empty()
         history, refs, entries = await _check_out(work, part, mirror, access.remote)
     last = LastCheckout(mirror)
@@ -218,7 +218,7 @@ def _failure_of(error: ExecutionError | PistageError, part: _Part, access: Check
     )
     if part.url and not access.remote.password and isinstance(error, UnreachableError) and error.needs_login:
         remedy = "untrusted runs get none for submodules" if access.stranger else "add it with `pistage repo add`"
-        reason = f"the server asks for credentials for {access.remote.url}: {remedy}"
+        reason = f"the server requires credentials for {access.remote.url}: {remedy}"
     where = f"submodule {shown(part.prefix.rstrip('/'))}: " if part.url else ""
     return ExecutionError(failure, where + _masked(reason, access.remote))
 

@@ -46,7 +46,7 @@ class WorkingTreeSource:
 
     async def collect(self, assign: Assign, git: GitFacts, checkout: Checkout, files: CheckoutFiles) -> None:
         if git.commit and not is_commit_name(git.commit):
-            raise refusal("that is not the name of a commit")
+            raise refusal("the commit id is not valid")
         waiting = [(CheckoutPlace(branch=git.branch, default_branch=git.default_branch), git.commit, checkout.depth)]
         for place, commit, depth in waiting:  # submodules are appended during the loop
             tree = _Tree(self._top / place.prefix, self._timeout_s)

@@ -77,7 +77,7 @@ class KeptBlocks:
             draft.write_bytes(data)
             draft.replace(path)
         except OSError as error:
-            log.warning("block=%s is not kept here: %s", block.name, error.strerror or error)
+            log.warning("block=%s could not be cached locally: %s", block.name, error.strerror or error)
             draft.unlink(missing_ok=True)
             return
         self._sound.add(block.name)

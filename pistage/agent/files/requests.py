@@ -67,8 +67,8 @@ class FileRequests:
                 raise ExecutionError(FailureClass.FAILURE, "no master has these files any more")
             if (await asyncio.to_thread(block_of, data)).name == name:
                 return data
-            log.warning("block=%s came damaged", name)
-        raise ExecutionError(FailureClass.LOST, "files came damaged from the masters")
+            log.warning("block=%s was corrupt when downloaded", name)
+        raise ExecutionError(FailureClass.LOST, "files downloaded from the masters were damaged")
 
     async def cache(self, wanted: CacheRequest) -> FoundCache | None:
         """Find the cache to restore for a step. Return None on a miss."""
@@ -92,5 +92,5 @@ class FileRequests:
                 raise RefusedFilesError(refusal.message, refusal.code) from None
             # Another agent may succeed with a download, so the attempt counts as lost. An upload would fail there too.
             failure = FailureClass.LOST if method == "GET" else FailureClass.FAILURE
-            reason = f"no master took or gave files for {self._wait_s:g} s: {refusal.message}"
+            reason = f"no master responded to a file transfer for {self._wait_s:g} s: {refusal.message}"
             raise ExecutionError(failure, reason) from None

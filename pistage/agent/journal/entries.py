@@ -188,7 +188,7 @@ class Journal:
 
         No resources may be created for it before this returns, or after a JournalError.
         """
-        assert ids.is_id(assign.attempt_id), "attempts are known by ids of ours"
+        assert ids.is_id(assign.attempt_id), "the attempt id must be valid"
         entry = JournalEntry(self, assign, boot=boot_id())
         with _translated():
             if self._segment.size > _SEGMENT_BYTES_MAX:

@@ -142,7 +142,7 @@ class Outbox:
     def _checked(self, key: StreamKey) -> OutputStream:
         stream = self._streams.get(key)
         if stream is None:
-            raise OutputRefusedError("the attempt was given up")
+            raise OutputRefusedError("the attempt was abandoned")
         if stream.is_hopeless or (stream.refusal and self._left_s(stream) <= 0):
             raise OutputRefusedError(stream.refusal)
         return stream

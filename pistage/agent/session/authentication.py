@@ -59,10 +59,10 @@ class MasterAccess(Frozen):
             case 400 if error.request_info.url.scheme in {"http", "ws"}:
                 return "it answered 400; if it accepts only TLS, set masters to https:// URLs, and set tls_ca"
             case 401:
-                how = "the token is not accepted" if self.token else "it asks for a token and none is configured"
+                how = "the token is not accepted" if self.token else "it requires a token and none is configured"
                 return f"{how}: set token_file to the cluster's token; if this agent used a join token, {_JOIN}"
             case 403:
-                return f"it does not let this agent in: it was revoked, or its token is not for agents; {_JOIN}"
+                return f"this agent was rejected: it was revoked, or its token is not for agents; {_JOIN}"
             case status:
                 return f"it answered {status}"
 

@@ -107,7 +107,7 @@ async def _accept(invitation: Invitation, agent_id: str, secret: str, former: st
             if time.monotonic() >= deadline:
                 message = f"this agent could not join within its exit_when_idle: {master}: {reason}"
                 raise PistageError(Code.UNAVAILABLE, message, hint="check that this machine can reach the masters")
-            log.warning("%s does not let this agent in yet: %s", master, reason)
+            log.warning("%s has not admitted this agent yet; will retry: %s", master, reason)
             turn += 1
             await asyncio.sleep(_AGAIN_S)
 

@@ -51,7 +51,7 @@ class MasterCalls:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        assert self._http is not None, "it was entered"
+        assert self._http is not None, "must be used as a context manager"
         await self._http.close()
 
     async def ask(
@@ -81,7 +81,7 @@ class MasterCalls:
                 if refusal.code not in TRANSIENT_CODES:
                     raise
                 reason = refusal.message
-            log.info("master=%s cannot answer now: %s", master, reason)
+            log.info("master=%s request failed: %s", master, reason)
             turn += 1
             if turn % len(masters) == 0:
                 if loop.time() + pause_s > deadline:
@@ -90,7 +90,7 @@ class MasterCalls:
                 pause_s = min(2 * pause_s, _PAUSE_MAX_S)
 
     async def _ask(self, master: URL, method: str, path: str, body: bytes | bytearray | None, answer_s: float) -> bytes:
-        assert self._http is not None, "it was entered"
+        assert self._http is not None, "must be used as a context manager"
         headers = {} if body is None else {"Content-Length": str(len(body)), "Content-Type": "application/octet-stream"}
         async with self._http.request(
             method,

@@ -37,10 +37,12 @@ async def serve_shell(
                 url = url_at(leader, AGENT_SHELLS_PATH + asked.shell_id)
                 socket = await http.ws_connect(url, max_msg_size=MESSAGE_BYTES_MAX)
         except (aiohttp.ClientError, OSError) as error:
-            log.warning("attempt=%s no socket for a shell at %s: %s", asked.attempt_id, leader, access.explain(error))
+            log.warning("attempt=%s cannot connect a shell to %s: %s", asked.attempt_id, leader, access.explain(error))
             return
-        line = ShellLine(socket, ShellOrder, PistageError(Code.UNAVAILABLE, "the shell has ended: it was hung up on"))
-        log.info("attempt=%s step=%s a shell is opened", asked.attempt_id, asked.step)
+        line = ShellLine(
+            socket, ShellOrder, PistageError(Code.UNAVAILABLE, "the shell has ended: the connection was closed")
+        )
+        log.info("attempt=%s step=%s shell opened", asked.attempt_id, asked.step)
         try:
             try:
                 last = await serve(asked, line)

@@ -137,7 +137,7 @@ class Logins:
             try:
                 await self.report()
             except (PistageError, aiohttp.ClientError, TimeoutError) as error:
-                log.info("the use of logins is reported later: %s", error or type(error).__name__)
+                log.info("reporting login usage failed; will retry: %s", error or type(error).__name__)
 
     async def report(self) -> None:
         """Send the queued usage to the leader.

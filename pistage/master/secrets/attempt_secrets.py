@@ -134,7 +134,7 @@ async def _claims(snapshot: Snapshot, row: Row, use: StepSecret) -> dict[str, An
     """
     if row["is_untrusted"]:
         reason = "runs that are marked untrusted get no identity tokens"
-        raise PistageError(Code.FORBIDDEN, reason, hint="let a run that is trusted do this step")
+        raise PistageError(Code.FORBIDDEN, reason, hint="run this step in a trusted run")
     project, pipeline = row["project"], row["name"]
     action = await guarded_code.action_for_token(snapshot, row, use)
     return {
@@ -208,16 +208,16 @@ def repositories_text(name: str, rule: SecretRule) -> str:
 def _refuse_unless_of_repository(name: str, rule: SecretRule, row: Row) -> None:
     hint = f"`pistage secret set {name} --repo …` changes that"
     if row["repository_id"] is None:
-        why, hint = "this run is of no repository", "push the commit; a run that is submitted never gets it"
+        why, hint = "this run has no repository", "push the commit; a run that is submitted never gets it"
     elif not row["has_repository"]:
         why, hint = "the repository of this run was removed", "push a new commit"
     elif row["repository"] not in rule.repositories:
-        why = f"this run is of {row['repository']}"
+        why = f"this run is for {row['repository']}"
     elif row["repository_id"] not in rule.repository_ids:
         why = f"{row['repository']} was removed and added again since that was set"
         hint = f"if it is the same one: {_renewal(name, rule)}"
     elif (rule.branches or rule.tags) and not is_among(row["ref"], rule.branches, rule.tags):
-        why, hint = f"this run is of {ref_text(row['ref'])}", "skip the task there, as by when: .git.branch == 'main'"
+        why, hint = f"this run is for {ref_text(row['ref'])}", "skip the task there, e.g. when: .git.branch == 'main'"
     else:
         return
     raise PistageError(Code.FORBIDDEN, f"{repositories_text(name, rule)}, and {why}", hint=hint)
@@ -231,11 +231,11 @@ def _refuse_unless_labelled(name: str, rule: SecretRule, row: Row) -> None:
     if unmet is not None:
         wanted = constraint_text(unmet)
         reason = f"the secret {name!r} is only for agents with {wanted}, which {row['agent_name']} does not have"
-        raise PistageError(Code.FORBIDDEN, reason, hint=f"let the task ask for such an agent: agent: {wanted!r}")
+        raise PistageError(Code.FORBIDDEN, reason, hint=f"make the task require such an agent: agent: {wanted!r}")
     if row["is_strict"] and (row["granted"] is None or row["asker"] is None):
         reason = (
             f"project {row['project']} is strict, so the secret {name!r} needs labels that a join token granted,"
-            f" and {row['agent_name']} asks with the cluster's token"
+            f" and {row['agent_name']} authenticates with the cluster's token"
         )
         raise PistageError(Code.FORBIDDEN, reason, hint="let the agent join with `pistage agent token --label …`")
 
@@ -258,7 +258,7 @@ async def _refuse_if_suspended(snapshot: Snapshot, name: str, rule: SecretRule, 
         if renewed_at is not None:
             reason += f" was suspended, since {why}, and this commit is older than its renewal"
             raise PistageError(Code.FORBIDDEN, reason, hint="push a new commit")
-        hint = f"an admin sees that it is protected, and renews it: {_renewal(name, rule)}"
+        hint = f"an admin must check that it is protected, then renew it: {_renewal(name, rule)}"
         raise PistageError(Code.FORBIDDEN, f"{reason} is suspended, since {why}", hint=hint)
 
 
@@ -286,7 +286,7 @@ def _refuse_unless_asked_by(actions: Sequence[str], use: StepSecret, askers: Map
         return
     reason = f"the secret {use.name!r} is only for steps of the registered action {' or '.join(actions)}"
     if not askers.keys().isdisjoint(actions):
-        hint = "start a new run, of the present version"
+        hint = "start a new run, which uses the current version"
         raise PistageError(Code.FORBIDDEN, f"{reason}, and this run has a version that was replaced", hint=hint)
     if use.shared:
         raise PistageError(Code.FORBIDDEN, f"{reason}, and {use.shared}", hint=ISOLATE)

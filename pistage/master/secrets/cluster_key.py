@@ -54,7 +54,7 @@ def read_cluster_keys(path: Path) -> tuple[ClusterKey, ...]:
     """
     lines = _lines_of(path)
     if not 1 <= len(lines) <= _LINES_MAX:
-        raise _unusable(path, f"has {len(lines)} lines; expected a key, and below it at most the key before it")
+        raise _unusable(path, f"has {len(lines)} lines; expected a key, optionally followed by the previous key")
     keys = []
     for number, line in enumerate(lines, 1):
         try:
@@ -75,7 +75,7 @@ def make_key_file(path: Path) -> ClusterKey:
     if path.exists():
         raise PistageError(
             Code.CONFLICT,
-            f"{path} exists, and may be all that decrypts the secrets of a cluster",
+            f"{path} exists, and may be the only key that decrypts a cluster's secrets",
             hint="to replace the key in it, add --replace",
         )
     _write(path, [_new_line()])
@@ -90,7 +90,7 @@ def replace_key(path: Path) -> ClusterKey:
     if len(read_cluster_keys(path)) > 1:
         raise PistageError(
             Code.CONFLICT,
-            f"{path} has two keys: the one before is still being replaced",
+            f"{path} has two keys: the previous key is still being replaced",
             hint="finish that first: `pistage secret rotate-key`, then remove the second line on every master",
         )
     _write(path, [_new_line(), *_lines_of(path)])

@@ -102,7 +102,9 @@ class Credentials:
         async with self._replica.reader.snapshot() as snapshot:
             found = await self._store.read(snapshot, *receiver.kept_as)
         if found is None:
-            raise PistageError(Code.NOT_FOUND, "its URL is not there any more", hint="set the receiver again")
+            raise PistageError(
+                Code.NOT_FOUND, "its stored URL no longer exists", hint="set the notification channel again"
+            )
         hidden = codec.from_json(ReceiverCredentials, found.value)
         return replace(receiver, url=hidden.url, headers=hidden.headers, secret=hidden.secret, kept_as=None)
 
@@ -115,7 +117,7 @@ class Credentials:
                 if self._store.is_shared and self._replica.command_version >= versions.SINCE[ForgetLog]:
                     await self._seal_all()
             except PistageError as error:
-                log.info("credentials are encrypted later: %s", error)
+                log.info("encrypting stored credentials failed; will retry: %s", error)
             await asyncio.sleep(_LOOK_EVERY_S)
 
     async def _seal_all(self) -> None:

@@ -33,7 +33,9 @@ def unseal(key: bytes, sealed: str, *about: str | int) -> bytes:
         packed = base64.b64decode(sealed, validate=True)
         return AESGCM(key).decrypt(packed[:_NONCE_BYTES], packed[_NONCE_BYTES:], _bound(about))
     except (InvalidTag, ValueError):
-        raise PistageError(Code.STORAGE, "a value cannot be decrypted: it is damaged, or of another key") from None
+        raise PistageError(
+            Code.STORAGE, "a value cannot be decrypted: it is damaged, or was encrypted with another key"
+        ) from None
 
 
 def _bound(about: tuple[str | int, ...]) -> bytes:

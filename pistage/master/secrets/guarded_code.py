@@ -80,7 +80,7 @@ async def _unaccepted(
 async def _refusal(snapshot: Snapshot, project: str, what: str, action: str, sha256: str | None) -> PistageError:
     message = f"this task does not get {what}: it relies on a version of the action {action!r} that no admin accepted"
     newest = await action_queries.newest_mark(snapshot, project, action)
-    hint = f"an admin reads and accepts it: {accept_command(project, action)}; then pistage retry"
+    hint = f"an admin must review and accept it: {accept_command(project, action)}; then pistage retry"
     if newest is None or sha256 not in {None, newest[1]}:
         hint = "that version was replaced or removed since: start a new run"
     return PistageError(Code.FORBIDDEN, message, hint=hint)

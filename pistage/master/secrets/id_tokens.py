@@ -79,7 +79,7 @@ class IdTokenSigner:
         if not self._keys or not self._issuer:
             raise PistageError(
                 Code.CONFLICT,
-                "the masters give no identity tokens",
+                "the masters are not configured to issue identity tokens",
                 hint="set cluster_key_file, and issuer to the https:// URL at which the audience reaches them",
             )
         import jwt  # noqa: PLC0415 - takes long to import
@@ -124,7 +124,7 @@ class IdTokenSigner:
             raise PistageError(
                 Code.UNAVAILABLE,
                 "the masters have no key for RS256 yet",
-                hint="it is made once all of them have been seen with the same cluster key: `pistage cluster status`",
+                hint="it is created once all masters are known to have the same cluster key: `pistage cluster status`",
             )
         return _public_rsa_key(key)["kid"], key
 

@@ -65,7 +65,7 @@ async def login_for(
         raise PistageError(Code.STALE_FENCE, "this attempt has ended, as far as the masters know")
     registry = request.registry
     if registry not in registries_of(task):
-        raise PistageError(Code.FORBIDDEN, f"this attempt has no image of the registry {registry[:100]!r}")
+        raise PistageError(Code.FORBIDDEN, f"this attempt uses no image from the registry {registry[:100]!r}")
     found = await store.read(snapshot, row["project"], SECRET_OF_REGISTRY + registry)
     if found is None:
         raise PistageError(Code.NOT_FOUND, f"no login is stored for {registry}")

@@ -62,7 +62,7 @@ class RsaKeys:
                     await self._make(current)
                     await self._read()
             except PistageError as error:
-                log.debug("the RSA key for identity tokens is loaded later: %s", error)
+                log.debug("loading the RSA key for identity tokens failed; will retry: %s", error)
         return self._keys[current] is not None
 
     async def _read(self) -> None:

@@ -93,7 +93,7 @@ class GivenValues:
             try:
                 await self.forget(wire.now_ms() - _KEPT_MS)
             except PistageError as error:
-                log.info("secret values that nothing needs are forgotten later: %s", error)
+                log.info("deleting unused secret inputs failed; will retry: %s", error)
 
     async def forget(self, since: int) -> None:
         """Delete the values that nothing refers to, except those submitted after `since`."""

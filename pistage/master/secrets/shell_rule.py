@@ -38,7 +38,7 @@ async def refuse_shell(snapshot: Snapshot, attempt: Row, person: str) -> None:
                 has = "it has" if task["name"] == attempt["task_name"] else f"{task['name']} {_SHARES}, and has"
                 raise PistageError(
                     Code.FORBIDDEN,
-                    f"no shell is opened in the task {attempt['task_name']}: {has} {what}",
+                    f"cannot open a shell in the task {attempt['task_name']}: {has} {what}",
                     hint="move the steps that need it to a task of their own, or debug a run of your own without it",
                 )
 

@@ -110,14 +110,14 @@ def _field_in(fields: Mapping[str, Any], place: str) -> str:
     value = fields.get(name or (next(iter(fields)) if len(fields) == 1 else ""))
     if value is None:
         hint = f"write {document}#FIELD; it has {', '.join(sorted(fields)) or 'none'}"
-        raise PistageError(Code.NOT_FOUND, f"{place} names no field that is there", hint=hint)
+        raise PistageError(Code.NOT_FOUND, f"{place} does not name an existing field", hint=hint)
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, separators=(",", ":"))
 
 
 def _file_in(directory: Path, name: str) -> str:
     """Read a file that must be inside `directory`. The trailing newline of a single line is removed."""
     if "\0" in name:
-        raise PistageError(Code.INVALID, "no name of a file has the character U+0000")
+        raise PistageError(Code.INVALID, "a file name cannot contain the character U+0000")
     file = (directory / name).resolve()
     if not file.is_relative_to(directory.resolve()):
         raise PistageError(Code.FORBIDDEN, f"file:{name} is outside of secret_files")

@@ -60,7 +60,7 @@ class StoredPasswords:
                         self._given.has_passwords_left = True
             except PistageError as error:
                 self._given.has_passwords_left = True
-                log.info("stored passwords are encrypted later: %s", error)
+                log.info("encrypting stored passwords failed; will retry: %s", error)
             await asyncio.sleep(_LOOK_EVERY_S)
 
     async def _take_all(self) -> int:
@@ -80,7 +80,7 @@ class StoredPasswords:
                 await self._replica.propose(ReplaceTexts(texts=tuple(found.texts)))
                 count += len(found.texts)
         if count:
-            log.info("passwords were taken out of %d stored texts", count)
+            log.info("encrypted the registry passwords of %d stored pipeline files and tasks", count)
             await self._replica.propose(ForgetLog())  # purge the entries added meanwhile, and flush the state
         return count
 

@@ -70,7 +70,7 @@ class VaultReader:
             except PistageError as error:
                 trouble = error.message
             if trouble and trouble != told:
-                log.warning("the token for Vault may end: %s", trouble)
+                log.warning("the token for Vault may expire: %s", trouble)
             told = trouble
             await asyncio.sleep(_LOOK_EVERY_S)
 
@@ -114,7 +114,7 @@ class VaultReader:
                     name = f"KV, version {version}" if kind == "kv" else kind
                     raise PistageError(
                         Code.INVALID,
-                        f"the engine {path} of Vault is of the kind {name}",
+                        f"the engine {path} of Vault has the type {name}",
                         hint="only KV version 2 secrets are supported",
                     )
                 return path
@@ -194,8 +194,8 @@ def _refusal(status: int, body: Mapping[str, Any], place: str) -> PistageError:
             pass
         case ((400 | 401 | 403), _):
             hint = "see vault_token_file of the masters, and the policies of that token"
-            return PistageError(Code.FORBIDDEN, f"Vault refuses to give {place}: {reason}", hint=hint)
-    return PistageError(Code.UNAVAILABLE, f"Vault cannot give {place} now: {reason}")
+            return PistageError(Code.FORBIDDEN, f"Vault denies access to {place}: {reason}", hint=hint)
+    return PistageError(Code.UNAVAILABLE, f"Vault cannot serve {place} now: {reason}")
 
 
 def _reason_in(body: Mapping[str, Any]) -> str:

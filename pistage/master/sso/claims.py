@@ -65,7 +65,7 @@ def _why_no_groups(claim: str, claims: Mapping[str, Any], failure: str) -> str:
         return f"the claim {claim!r} is not a list of strings" if claims[claim] else ""
     elsewhere = claims.get("_claim_names")  # distributed claims (section 5.6.2); Entra ID uses them above 200 groups
     if (isinstance(elsewhere, dict) and claim in elsewhere) or claims.get("hasgroups"):
-        return "the provider has left them out of the ID token, as it does when they are too many"
+        return "the provider has left them out of the ID token, as it does when there are too many"
     return failure
 
 

@@ -68,7 +68,7 @@ class SsoFlows:
         ):
             raise PistageError(
                 Code.UNAUTHENTICATED,
-                "this login was not begun in this browser, or too long ago",
+                "this login was not started in this browser, or has expired",
                 hint="log in again; the browser must accept cookies",
             )
         ends_at, _, page = urlsafe_b64decode(parts["said"] + "==").decode().split(" ")

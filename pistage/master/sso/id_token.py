@@ -23,7 +23,7 @@ _REASONS: Final[tuple[tuple[type[jwt.PyJWTError], str, str], ...]] = (
     (jwt.ExpiredSignatureError, "it has expired", _CLOCKS),
     (jwt.ImmatureSignatureError, "it is dated in the future", _CLOCKS),
     (jwt.InvalidAudienceError, "its audience is another client", "see sso.client_id of the masters"),
-    (jwt.InvalidIssuerError, "it is of another issuer", "see sso.issuer of the masters"),
+    (jwt.InvalidIssuerError, "it is from another issuer", "see sso.issuer of the masters"),
 )
 
 

@@ -92,7 +92,7 @@ class IdentityProvider:
 
     def _code_in(self, answer: Mapping[str, str]) -> str:
         if answer.get("iss", self.settings.issuer) != self.settings.issuer:  # RFC 9207
-            raise PistageError(Code.UNAUTHENTICATED, "this answer is of another issuer", hint="log in again")
+            raise PistageError(Code.UNAUTHENTICATED, "this response is from another issuer", hint="log in again")
         if "error" in answer or not answer.get("code"):
             hint = "see sso.scopes of the masters" if answer.get("error") == "invalid_scope" else None
             reason = _reason_in(answer) or "it sent no code"
@@ -198,7 +198,7 @@ class IdentityProvider:
                 problem = str(error)
         raise PistageError(
             Code.UNAVAILABLE,
-            f"the provider {self.settings.issuer} was asked for {what} in vain: {problem}",
+            f"the provider {self.settings.issuer} did not return {what}: {problem}",
             hint=_MEANWHILE if status >= 429 else "see sso of the masters, and the provider's log",
         )
 
@@ -214,7 +214,7 @@ class IdentityProvider:
         elif isinstance(error, TimeoutError):
             reason = f"no answer within {_ANSWER_S:g} s"
         elif isinstance(error, aiohttp.ClientError):  # its message may name a proxy or quote the response
-            reason = "the connection broke, or what came was no HTTP"
+            reason = "the connection broke, or the response was not HTTP"
         return PistageError(
             Code.UNAVAILABLE, f"the provider {self.settings.issuer} does not answer: {reason}", hint=hint
         )
@@ -241,11 +241,11 @@ def provider_of(settings: MasterConfig, *, has_token: bool) -> IdentityProvider 
     if settings.sso is None:
         return None
     if not settings.public_url:
-        hint = "set public_url to the address at which people open the console, such as https://ci.example.org"
+        hint = "set public_url to the address at which users open the console, such as https://ci.example.org"
         raise PistageError(Code.USAGE, "sso needs public_url: the provider sends browsers back there", hint=hint)
     if not has_token:
         hint = "set token_file or PISTAGE_TOKEN"
-        raise PistageError(Code.USAGE, "sso needs a token: without one everybody may do everything", hint=hint)
+        raise PistageError(Code.USAGE, "sso needs a token: without one, all requests have full access", hint=hint)
     return IdentityProvider(settings.sso, settings.public_url)
 
 
@@ -254,7 +254,7 @@ async def _bounded_body(response: aiohttp.ClientResponse) -> bytes:
     async for piece in response.content.iter_any():
         body += piece
         if len(body) > _ANSWER_BYTES_MAX:
-            raise ValueError(f"what came has over {_ANSWER_BYTES_MAX // limits.MIB} MiB")
+            raise ValueError(f"the response is larger than {_ANSWER_BYTES_MAX // limits.MIB} MiB")
     return bytes(body)
 
 

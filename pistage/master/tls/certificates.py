@@ -91,7 +91,7 @@ class MasterCertificates:
 
         Raises PistageError `usage` if it is unusable, leaving the previous one active.
         """
-        assert self._files is not None, "there are none"
+        assert self._files is not None, "tls_cert and tls_key must be set"
         self._changed_at = _changes_of(self._files)
         certificate, key = self._files
         context = _server_context()  # a new context, since OpenSSL drops the old key if a certificate does not match it
@@ -102,7 +102,7 @@ class MasterCertificates:
             raise PistageError(
                 Code.USAGE,
                 f"tls_cert {certificate} and tls_key {key} cannot be used: {reason}",
-                hint="they are a chain of certificates and its key, in PEM and without a password",
+                hint="they must be a certificate chain and its key, in PEM and without a password",
             ) from None
         self._for_browsers = context
 
@@ -135,7 +135,7 @@ def _files_for_browsers(settings: MasterConfig) -> tuple[Path, Path] | None:
         case Path() as certificate, Path() as key:
             return certificate, key
         case _:
-            raise PistageError(Code.USAGE, "tls_cert and tls_key belong together", hint="set both, or none")
+            raise PistageError(Code.USAGE, "tls_cert and tls_key must be set together", hint="set both, or neither")
 
 
 def _changes_of(files: tuple[Path, Path]) -> Sequence[int]:
@@ -159,7 +159,7 @@ class LastKeys:
         """Raise PistageError `usage` if none of the previously recorded keys is present or declared lost."""
         last = self._load()
         if last and set(last).isdisjoint([*self._present, *self._lost]):
-            raise wrong_key("the certificates of this cluster are made of", last[0], self._present)
+            raise wrong_key("the certificates of this cluster are derived from", last[0], self._present)
 
     def remember(self) -> None:
         """Record the fingerprints of the current keys. Call this after the master has accepted them."""

@@ -110,7 +110,7 @@ async def test_no_gpu_has_two_holders_and_requests_are_served_in_order() -> None
         assert got == ["b/c1"] and pool.free == ()
         pool.release("b/c1")
     assert got == ["b/c1", "c/c1"]
-    with pytest.raises(ValueError, match="3 GPUs are asked for, and this agent has 2"):
+    with pytest.raises(ValueError, match="3 GPUs were requested, but this agent has 2"):
         await pool.take("e/c1", 3)
 
 
@@ -273,7 +273,7 @@ async def test_concurrent_steps_get_different_gpus_which_later_steps_reuse(
 async def test_a_request_for_more_gpus_than_exist_is_refused(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent("host", gpus=1)
     end = await master.run(wants_gpus(task(script("true")), 2))
-    assert "2 GPUs are asked for, and this agent has 1" in end.result.reason
+    assert "2 GPUs were requested, but this agent has 1" in end.result.reason
 
 
 async def test_gpus_are_free_again_after_their_attempt_was_stopped(

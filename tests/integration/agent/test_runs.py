@@ -83,7 +83,7 @@ async def test_work_outlasts_a_master_that_began_empty(
     await master.until(lambda: master.heard_of(assign))
     master.cluster_id, master.unwanted = wire.new_id(), {assign.attempt_id}
     await master.hang_up()
-    await until(lambda: f"this agent has work of the cluster {assign.cluster_id}" in caplog.text)
+    await until(lambda: f"this agent has tasks of the cluster {assign.cluster_id}" in caplog.text)
     master.cluster_id, master.unwanted = assign.cluster_id, set()
     (tmp_path / "go").touch()
     assert (await master.finished(assign)).result.state is State.SUCCEEDED

@@ -23,7 +23,7 @@ def allowed_bind(source: str, roots: Iterable[str]) -> tuple[str, str]:
     path = posixpath.normpath(source)
     root = next((root for root in roots if path == root or path.startswith(root.rstrip("/") + "/")), None)
     if posixpath.basename(path) in _SOCKETS:
-        raise refused(f"{source} opens the whole machine, so no step gets it: {_WITHOUT_ENGINE}")
+        raise refused(f"{source} gives access to the whole machine, so steps cannot mount it: {_WITHOUT_ENGINE}")
     if not path.startswith("/") or root is None:
         raise refused(
             f"{source} of the host is not open to tasks: list it, or a directory above it, in bind_paths of the"

@@ -97,5 +97,5 @@ def service_failure(service: Service, what: str, printed: bytes, of_check: bytes
         return f"service {service.name} {what}; see its log"
     own, check = (one.decode(errors="replace").strip() for one in (printed, of_check))
     quotes = [end_of(own, LAST_WORDS_CHARS)] if own else []
-    quotes += [f"{own and 'its check said: '}{beginning_of(check, _CHECK_WORDS_CHARS)}"] if check else []
+    quotes += [f"{own and 'its health check printed: '}{beginning_of(check, _CHECK_WORDS_CHARS)}"] if check else []
     return f"service {service.name} {what}{': ' * bool(quotes)}{'; '.join(quotes)}"

@@ -55,7 +55,7 @@ class LinkedTree:
                     further[path] = (target + reached.removeprefix(link.path)).strip("/")
             waiting = further
         if waiting:
-            raise ExecutionError(FailureClass.FAILURE, f"{shown(min(waiting))} is a link that leads in a circle")
+            raise ExecutionError(FailureClass.FAILURE, f"{shown(min(waiting))} is a symbolic link loop")
 
     def _target_of(self, link: BundleEntry) -> str | None:
         """Return the path that a link points to, or None if it is outside the tree."""

@@ -58,7 +58,7 @@ def files_in(directory: Path, variable: str = VARIABLE) -> dict[str, bytes]:
     except OSError:
         return {}  # no step has started, or a step removed the directory
     try:
-        names = os.listdir(top)  # noqa: PTH208 - of what was opened, not of its name
+        names = os.listdir(top)  # noqa: PTH208 - lists the open descriptor
         refuse_if_too_many(len(names), variable)
         return {name: data for name in names if (data := _file_in(top, name)) is not None}
     finally:

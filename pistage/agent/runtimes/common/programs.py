@@ -69,7 +69,7 @@ def links_of(program: Program, packages: str) -> dict[str, str]:
 def directory_of(command: StepCommand, program: Program) -> str:
     """Return the script's directory in a container. Raises ExecutionError `refused` if its language has no image."""
     if not program.command:
-        reason = f"no image is known for the language {program.language}, so this agent, which runs images, cannot"
+        reason = f"no image is known for the language {program.language}, and this agent only runs containers"
         raise ExecutionError(FailureClass.REFUSED, reason)
     return f"{ROOT}/{command.key}"
 
@@ -155,7 +155,7 @@ def install_words(
             words += ["--registry", source.index] if source.index else []
             return [*words, "--", *program.requirements]
         case None:
-            raise ExecutionError(FailureClass.REFUSED, f"nothing installs requirements of {program.language}")
+            raise ExecutionError(FailureClass.REFUSED, f"requirements are not supported for {program.language}")
 
 
 def _trusted(index: str) -> list[str]:
@@ -180,7 +180,7 @@ def tarball_of(directory: Path, requirement: str) -> str:
     if not fitting:
         raise ExecutionError(
             FailureClass.FAILURE,
-            f"its requirements could not be installed: the agent's directory of packages has no {flat}-"
+            f"its requirements could not be installed: the agent's package directory has no {flat}-"
             f"{wanted or '<version>'}.tgz, and only names and exact versions are supported there",
         )
     return max(fitting, key=lambda match: _release(match["version"])).string
@@ -193,7 +193,7 @@ def _release(version: str) -> tuple[tuple[int, ...], bool, str]:
 
 def unreadable(directory: Path, error: OSError) -> ExecutionError:
     """Build the error for a configured package directory that cannot be read."""
-    reason = f"the agent's directory of packages {directory} cannot be read: {error.strerror}"
+    reason = f"the agent's package directory {directory} cannot be read: {error.strerror}"
     return ExecutionError(FailureClass.FAILURE, reason)
 
 

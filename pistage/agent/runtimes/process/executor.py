@@ -115,7 +115,7 @@ class ProcessExecutor(ABC):
         self._gpus = AttemptGpus(gpus, assign.attempt_id, notebook)
         self._assign = assign
         self._notebook = notebook
-        assert ids.is_id(assign.attempt_id), "the directory is named by an id of ours"
+        assert ids.is_id(assign.attempt_id), "the attempt id must be safe as a directory name"
         self._root = resources.root / assign.attempt_id
         resources.executors.add(self)
         self._children: list[ChildProcess] = []
@@ -191,7 +191,7 @@ class ProcessExecutor(ABC):
         has_words = bool(command.script is not None or command.program or command.entrypoint or command.command)
         if not has_words:
             raise ExecutionError(
-                FailureClass.REFUSED, "the step has no command, and without an image there is none to take from it"
+                FailureClass.REFUSED, "the step has no command, and this agent runs no image that could provide one"
             )
         with _room():
             directory, command = await self._furnished(context, command)

@@ -76,7 +76,7 @@ class OpenDirectories:
             self._place = place
         *parts, name = path[len(place.path) :].strip("/").split("/")
         if len(parts) > _DEPTH_MAX:
-            raise ExecutionError(FailureClass.FAILURE, f"there are more than {_DEPTH_MAX} directories in each other")
+            raise ExecutionError(FailureClass.FAILURE, f"directories are nested more than {_DEPTH_MAX} deep")
         same = 0
         while same < min(len(parts), len(self._way) - 1) and parts[same] == self._way[same + 1][0]:
             same += 1

@@ -109,7 +109,7 @@ class ProcessPrograms:
         volumes = [(files, programs.PACKAGES, False)]
         if source.packages is not None:
             if not source.packages.is_dir():
-                raise programs.unreadable(source.packages, NotADirectoryError(20, "it is no directory"))
+                raise programs.unreadable(source.packages, NotADirectoryError(20, "it is not a directory"))
             volumes.append((source.packages.absolute(), programs.INDEX, True))
         room = self._room(files)
         try:

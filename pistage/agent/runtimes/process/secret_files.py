@@ -35,12 +35,12 @@ class SecretFiles:
                 directory /= name
                 directory.mkdir(mode=0o700, exist_ok=True)
                 if directory.is_symlink() or directory.stat().st_uid != os.getuid():
-                    raise ExecutionError(FailureClass.REFUSED, f"{directory} belongs to somebody else")
+                    raise ExecutionError(FailureClass.REFUSED, f"{directory} belongs to another user")
             for name, content in files.items():
                 with open(directory / name, "xb", opener=_for_owner) as file:
                     file.write(content.encode())
             return directory
-        reason = "this machine has no directory in memory for secrets: /dev/shm or XDG_RUNTIME_DIR"
+        reason = "this machine has no directory in memory for secrets: it needs /dev/shm or XDG_RUNTIME_DIR"
         raise ExecutionError(FailureClass.REFUSED, reason)
 
     def remove(self, attempt_id: str, key: str = "") -> None:

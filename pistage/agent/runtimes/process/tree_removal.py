@@ -78,7 +78,7 @@ def _opened(path: Path | str, directory: int | None = None) -> int:
     found = os.open(path, os.O_PATH | here, dir_fd=directory)
     try:
         if stat.S_IMODE(os.fstat(found).st_mode) & stat.S_IRWXU != stat.S_IRWXU:
-            os.chmod(f"/proc/self/fd/{found}", stat.S_IRWXU)  # noqa: PTH101 - by what was opened, not by its name
+            os.chmod(f"/proc/self/fd/{found}", stat.S_IRWXU)  # noqa: PTH101 - uses the open descriptor
         return os.open(".", os.O_RDONLY | here, dir_fd=found)
     finally:
         os.close(found)

@@ -66,7 +66,7 @@ def order(kind: SupervisorOrder, *words: object) -> bytes:
     """Encode a request with its arguments. Raises ExecutionError if an argument contains a NUL byte."""
     encoded = [str(word).encode("utf-8", "surrogateescape") for word in words]
     if any(b"\0" in word for word in encoded):
-        raise ExecutionError(FailureClass.FAILURE, "a variable, a word or a path of it has a zero byte")
+        raise ExecutionError(FailureClass.FAILURE, "a variable, an argument or a path has a zero byte")
     return frame(kind, b"".join(word + b"\0" for word in encoded))
 
 
@@ -99,7 +99,7 @@ class FrameReader:
         except ValueError:
             kind = None
         if kind is None or length > _ANSWER_BYTES_MAX:
-            raise self._broken(f"it says: {self._buffer[:200].decode(errors='replace')}")
+            raise self._broken(f"unexpected output: {self._buffer[:200].decode(errors='replace')}")
         if len(self._buffer) < (end := _HEAD.size + length):
             return None
         data = bytes(self._buffer[_HEAD.size : end])

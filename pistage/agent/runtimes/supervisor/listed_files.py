@@ -113,7 +113,7 @@ class ListedTree(ABC):
             rest, target_of = b"", None
             while (message := await stream.read_out()) is not None:
                 if message.stream == STDERR:
-                    raise self.broken(f"it says: {message.data[:200].decode('utf-8', 'replace')}")
+                    raise self.broken(f"unexpected output: {message.data[:200].decode('utf-8', 'replace')}")
                 *rows, rest = (rest + message.data).split(b"\0")
                 if len(rest) > _ROW_BYTES_MAX:
                     break
@@ -128,7 +128,7 @@ class ListedTree(ABC):
                         target_of = row
                     else:
                         yield self._entry(row, b"")
-        raise self.broken("the list of files broke off")
+        raise self.broken("the file listing was cut off")
 
     def _entry(self, row: bytes, target: bytes) -> tuple[str, BundleEntry | None]:
         *numbers, name = row.split(b" ", 4)
@@ -163,7 +163,7 @@ class _Contents:
             if not self._rest:
                 message = await self._stream.read_out()
                 if message is None:
-                    raise self._tree.broken("the contents of files broke off")
+                    raise self._tree.broken("the file contents were cut off")
                 if message.stream == STDERR:
                     raise FileChangedError(message.data.decode("utf-8", "surrogateescape"))
                 self._rest = memoryview(message.data)

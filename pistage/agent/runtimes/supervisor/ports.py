@@ -23,4 +23,4 @@ async def wait_until_forwarding(command: Running) -> None:
     """Wait until the `forward` command is listening. Raises ExecutionError if it cannot listen."""
     if (await command.ended(said := OutputTail())).code != 0:
         text = said.text.decode(errors="replace").strip()
-        raise ExecutionError(FailureClass.FAILURE, f"the 'ports' of services cannot be on localhost: {text}")
+        raise ExecutionError(FailureClass.FAILURE, f"the 'ports' of services cannot be forwarded to localhost: {text}")

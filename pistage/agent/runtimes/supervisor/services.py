@@ -133,5 +133,5 @@ class SupervisedService(ABC):
         ended, said = await self.look()
         if ended is None or (ended.code == 0 and not is_starting):
             return None
-        memory = ", killed for its memory" if ended.is_oom else ""
+        memory = ", killed for using too much memory" if ended.is_oom else ""
         return service_failure(self._service, f"ended with exit code {ended.code}{memory}", said)

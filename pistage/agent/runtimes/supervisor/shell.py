@@ -40,7 +40,7 @@ class SupervisedShell:
         size = ("", "0", "0") if terminal is None else ("terminal", str(terminal.rows), str(terminal.columns))
         texts = [self._place.workdir, *size, str(len(env)), *(f"{name}={value}" for name, value in env.items()), *words]
         if any("\0" in text for text in texts):
-            raise PistageError(Code.INVALID, "no shell could be opened: a variable or a word has a zero byte")
+            raise PistageError(Code.INVALID, "no shell could be opened: a variable or an argument has a zero byte")
         data = b"".join(text.encode("utf-8", "surrogateescape") + b"\0" for text in texts)
         await self._place.pipes.write(_HEAD.pack(_START, len(data)) + data)
         if (first := await self.receive()).kind is not ShellAnswer.BEGUN:

@@ -62,7 +62,7 @@ def test_a_plugin_keeps_the_facts_of_its_run() -> None:
 
 
 async def test_a_secret_is_refused_before_it_is_written_down(tmp_path: Path) -> None:
-    with pytest.raises(ExecutionError, match=r"the variable 'URL' in \$PISTAGE_ENV has a secret in it \('key'"):
+    with pytest.raises(ExecutionError, match=r"the variable 'URL' in \$PISTAGE_ENV contains a secret \('key'"):
         await handed_by(tmp_path, (script(""), {"URL": f"https://ci:{SECRET}@example.org".encode()}))
     assert not [file for file in tmp_path.iterdir() if SECRET.encode() in file.read_bytes()]
 
@@ -71,5 +71,5 @@ async def test_the_limit_is_for_all_steps_together(tmp_path: Path) -> None:
     large = b"x" * 60_000
     same = [(script("", id=str(number)), {"A": large}) for number in range(5)]
     await handed_by(tmp_path / "same", *same)
-    with pytest.raises(ExecutionError, match="at most 262144 are handed on"):
+    with pytest.raises(ExecutionError, match="at most 262144 can be passed on"):
         await handed_by(tmp_path / "many", *((step, {f"A{step.id}": large}) for step, _ in same))

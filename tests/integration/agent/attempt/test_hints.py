@@ -62,7 +62,7 @@ def test_no_hint_is_given_without_evidence(last_words: str) -> None:
 
 def test_a_missing_file_of_the_machine_has_to_be_mounted() -> None:
     said = "/bin/sh: 1: /opt/jobs/backup.sh: not found\n"
-    assert hint(said) == "if /opt/jobs is a directory of your machine, give it to the step by 'volumes' or --mount"
+    assert hint(said) == "if /opt/jobs is a directory of your machine, mount it with 'volumes' or --mount"
     assert hint(said, mounts=(Mount(kind="bind", source="/opt", target="/opt"),)) == ""
 
 

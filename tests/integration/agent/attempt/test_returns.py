@@ -30,7 +30,7 @@ async def test_a_recalled_attempt_runs_nothing_and_is_removed_before_it_is_retur
 
     ends_at_removal = []
     attempt.machine.wait_for_place, attempt.machine.close = wait_for_place, close
-    assert (await attempt.run()).reason == "moved before it began: no node"
+    assert (await attempt.run()).reason == "moved before it started: no node"
     assert (attempt.runner.finished.is_returned, attempt.machine.ran, ends_at_removal[0]) == (True, [], None)
 
 

@@ -58,7 +58,7 @@ async def test_a_task_says_how_long_it_may_clean_up_after_its_timeout(tmp_path: 
     assert (await attempt.run()).failure is FailureClass.TIMEOUT
     assert attempt.machine.ran == ["make"]
     reasons = [event.result.reason for event in attempt.events if isinstance(event, StepFinished)]
-    assert [reason.endswith("the time for clean-up is over") for reason in reasons] == [False, True]
+    assert [reason.endswith("the cleanup time ran out") for reason in reasons] == [False, True]
 
 
 async def test_a_step_that_failed_is_the_reason_though_time_runs_out_while_it_is_cleaned_up(attempt: Attempt) -> None:

@@ -111,7 +111,7 @@ async def test_a_refusal_of_the_server_is_retried_and_shows_no_credentials(
 
     commit = prices.commit({"a": "1"})
     server.login = ("bot", "another")
-    with pytest.raises(ExecutionError, match="the server asks for credentials") as raised:
+    with pytest.raises(ExecutionError, match="the server requires credentials") as raised:
         await check_out(commit)
     assert raised.value.failure is FailureClass.PULL
     server.instead = repeat
@@ -151,7 +151,7 @@ async def test_a_hostile_tree_is_refused_and_writes_nothing(
             await check_out(commit)
         assert not any(outside.iterdir())
     (await check_out(sound)).check(sound)
-    with pytest.raises(ExecutionError, match="not the name of a commit"):
+    with pytest.raises(ExecutionError, match="the commit id is not valid"):
         await check_out("--upload-pack=true")
 
 

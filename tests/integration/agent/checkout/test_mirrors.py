@@ -139,7 +139,7 @@ async def test_a_fetch_ends_once_the_mirror_is_too_large(tmp_path: Path, server:
         await asked.wait()
         (check_out.mirrors[0] / "git" / "objects" / "pack" / "tmp_pack").write_bytes(LARGE)
 
-    with pytest.raises(ExecutionError, match="which is mirror_max of the agent"):
+    with pytest.raises(ExecutionError, match="the agent's mirror_max"):
         await together(grow(), check_out("a" * 40))
     assert not any(check_out.mirrors[0].iterdir())
 

@@ -76,7 +76,7 @@ async def test_a_stranger_gets_no_submodule_from_the_mirror_of_trusted_runs(
         )
         await check_out(commit, has_submodules=True)
         other.login, check_out.stranger = ("only", "members"), "one"
-        with pytest.raises(ExecutionError, match="submodule lib: the server asks for credentials"):
+        with pytest.raises(ExecutionError, match="submodule lib: the server requires credentials"):
             await check_out(commit, has_submodules=True)
 
 

@@ -65,7 +65,7 @@ async def test_it_needs_no_commit_and_has_submodules_if_asked(tmp_path: Path) ->
 
 async def test_a_tree_that_was_not_opened_to_the_agent_is_refused(tmp_path: Path) -> None:
     opened = WorkingTree(tmp_path / "tree").directory
-    with pytest.raises(ExecutionError, match="it is of a working tree"):
+    with pytest.raises(ExecutionError, match="it needs a local working tree"):
         await CheckingOut(tmp_path, NONE, opened)(local(WorkingTree(tmp_path / "tree" / "other"), ""))
 
 

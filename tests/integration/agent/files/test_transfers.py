@@ -149,7 +149,7 @@ async def test_the_next_master_is_asked_and_a_full_disk_is_waited_for(
 async def test_who_waits_too_long_is_told_why(tmp_path: Path, files: FakeFiles, stack: AsyncExitStack) -> None:
     files.is_full = True
     requests = await requests_to(stack, await stack.enter_async_context(served(files)), wait_s=0.3)
-    with pytest.raises(ExecutionError, match=r"no master took or gave files for 0\.3 s: the disk is full"):
+    with pytest.raises(ExecutionError, match=r"no master responded to a file transfer for 0\.3 s: the disk is full"):
         await requests.put(block_of(b"x"), b"x")
 
 

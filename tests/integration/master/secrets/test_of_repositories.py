@@ -83,7 +83,7 @@ async def test_only_runs_of_the_branch_get_its_secret(api: Api, agent: FakeAgent
         (a_push(repository="shop/other"), "shop/other"),
     ):
         refusal = await given_to(api, agent, git, claiming)
-        assert f"only for runs of {NAME} on branch main or tag v*, and this run is of {why}" in refusal
+        assert f"only for runs of {NAME} on branch main or tag v*, and this run is for {why}" in refusal
     _, audit = await api.call("GET", "/api/v1/audit?action=secrets.give")
     assert {row["details"]["ref"] for row in audit["items"]} >= {"refs/heads/main", "refs/tags/v1"}
 
@@ -94,11 +94,11 @@ async def test_a_retry_gets_it_but_no_run_that_is_submitted_or_comes_after(api: 
     assert await given(api, agent) == VALUE
     submitted = await api.submit(DEPLOY.replace("CI", f"{NAME}/CI"))
     assert "will fail" in submitted["warnings"][0]["message"]
-    assert "this run is of no repository" in await given(api, agent)
+    assert "this run has no repository" in await given(api, agent)
     await api.submit(DEPLOY + f"after: {NAME}/CI\n")
     await api.call("POST", f"/api/v1/runs/{run_id}/retry")
     assert await given(api, agent) == VALUE
-    assert "this run is of no repository" in await given(api, agent)
+    assert "this run has no repository" in await given(api, agent)
 
 
 async def test_without_branches_every_trusted_run_of_the_repository_gets_it(api: Api, agent: FakeAgent) -> None:

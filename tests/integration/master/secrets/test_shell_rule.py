@@ -70,7 +70,7 @@ async def test_no_shell_reaches_a_secret_that_a_run_of_ones_own_would_not_get(ap
         (IDENTITY, "it has an identity token of its repository"),
     ]:
         run_id = await a_run_of(api, a_push(), a_file(one=task))
-        assert await shell(api, await begun(agent)) == f"403 no shell is opened in the task one: {refusal}"
+        assert await shell(api, await begun(agent)) == f"403 cannot open a shell in the task one: {refusal}"
         assert (await api.run(run_id))["debugged"] is None
     await a_run_of(api, a_push(), a_file(one=OPEN))
     assert await shell(api, await begun(agent)) == ""

@@ -75,7 +75,7 @@ async def test_the_fields_of_a_secret_are_read_as_text(vault: AnyVault, sources:
     vault.put("team/app", {"password": "hunter2", "port": 5432, "tls": True, "hosts": ["a", "ü"], "none": None})
     names = {"password": "hunter2", "port": "5432", "tls": "true", "hosts": '["a","ü"]'}
     assert await sources.read_all({name: f"vault:team/app#{name}" for name in names}) == names
-    assert "names no field" in (await refusal(sources, "vault:team/app#none")).message
+    assert "does not name an existing field" in (await refusal(sources, "vault:team/app#none")).message
     assert "it has hosts, none, password, port, tls" in str(await refusal(sources, "vault:team/app"))
     vault.put("team/app", {"only": "one"})
     assert await sources.read("vault:team/app") == "one"
@@ -105,10 +105,10 @@ async def test_a_policy_or_an_engine_that_gives_nothing_is_named(vault: AnyVault
     for place in ("team/other", "nowhere/app"):
         refused = await refusal(sources, f"vault:{place}#a")
         assert refused.code is Code.FORBIDDEN
-        assert refused.message == f"Vault refuses to give {place}: permission denied"
+        assert refused.message == f"Vault denies access to {place}: permission denied"
     vault.put("old/app", {"a": "b"})
     old = await refusal(sources, "vault:old/app#a")
-    assert (old.code, old.message) == (Code.INVALID, "the engine old/ of Vault is of the kind KV, version 1")
+    assert (old.code, old.message) == (Code.INVALID, "the engine old/ of Vault has the type KV, version 1")
 
 
 async def test_a_token_that_has_ended_is_said_until_the_file_has_another(
@@ -119,7 +119,7 @@ async def test_a_token_that_has_ended_is_said_until_the_file_has_another(
     refused = await refusal(sources, "vault:team/app")
     assert (refused.code, refused.message) == (
         Code.FORBIDDEN,
-        "Vault refuses to give team/app: permission denied; invalid token",
+        "Vault denies access to team/app: permission denied; invalid token",
     )
     (tmp_path / "token").write_text(vault.token("team/app"))
     assert await sources.read("vault:team/app") == "hunter2"
@@ -132,7 +132,7 @@ async def test_a_sealed_vault_may_answer_later(vault: AnyVault, sources: SecretS
         sealed = await refusal(sources, "vault:team/app")
     finally:
         vault.unseal()
-    assert (sealed.code, sealed.message) == (Code.UNAVAILABLE, "Vault cannot give team/app now: Vault is sealed")
+    assert (sealed.code, sealed.message) == (Code.UNAVAILABLE, "Vault cannot serve team/app now: Vault is sealed")
 
 
 @pytest.mark.parametrize("vault", ["stand-in"], indirect=True)  # the program needs a lot of data for it

@@ -34,7 +34,7 @@ async def test_only_the_browser_that_began_a_login_finishes_it_and_once(
         assert (await other.call("GET", str(callback)))[0] == 401
         for state in ("", "ä.ö", "A" + callback.query["state"], own.query["state"]):
             status, refusal = await browser.call("GET", str(callback.update_query(state=state)))
-            assert (status, "not begun in this browser" in refusal["detail"]) == (401, True)
+            assert (status, "not started in this browser" in refusal["detail"]) == (401, True)
         assert not provider.asked["/token"]
         status, refusal = await browser.call("GET", str(callback.update_query(code=own.query["code"])))
         assert (status, "invalid_grant" in refusal["detail"]) == (401, True)  # by PKCE
@@ -50,7 +50,7 @@ def test_a_flow_is_good_for_a_quarter_of_an_hour_at_masters_with_its_key() -> No
     assert flows.SsoFlows("key", lambda: 899_999).resume(secret, flow.state) == flow
     with pytest.raises(PistageError, match="took over 15 minutes"):
         flows.SsoFlows("key", lambda: 900_000).resume(secret, flow.state)
-    with pytest.raises(PistageError, match="not begun"):
+    with pytest.raises(PistageError, match="not started"):
         flows.SsoFlows("another", lambda: 0).resume(secret, flow.state)
 
 

@@ -193,7 +193,7 @@ async def test_a_code_that_was_refused_is_not_sent_again(provider: FakeProvider,
 @each(
     ("path", "make", "words"),
     [
-        (DISCOVERY, lambda: web.Response(status=404), "its configuration in vain: it answered 404"),
+        (DISCOVERY, lambda: web.Response(status=404), "did not return its configuration: it answered 404"),
         (DISCOVERY, lambda: web.Response(text="<html>"), "expected JSON"),
         (DISCOVERY, lambda: web.Response(text="[" * 100_000), "expected JSON"),
         (DISCOVERY, lambda: web.json_response({"issuer": "a"}), "authorization_endpoint: this key is required"),

@@ -27,7 +27,7 @@ async def test_a_key_may_be_replaced_in_turn_but_not_swapped(tmp_path: Path) -> 
     await start_with(own)
     own.write_text(own.read_text().split()[0])
     await start_with(own)
-    with pytest.raises(PistageError, match=f"are made of the cluster key {newer.fingerprint}"):
+    with pytest.raises(PistageError, match=f"are derived from the cluster key {newer.fingerprint}"):
         await start_with(other)
 
 

@@ -188,7 +188,7 @@ async def test_a_cancel_and_a_timeout_end_a_fetch_that_stalls(
     server.instead, server.login = None, ("bot", "another")
     result = (await master.run(checked_out(script("true")), git=git)).result
     assert result.failure is FailureClass.PULL
-    assert result.reason.startswith(f"the checkout of {commit[:7]} failed: the server asks for credentials")
+    assert result.reason.startswith(f"the checkout of {commit[:7]} failed: the server requires credentials")
     assert not master.heard(StepStarted)
 
 

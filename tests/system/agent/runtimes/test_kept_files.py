@@ -71,8 +71,8 @@ async def test_a_task_hands_files_to_the_next(master: FakeMaster) -> None:
     end = await master.run(keeping(MAKE, site))
     assert end.result.state is State.SUCCEEDED, end.result.reason
     assert end.notes == (
-        "a task: artifact site is without links that lead out of it: dist/outside, dist/up",
-        "a task: artifact site is without what is neither file, directory nor link: dist/pipe",
+        "a task: artifact site omits links that point outside it: dist/outside, dist/up",
+        "a task: artifact site omits special files, such as sockets and pipes: dist/pipe",
     )
     stored = master.artifacts_of(end.attempt_id)["site"]
     assert (stored.files, stored.size, stored.keep_ms) == (5, 5, 60_000)
@@ -116,7 +116,7 @@ async def test_a_quota_and_a_full_disk_are_reasons(master: FakeMaster) -> None:
     assert end.result.reason == "artifact some: the run has too much"
     master.files.size_max, master.files.is_full = 1000, True
     end = await master.run(keeping("echo text >file", some))
-    assert end.result.reason == "artifact some: no master took or gave files for 2 s: the disk is full"
+    assert end.result.reason == "artifact some: no master responded to a file transfer for 2 s: the disk is full"
 
 
 @pytest.mark.parametrize("order", [Cancel, Evict])
@@ -253,13 +253,14 @@ async def test_nothing_about_a_cache_fails_a_step(master: FakeMaster) -> None:
     master.files.is_full = True
     end = await master.run(task(script("echo 1 >one", cache=Cache(paths=("one",), key="a"))))
     assert end.result.state is State.SUCCEEDED
-    assert end.notes == ("a task: the cache a was not stored: no master took or gave files for 2 s: the disk is full",)
+    reason = "no master responded to a file transfer for 2 s: the disk is full"
+    assert end.notes == (f"a task: the cache a was not stored: {reason}",)
     end = await master.run(task(script("echo 1 >one", cache=Cache(paths=("two",), key="a"))))
     assert end.notes == ("a task: the cache a was not stored: there is no file at two",)
     master.files.caches["a", ""] = "0" * 64
     end = await master.run(task(script("echo 1 >one; exit 2", cache=Cache(paths=("one",), key="a"))))
     assert end.result.exit_code == 2
-    assert end.notes == ("a task: the cache a was not put back: no master has these files any more",)
+    assert end.notes == ("a task: the cache a was not restored: no master has these files any more",)
 
 
 async def test_many_small_files(master: FakeMaster) -> None:

@@ -139,7 +139,7 @@ class ImageManifest(Model):
     def configuration(self) -> BlobDescriptor:
         """Return the descriptor of the image's configuration. Raises RegistryError if this is not a container image."""
         if self.config is None:
-            raise RegistryError("its manifest names no configuration; one of schema 1 must be pushed again")
+            raise RegistryError("its manifest names no configuration; a schema 1 image must be pushed again")
         if self.config.media_type not in _CONFIGURATION_TYPES:
             raise RegistryError(f"it is not a container image, but {beginning_of(self.config.media_type, 100)!r}")
         return self.config
@@ -235,7 +235,7 @@ def verified(content: bytes, digest: str) -> bytes:
     """Return `content` after verifying its digest. Raises RegistryError on a mismatch."""
     found = digest_of(content, digest.partition(":")[0])
     if found != digest:
-        raise RegistryError(f"it is damaged: what was sent for {digest} has the digest {found}")
+        raise RegistryError(f"it is damaged: the content sent for {digest} has the digest {found}")
     return content
 
 

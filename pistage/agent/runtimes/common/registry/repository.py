@@ -227,7 +227,7 @@ class ImageRepository:
         if answer.status in {401, 403}:
             advice = "the login may be wrong" if self._basic else "it may need a login: `pistage registry login`"
             if _REPOSITORY_IN_PATH.search(answer.url.path) and _origin_of(answer.url) != _origin_of(self._base):
-                advice = "it needs a login, which follows no redirect: name the image by the registry that has it"
+                advice = "it needs a login, which is not sent after a redirect: name the registry that has the image"
             return RegistryError(f"{reason}; it does not exist, or {advice}", status=answer.status)
         if answer.status == 404:
             return RegistryError(f"{reason}; check its name and its tag", status=answer.status)
@@ -263,13 +263,13 @@ def _silence(url: URL, error: Exception) -> RegistryError:
         case aiohttp.ClientConnectorCertificateError():
             return RegistryError(f"the certificate of {where} is not trusted; give the agent SSL_CERT_FILE")
         case aiohttp.ClientSSLError():
-            return RegistryError(f"{where} speaks no TLS; name its http:// URL in the agent's registry_mirrors")
+            return RegistryError(f"{where} does not support TLS; set its http:// URL in the agent's registry_mirrors")
         case aiohttp.ClientConnectorError():
             return RegistryError(f"the agent cannot connect to {where}", pause_s=_PAUSE_S)
         case TimeoutError():
             return RegistryError(f"{where} did not answer in time", pause_s=_PAUSE_S)
         case _:
-            return RegistryError(f"the connection to {where} broke, or what came was no HTTP", pause_s=_PAUSE_S)
+            return RegistryError(f"the connection to {where} broke, or the response was not HTTP", pause_s=_PAUSE_S)
 
 
 class _Download:
@@ -283,7 +283,7 @@ class _Download:
         host, size = response.url.host, self._layer.size
         is_partial = response.status == 206
         if is_partial and not response.headers.get("Content-Range", "").startswith(f"bytes {self.received}-"):
-            raise RegistryError(f"{host} sent another part of {self._layer.digest} than was asked for")
+            raise RegistryError(f"{host} sent the wrong range of {self._layer.digest}")
         position = self.received if is_partial else 0  # a server may ignore Range
         async for piece in response.content.iter_any():
             new = piece[self.received - position :]

@@ -151,7 +151,7 @@ async def test_tls_is_checked_and_never_given_up(registry: Stocked, tmp_path: Pa
         async with a_client(f"https://{address}") as client:
             assert "is not trusted; give the agent SSL_CERT_FILE" in await refusal(client, "tool")
     async with a_client(f"https://{registry.address}") as client:
-        assert "speaks no TLS" in await refusal(client, "tool")
+        assert "does not support TLS" in await refusal(client, "tool")
 
 
 async def test_an_authority_of_the_operators_own_is_trusted(
@@ -207,7 +207,7 @@ async def test_each_origin_gets_its_own_token_and_only_the_first_one_a_login(reg
 
     async with serving(second) as other, serving(front) as url, a_client(url) as client:
         assert (await client.configuration("tool", AMD64, LOGIN)).user == "7:7"
-        assert "a login, which follows no redirect" in await refusal(client, "team/tool", LOGIN)
+        assert "a login, which is not sent after a redirect" in await refusal(client, "team/tool", LOGIN)
     assert {header for server, _, header in seen if server == "second"} == {None, "Bearer public"}
     assert {(path, header) for server, path, header in seen if server == "front"} == {
         *(("/v2", None), ("/v2", "Bearer private"), ("/to", BASIC), ("/to", None))
@@ -238,7 +238,7 @@ MANIFEST = json.dumps({"config": {"mediaType": CONFIG, "digest": f"sha256:{0:064
         (f"tool@sha256:{0:064}", {"text": "{}"}, "it is damaged"),
         ("tool", {"text": MANIFEST}, "it is damaged"),
         ("tool", {"text": "<html>"}, "its manifest cannot be read"),
-        ("tool", {"text": '{"schemaVersion": 1}'}, "schema 1 must be pushed again"),
+        ("tool", {"text": '{"schemaVersion": 1}'}, "schema 1 image must be pushed again"),
         ("tool", {"body": bytes(5 << 20)}, "sent more than 4 MiB"),
         ("tool", {"status": 429, "headers": {"Retry-After": "3600"}}, "answered 429"),
         ("tool", {"status": 403, "text": ECHO}, "answered 403, 'not *** nor Basic ***"),

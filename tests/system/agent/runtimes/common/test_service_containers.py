@@ -142,6 +142,6 @@ async def test_a_service_that_is_not_healthy_is_told_of_with_its_output_and_that
     health = HealthCheck(command="echo refused; false", interval_s=0.3, retries=3)
     service = Service(name="db", image="busybox", command=("sh", "-c", "echo locked; sleep 300"), health=health)
     end = await master.run(task(script("true"), services=(service,)), keeps_service_logs=True)
-    assert end.result.reason == "service db is not healthy: locked; its check said: refused"
+    assert end.result.reason == "service db is not healthy: locked; its health check printed: refused"
     assert master.stdout(end.attempt_id, LOG) == b"locked\n"
     assert master.steps_of(end.attempt_id)[LOG].result == end.result

@@ -33,7 +33,7 @@ def test_other_bytes_are_frames_of_bounded_size_or_an_error() -> None:
 def test_a_message_of_the_node_in_place_of_a_frame_is_quoted() -> None:
     reader = FrameReader(ConnectionError)
     reader.feed(b"OCI runtime exec failed")
-    with pytest.raises(ConnectionError, match="it says: OCI runtime exec failed"):
+    with pytest.raises(ConnectionError, match="unexpected output: OCI runtime exec failed"):
         reader.next()
 
 

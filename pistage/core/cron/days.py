@@ -96,7 +96,7 @@ def time_named(schedule: Schedule, text: str) -> int:
     has_several = at is None and bool(times)
     message = f"the schedule has {'several times on' if has_several else 'no time at'} {text[:40]}"
     near = next_after(parse_cron(schedule.cron), zone_named(schedule.timezone), before)
-    hint = "" if near is None else f"name one, such as {local_time(near, schedule.timezone)}"
+    hint = "" if near is None else f"specify a scheduled time, such as {local_time(near, schedule.timezone)}"
     raise PistageError(Code.INVALID, message, hint=hint + ", or use a backfill" * has_several or None)
 
 

@@ -30,7 +30,7 @@ class _LongStepError(CronError):
     """A step that exceeds Quartz's maximum. `place` is the index of its field, with the seconds at 0."""
 
     def __init__(self, message: str, place: int, step: int) -> None:
-        super().__init__(message, "a step begins anew with each value of the next larger field")
+        super().__init__(message, "a step restarts with each value of the next larger field")
         self.place = place
         self.step = step
 
@@ -87,14 +87,14 @@ def parse_cron(text: str) -> Cron:
     and requires `?` in the other day field. This parser is less strict, since the meaning is clear.
     """
     if len(text) > _CHARS_MAX:
-        raise CronError(f"the crontab has {len(text)} characters; at most {_CHARS_MAX} are read")
+        raise CronError(f"the crontab has {len(text)} characters; the limit is {_CHARS_MAX}")
     written = text.strip(_BLANK)
     # Convert only ASCII: some other letters become S or K in upper case and could then spell a day.
     expression = written.upper() if written.isascii() else written
     if expression.startswith("@"):
         macro = _MACROS.get(expression.lower())
         if macro is None:
-            raise CronError(f"the crontab macro '{_shown(written)}' is not known", f"there are {', '.join(_MACROS)}")
+            raise CronError(f"unknown crontab macro '{_shown(written)}'", f"use one of {', '.join(_MACROS)}")
         expression = macro
     parts = [part for part in re.split(f"[{_BLANK}]+", expression) if part]
     _check_that_it_is_only_a_time(written, parts)
@@ -114,7 +114,7 @@ def parse_cron(text: str) -> Cron:
         )
     if len(parts) == 6 and "?" in (parts[2], parts[4]) and parts[5] != "?":
         raise CronError(
-            f"'{_shown(written)}' has minutes first and years last, as in AWS; 6 fields begin with seconds here",
+            f"'{_shown(written)}' has minutes first and years last, as in AWS; in Pistage, 6 fields start with seconds",
             _hint_to_write(["0", *(parts[:5] if parts[5] == "*" else parts)]),
         )
     try:
@@ -128,9 +128,9 @@ def parse_cron(text: str) -> Cron:
 def _check_that_it_is_only_a_time(written: str, parts: list[str]) -> None:
     """Raise CronError if the expression has other parts of a crontab line: a leading time zone or a command."""
     if parts and parts[0].startswith(("TZ=", "CRON_TZ=")):
-        raise CronError(f"'{_shown(written)}' begins with a time zone", "give that as 'timezone', or by --timezone")
+        raise CronError(f"'{_shown(written)}' starts with a time zone", "set the zone with 'timezone' or --timezone")
     if any(re.match(r"/[^\d,]|\./|~", part) for part in parts[5:]):  # `/2` is a Quartz step, not a path
-        raise CronError(f"'{_shown(written)}' has a command behind its five fields", "write only these fields here")
+        raise CronError(f"'{_shown(written)}' has a command after its five fields", "remove the command")
 
 
 def _shown(text: str) -> str:
@@ -182,7 +182,9 @@ def _classic(text: str, parts: list[str]) -> Cron:
 def _quartz(text: str, parts: list[str]) -> Cron:
     days, weekdays = parts[3], parts[5]
     if days == weekdays == "?":
-        raise CronError("only one of day of the month and day of the week can be '?'", "say something in the other")
+        raise CronError(
+            "only one of day of the month and day of the week can be '?'", "put a value or '*' in one of them"
+        )
     if days not in ("*", "?") and weekdays not in ("*", "?"):
         raise CronError("Quartz takes either a day of the month or a day of the week, not both", "make one of them '?'")
     plain_days, day_rules = _days(days)
@@ -251,9 +253,9 @@ def _number(text: str, part: str, shape: _Shape) -> int:
         return shape.names.index(text) + shape.first_name
     if re.fullmatch(r"[0-9]{1,4}", text) and shape.least <= int(text) <= shape.most:
         return int(text)
-    came = f"not '{_shown(text)}'" if text else "and nothing is there"
+    came = f"not '{_shown(text)}'" if text else "but a value is missing"
     raise CronError(
-        f"the {shape.name} field '{_shown(part)}' takes {shape.expected}, {came}", "'*' is every one of them"
+        f"the {shape.name} field '{_shown(part)}' takes {shape.expected}, {came}", "use '*' to match every value"
     )
 
 
@@ -292,7 +294,8 @@ def _weekdays(part: str) -> tuple[Field, tuple[WeekdayRule, ...]]:
         day, _, nth = found.groups()
         if nth is not None and not re.fullmatch("[1-5]", nth):
             raise CronError(
-                f"the day of the week field '{_shown(part)}': a month has no {_shown(term)}", "after '#' comes 1 to 5"
+                f"the day of the week field '{_shown(part)}': a month has no {_shown(term)}",
+                "use a number from 1 to 5 after '#'",
             )
         rules.append(WeekdayRule(weekday=_number(day, part, shape) - 1, nth=None if nth is None else int(nth)))
     field = _field(",".join(plain), shape) if plain else Field(bits=0)
@@ -316,12 +319,13 @@ def _check_that_it_fires(cron: Cron, parts: list[str]) -> None:
     days, month, weekdays, *year_part = parts[-3:] if len(parts) == 5 else parts[3:]
     if cron.weekdays.is_star and not cron.day_rules and cron.years is _EVERY_YEAR:
         raise CronError(
-            f"day {min(cron.days.values)} is in none of the months asked for: it would never fire",
+            f"day {min(cron.days.values)} does not occur in the selected months, so the schedule would never fire",
             "choose another day",
         )
     years = f", year '{_shown(year_part[0])}'" if year_part else ""
     raise CronError(
-        f"no day is day of the month '{_shown(days)}', month '{_shown(month)}', day of the week '{_shown(weekdays)}'"
-        f"{years} at once: it would never fire",
+        f"no date matches day of the month '{_shown(days)}', month '{_shown(month)}',"
+        f" day of the week '{_shown(weekdays)}'"
+        f"{years}, so the schedule would never fire",
         "choose another day",
     )

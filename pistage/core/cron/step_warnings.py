@@ -48,14 +48,14 @@ def remarks_on(cron: Cron) -> tuple[CronRemark, ...]:
             continue
         # Day names mean the same in every dialect, but day numbers do not.
         values = [_DAYS[value] if place == 5 else value for value in sorted(field.values)]
-        fires = " and ".join(map(str, values)) + (" alone" if len(values) == 1 else "")
+        fires = " and ".join(map(str, values)) + (" only" if len(values) == 1 else "")
         plain = [*parts[:place], ",".join(map(str, values)), *parts[place + 1 :]]
         shown = " ".join(plain[1:] if cron.dialect is Dialect.CRON else plain)
         remarks.append(
             CronRemark(
                 f"the {name} field '{part}' means {fires}, not every {step} {_UNITS[place]}:"
-                f" a step begins anew with each {larger}",
-                instead_of(parts, place, step, cron.dialect) or f"if that is meant, write '{shown}'",
+                f" a step restarts every {larger}",
+                instead_of(parts, place, step, cron.dialect) or f"if that is intended, write '{shown}'",
             )
         )
     return tuple(remarks)

@@ -168,7 +168,7 @@ def user_field(report: DocumentReport, node: Node | None, label: str = "user") -
         return None
     if not text or not Alphabet.USER.allows(text) or len(text) > 100:
         report.error(
-            node, "bad-user", f"'{shortened(text)}' cannot be a user", "write a name or a number, as in 1000:1000"
+            node, "bad-user", f"'{shortened(text)}' is not a valid user", "write a name or a number, as in 1000:1000"
         )
         return None
     return text
@@ -179,12 +179,12 @@ def words_field(report: DocumentReport, node: Node | None, label: str) -> tuple[
     if node is None or _is_unknown(node):
         return None
     if isinstance(node, ListNode):
-        words = [word_field(report, item, f"a word of {label}") for item in node.items]
+        words = [word_field(report, item, f"an argument of {label}") for item in node.items]
         return None if None in words else tuple(word for word in words if word is not None)
     text = text_field(report, node, label)
     words_of_text = None if text is None else words_of(text)
     if text is not None and words_of_text is None:
-        report.error(node, "bad-command", f"the quotes in {label} do not end", "close them, or write a list of words")
+        report.error(node, "bad-command", f"{label} has an unclosed quote", "close it, or write a list of arguments")
     return words_of_text
 
 
@@ -233,7 +233,7 @@ def texts_field(report: DocumentReport, node: Node | None, label: str) -> tuple[
 def name_field(report: DocumentReport, node: Node | None, owner: SourcePosition, label: str = "name") -> str | None:
     """Read a name: one line of at most limits.NAME_CHARS_MAX characters. Report a missing name at `owner`."""
     if node is None or (isinstance(node, ScalarNode) and node.kind is ScalarKind.NULL):
-        report.error(node or owner, "no-name", f"there is no '{label}'", f"begin with '{label}: …'")
+        report.error(node or owner, "no-name", f"'{label}' is missing", f"add '{label}: …'")
         return None
     text = text_field(report, node, label)
     if text is not None and (problem := problem_of_name(text)):

@@ -17,7 +17,7 @@ EVENT_OR_PUSH: Final = ".git.event | replace('tag', 'push')"
 OWNER: Final = ".git.repository | split('/') | first"
 _CHARS_MAX: Final = 1_000
 _FORGE: Final = r"(?:github|gitea|forgejo)"
-_IN_A_SCRIPT: Final = "a script reads"
+_IN_A_SCRIPT: Final = "in a script, use"
 
 
 class Translation(Frozen, kw_only=False):
@@ -32,7 +32,7 @@ def of_pull_request(name: str) -> str:
     return f".git.pull_request.{name} if .git.pull_request else ''"
 
 
-def _fact(expression: str, note: str = "a file in .pistage/ has .git") -> tuple[str, str]:
+def _fact(expression: str, note: str = ".git is available to files in .pistage/") -> tuple[str, str]:
     return f"({expression})" if " " in expression else expression, note
 
 
@@ -48,18 +48,18 @@ _NAMES: Final[tuple[tuple[str, str | None, str], ...]] = (
     (
         r"secrets\.([\w-]+)",
         None,
-        r"write secrets: {\1: NAME}, keep it by pistage secret set NAME, and read $\1 in the script",
+        r"store it with pistage secret set NAME, write secrets: {\1: NAME}, and read $\1 in the script",
     ),
     (
         r"(?:steps|tasks)\.[\w-]+\.outputs?\b[\w.-]*|ti\.xcom_pull",
         None,
-        'for a later step write echo 1.2 >"$PISTAGE_ENV/VERSION", and read $VERSION; for another group write outputs:'
+        'for a later step write echo 1.2 >"$PISTAGE_ENV/VERSION", and read $VERSION; for another task write outputs:'
         " [version], and .needs.TASK.outputs.version",
     ),
     (
         r"(?:steps|needs)\.[\w*-]+\.(?:outcome|conclusion|result)|job\.status",
         None,
-        "write when: failure, or when: always; without either it runs after a success",
+        "write when: failure, or when: always; the default is to run after success",
     ),
     (r"matrix\.([\w-]+)", r".matrix.\1", ""),
     (r"needs\.(\w+)\.outputs\.([\w-]+)", r".needs.\1.outputs.\2", ""),
@@ -67,9 +67,9 @@ _NAMES: Final[tuple[tuple[str, str | None, str], ...]] = (
     (
         rf"(?:{_FORGE}\.event\.inputs|inputs\.parameters|inputs|params|workflow|vars)\.([\w-]+)",
         r".\1",
-        r"a parameter is named alone, '{{ .\1 }}', and 'with' has its default",
+        r"refer to the parameter as '{{ .\1 }}', and set its default in 'with'",
     ),
-    (r"env\.([\w-]+)", None, r"a script reads $\1; for other places make it a parameter, in 'with'"),
+    (r"env\.([\w-]+)", None, r"in a script, use $\1; elsewhere, make it a parameter in 'with'"),
     (rf"{_FORGE}\.ref", *_fact(".git.ref")),
     (rf"{_FORGE}\.ref_name", *_fact(SHORT_REF)),
     (rf"{_FORGE}\.ref_type", *_fact("'tag' if .git.tag else 'branch'")),
@@ -77,7 +77,8 @@ _NAMES: Final[tuple[tuple[str, str | None, str], ...]] = (
     (
         rf"{_FORGE}\.event_name",
         *_fact(
-            EVENT_OR_PUSH, "a branch with a pull request has one run, a push if 'on' has that: ask .git.pull_request"
+            EVENT_OR_PUSH,
+            "a branch with a pull request gets one run, a push if 'on' includes it; check .git.pull_request",
         ),
     ),
     (rf"{_FORGE}\.repository", *_fact(".git.repository")),
@@ -93,22 +94,22 @@ _NAMES: Final[tuple[tuple[str, str | None, str], ...]] = (
     (
         rf"{_FORGE}\.event\.([\w.]+)",
         None,
-        r"a file in .pistage/ has only what .git has; pistage webhook add gives any other with --input \1=\0",
+        r"files in .pistage/ only get the fields of .git; for others, use pistage webhook add with --input \1=\0",
     ),
     (rf"{_FORGE}\.workspace", "'/workspace'", ""),
     (rf"{_FORGE}\.(?:run_id|run_number)", None, f"{_IN_A_SCRIPT} $PISTAGE_RUN_NUMBER"),
-    (rf"{_FORGE}\.workflow", None, f"write the name out; {_IN_A_SCRIPT} $PISTAGE_RUN_NAME"),
-    (rf"{_FORGE}\.job", None, f"write the name out; {_IN_A_SCRIPT} $PISTAGE_TASK"),
+    (rf"{_FORGE}\.workflow", None, f"write the name literally; {_IN_A_SCRIPT} $PISTAGE_RUN_NAME"),
+    (rf"{_FORGE}\.job", None, f"write the name literally; {_IN_A_SCRIPT} $PISTAGE_TASK"),
     (rf"{_FORGE}\.([\w.-]+)", r".\1", r"make \1 a parameter, with its value in 'with'"),
     (r"runner\.os", "'Linux'", ""),
     (r"runner\.temp", "'/tmp'", ""),
-    (r"(?:runner|job|strategy)\.[\w.-]+", None, "write the value out"),
-    (r"hashFiles", None, "a cache has these files beside its key: files: [package-lock.json]"),
+    (r"(?:runner|job|strategy)\.[\w.-]+", None, "write the value literally"),
+    (r"hashFiles", None, "list the files next to the cache's key: files: [package-lock.json]"),
     (r"item", None, "write matrix: {item: [a, b]} in the task, and read $PISTAGE_MATRIX_ITEM"),
     (
         r"ds|ds_nodash|ts|logical_date|execution_date|data_interval_start",
         None,
-        "write .schedule.date or .schedule.at; an interval begins at .schedule.previous",
+        "write .schedule.date or .schedule.at; the interval starts at .schedule.previous",
     ),
 )
 _ANY_NAME: Final = re.compile("|".join(look for look, _, _ in _NAMES))

@@ -8,26 +8,26 @@ from typing import Final
 from pistage.core.plans.plan import When
 
 IN_REPOSITORY: Final = (
-    "keep the file in .pistage/: pistage run tries it there, and after pistage repo add pushes start it"
+    "put the file in .pistage/; test it there with pistage run, and use pistage repo add to run it on pushes"
 )
-NO_CLONE: Final = "remove it: each task of a file in .pistage/ begins with the files of the commit"
+NO_CLONE: Final = "remove it: each task of a file in .pistage/ checks out the commit automatically"
 ON_MAIN: Final = "when: .git.branch == 'main'"
 BY_PATHS: Final = "write paths: [web/] in the task, or in 'on' for the whole file"
-FOR_ONE_BRANCH: Final = "pistage secret set NAME --repo REPOSITORY --branch main keeps a secret to a branch"
-WAIT_FOR_APPROVAL: Final = "write approve: true in the task that has to wait for a person"
+FOR_ONE_BRANCH: Final = "pistage secret set NAME --repo REPOSITORY --branch main restricts a secret to a branch"
+WAIT_FOR_APPROVAL: Final = "write approve: true in the task that needs manual approval"
 
 # --- actions of GitHub ---------------------------------------------------------------------------------------
 
 _ACTIONS: Final = (
     ("actions/checkout", f"{NO_CLONE}; for another repository write dep: Clone Repository"),
-    ("actions/cache", "write it in the step that fills it: cache: {paths: [~/.npm], key: node22}"),
-    ("actions/upload-artifact", "write it in the task whose steps make the files: artifacts: {report: report.html}"),
-    ("actions/download-artifact", "write it in the task that begins with them: files: {dist/: build.dist}"),
-    ("actions/setup-", "give the task or the next step an image that has it: image: python:3.12"),
+    ("actions/cache", "add to the step that fills the cache: cache: {paths: [~/.npm], key: node22}"),
+    ("actions/upload-artifact", "add to the task that creates the files: artifacts: {report: report.html}"),
+    ("actions/download-artifact", "add to the task that downloads the artifact: files: {dist/: build.dist}"),
+    ("actions/setup-", "give the task or the next step an image with that tool: image: python:3.12"),
     (
         "docker/login-action",
-        "pistage registry login HOST lets agents pull; what pushes, such as Build and Push Image,"
-        " takes the login from 'secrets'",
+        "to pull images, use pistage registry login HOST; steps that push, such as Build and Push Image,"
+        " take their credentials from 'secrets'",
     ),
     ("docker/", "write dep: Build and Push Image"),
     ("aws-actions/configure-aws-credentials", "write id_tokens, or secrets: {AWS_SECRET_ACCESS_KEY: …}"),
@@ -43,7 +43,7 @@ def hint_for_action(name: str) -> str | None:
     known = next((hint for start, hint in _ACTIONS if name.startswith(start)), None)
     if known is None and re.fullmatch(r"[\w./-]+", name) and not name.startswith("./"):
         return None  # this could also be the name of a Pistage action
-    return known or "write the commands that it runs as 'run', or an action of your own; pistage action ls lists others"
+    return known or "replace it with commands in 'run' or with a Pistage action; see pistage action ls"
 
 
 # --- conditions ----------------------------------------------------------------------------------------------
@@ -73,5 +73,5 @@ def hint_for_condition(text: str) -> str:
     if (here := _CONDITIONS.get(word)) is None:
         return ""
     if word == "delayed":
-        return "remove it, and begin with a step that waits: run: sleep 600"
+        return "remove it, and add a first step that waits: run: sleep 600"
     return f"write 'when: {here}'" if here else WAIT_FOR_APPROVAL

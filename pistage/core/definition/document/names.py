@@ -37,7 +37,7 @@ def problem_of_name(text: str) -> str | None:
     if not text.isprintable() and (problem := _problem_of_characters(text)) is not None:
         return problem
     if text != text.strip():
-        return "begins or ends with a space"
+        return "starts or ends with a space"
     return f"cannot be '{text}'" if text in ("", ".", "..") else None
 
 

@@ -49,7 +49,7 @@ def explain_unknown_key(
     if (home := homes.get(key)) is not None and home.only:
         message = f"'{key}' has no effect in {level.what}: it belongs to {home.only}"
         order = "dependencies" if level.is_pipeline else "needs"
-        way = f"move it there to run after other runs; a task waits for others by '{order}'" if key == "after" else ""
+        way = f"move it there to run after other runs; to order tasks, use '{order}'" if key == "after" else ""
         return UnknownKey("misplaced-key", message, way or "move it there", "warning" if home.is_minor else "error")
     if key.lower() in level.keys:
         return _misspelt_key(key, level, homes)
@@ -59,7 +59,7 @@ def explain_unknown_key(
     # Where `tasks` is a key and `dep` is not, `task` is more likely a typo than another tool's word for `dep`.
     if advice is not None and (advice.called in level.keys or f"{key}s" not in level.keys):
         if advice.called == "dep" and (hint := hint_for_action(value)):
-            return UnknownKey("unknown-key", f"'{shortened(value)}' is an action of GitHub", hint, called="dep")
+            return UnknownKey("unknown-key", f"'{shortened(value)}' is a GitHub action", hint, called="dep")
         if advice.called == "when" and (hint := hint_for_condition(value)):
             advice = replace(advice, hint=hint)
         return _key_of_another_tool(key, advice, level, homes)
@@ -78,7 +78,7 @@ def _mistyped_sign(key: str, level: Level) -> UnknownKey | None:
 def _misspelt_key(key: str, level: Level, homes: Mapping[str, KeyHome]) -> UnknownKey:
     unrecognized = f"the key '{shortened(key)}' is not recognized in {level.what}"
     if key.startswith("."):
-        hint = f"call it 'x-{shortened(key[1:])}', give it an anchor, and use it by <<: *NAME"
+        hint = f"call it 'x-{shortened(key[1:])}', give it an anchor, and merge it with <<: *NAME"
         return UnknownKey("unknown-key", f"{unrecognized} and is ignored", hint, "warning")
     if level.has_work and (note := _NOTES.get(_plain(key))) is not None:
         return UnknownKey("unknown-key", f"{unrecognized} and is ignored", note, "warning")
@@ -102,7 +102,7 @@ def _key_of_another_level(key: str, level: Level, homes: Mapping[str, KeyHome]) 
     # Other guards and commands are not suggested, since similar words are common as notes: `path`, `dept`, `step`.
     if near := key if key in WORK | GUARDS else closest_match(key, ("approve", "deploys", "needs")):
         return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'? it belongs at another level")
-    known = f"{level.what} can have {', '.join(sorted(level.keys))}; custom keys begin with 'x-'"
+    known = f"{level.what} can have {', '.join(sorted(level.keys))}; custom keys start with 'x-'"
     return UnknownKey("unknown-key", f"{unrecognized} and is ignored", known, "warning")
 
 
@@ -162,8 +162,8 @@ def _rows(*rows: tuple[str, str, str]) -> Mapping[str, _Advice]:
 
 #: The hint for the trigger keys of other tools.
 STARTS: Final = (
-    "a push starts runs by on: {push: main} at the top of a file in .pistage/, a time by 'schedule', the end of others"
-    " by 'after', other events by pistage webhook add"
+    "to run on pushes, write on: {push: main} at the top of a file in .pistage/; use 'schedule' for times,"
+    " 'after' to follow other pipelines, and pistage webhook add for other events"
 )
 #: Each row has a Pistage key, its names in other tools, and a hint. The tools are GitHub, GitLab, Woodpecker, Drone,
 #: Argo, Tekton, Compose, Airflow, Dagu, CircleCI and Azure. Purely informational keys (`id`, `version`) are omitted.
@@ -175,7 +175,7 @@ _TABLE: Final = (
         f"write for example {ON_MAIN}",
     ),
     ("paths", "paths paths_ignore", "write paths: [src, '!**/*.md'] in a task, or in 'on' for the whole file"),
-    ("", "branch event", f"a condition is {ON_MAIN}; a parameter belongs in 'with'"),
+    ("", "branch event", f"for a condition write {ON_MAIN}; a parameter belongs in 'with'"),
     (
         "when",
         "unless except skip skip_if disabled suspend paused",
@@ -195,25 +195,25 @@ _TABLE: Final = (
         "agent",
         "runs_on runner host hosts node node_selector pool worker_selector agents platform affinity executor"
         " run_on os arch machine vm_image constraint tolerations",
-        "'image' says what it runs in; for a choice of machines write for example agent: gpu=true, with their labels",
+        "'image' selects the container; to select machines by label, write for example agent: gpu=true",
     ),
-    ("agent", "tags labels", "for an agent with a label write agent: gpu=true; custom keys begin with 'x-'"),
+    ("agent", "tags labels", "for an agent with a label write agent: gpu=true; custom keys start with 'x-'"),
     ("tasks", "jobs tasks pipelines workflows", "write tasks: {build: […]}, with the steps of each task"),
     ("steps", "steps", "write tasks: {main: […]}, with the steps in it"),
-    ("dep", "extends", "for keys in this file write <<: *NAME; for steps of another dep: NAME"),
+    ("dep", "extends", "to reuse keys of this file write <<: *NAME; to reuse steps of another file write dep: NAME"),
     (
         "dep",
         "uses include template task task_ref orbs",
-        "register what it names by pistage action put, and write dep: NAME; pistage action ls lists those"
-        " that are there",
+        "register it as an action with pistage action put, and write dep: NAME; pistage action ls lists the"
+        " available actions",
     ),
     ("dep", "dep", "write it as a step: - dep: …"),
     ("run", "run command entrypoint", "write it as a step: - run: …"),
     ("run", "commands cmds cmd bash install", "write run: with a command, or with a list of lines"),
     ("shell", "shell", "write shell: bash"),
     ("with", "params parameters arguments", "write with: {name: value}"),
-    ("settings", "settings", "write it in the step whose image reads PLUGIN_ variables; parameters are 'with'"),
-    ("env", "environment", "write env: {NAME: value}; where a task deploys to is 'deploys'"),
+    ("settings", "settings", "write it in the step whose image reads PLUGIN_ variables; parameters belong in 'with'"),
+    ("env", "environment", "write env: {NAME: value}; for a deployment environment use 'deploys'"),
     ("env", "env variables vars env_file dotenv", "write env: {NAME: value}"),
     ("image", "image container docker", "write for example image: alpine"),
     ("workdir", "workdir working_directory working_dir directory dir cwd", "write for example workdir: web"),
@@ -239,7 +239,7 @@ _TABLE: Final = (
     ),
     ("schedule", "timezone", "write schedule: {cron: '30 2 * * *', timezone: Europe/Berlin}"),
     ("schedule", "run_once", "write schedule: {cron: '30 2 * * *', once: true}"),
-    ("", "start_node", "give it when the run is started: pistage run --from TASK"),
+    ("", "start_node", "specify it when you start the run: pistage run --from TASK"),
     ("schedule", "catchup depends_on_past", "write schedule: {cron: '30 2 * * *', catch_up: last}"),
     ("", "on trigger triggers events workflow", STARTS),
     (
@@ -260,15 +260,15 @@ _TABLE: Final = (
     (
         "artifacts",
         "artifacts artifact store_artifacts persist_to_workspace",
-        "write it in the task whose steps make the files: artifacts: {report: report.html}",
+        "add to the task that creates the files: artifacts: {report: report.html}",
     ),
-    ("files", "files attach_workspace", "write it in the task that begins with them: files: {dist/: build.dist}"),
-    ("reports", "reports store_test_results", "write it in the task whose steps test: reports: {junit: junit.xml}"),
-    ("outputs", "outputs output", "write it in the task whose steps write the values: outputs: [version]"),
+    ("files", "files attach_workspace", "add to the task that downloads the artifact: files: {dist/: build.dist}"),
+    ("reports", "reports store_test_results", "add to the task that runs the tests: reports: {junit: junit.xml}"),
+    ("outputs", "outputs output", "add to the task that produces the values: outputs: [version]"),
     (
         "secrets",
         "secrets secret credentials",
-        "write secrets: {VARIABLE: name}, with the name under which `pistage secret set NAME` keeps it",
+        "store the secret with pistage secret set NAME, and write secrets: {VARIABLE: NAME}",
     ),
     (
         "notify",
@@ -285,14 +285,14 @@ _NOTES: Final[Mapping[str, str]] = {
     _plain(name): why
     for names, why in (
         ("id", "pass values to other tasks with 'outputs'"),
-        ("permissions", "steps have no token but what 'secrets' gives them"),
-        ("privileged", "no step is privileged"),
-        ("interruptible", "concurrency: {overflow: cancel-old} lets a new run end the one before"),
+        ("permissions", "steps get no automatic token; pass one with 'secrets'"),
+        ("privileged", "steps cannot run in privileged mode"),
+        ("interruptible", "concurrency: {overflow: cancel-old} lets a new run cancel the previous one"),
         ("defaults default", "top-level keys such as 'env' and 'image' apply to all steps"),
-        ("stdout stderr log_dir", "pistage logs has what steps print"),
-        ("hist_retention_days log_retention_days", "pistage retention set says how long output is kept"),
+        ("stdout stderr log_dir", "pistage logs shows the logs of steps"),
+        ("hist_retention_days log_retention_days", "pistage retention set controls how long logs are retained"),
         ("type version kind", "it can be left out"),
-        ("display_name", "a step is called by its 'name'"),
+        ("display_name", "use 'name' to name a step"),
     )
     for name in names.split()
 }
@@ -302,7 +302,7 @@ _LONG: Final = tuple(
 )
 
 _CONDITIONS: Final = "when if condition only except branch branches"
-_ONLY_IF: Final = f"a condition is 'when' of the pipeline, a task or a step: {ON_MAIN}"
+_ONLY_IF: Final = f"put the condition in 'when' of the pipeline, a task or a step: {ON_MAIN}"
 #: Advice that applies to one level only, keyed by `Level.what`.
 _OWN: Final[Mapping[str, Mapping[str, _Advice]]] = {
     "on": _rows(("", "push pull_request merge_request release tag schedule workflow_dispatch workflow_call", STARTS)),
@@ -311,7 +311,11 @@ _OWN: Final[Mapping[str, Mapping[str, _Advice]]] = {
         ("enabled", "paused disabled suspend suspended active", "write enabled: false to pause it"),
         ("overlap", "concurrency concurrency_policy prohibit_overlap", "write overlap: skip, queue or cancel-old"),
         ("with", "params parameters arguments inputs variables", "write with: {name: value}"),
-        ("", "start_date end_date expires_at", "it runs from when it is set until pistage schedule pause or rm"),
+        (
+            "",
+            "start_date end_date expires_at",
+            "a schedule is active from its creation until pistage schedule pause or rm",
+        ),
         ("", _CONDITIONS, _ONLY_IF),
     ),
     "after": _rows(
@@ -332,7 +336,9 @@ _OWN: Final[Mapping[str, Mapping[str, _Advice]]] = {
     ),
     "resources": _rows(("", "limits requests", "write for example resources: {cpus: 2, memory: 1g}")),
     "an artifact": _rows(("keep", "expire_in expires retention_days", "write for example keep: 7d")),
-    "a cache": _rows(("", "restore_keys", "a run without these very 'files' begins with the newest cache of the key")),
+    "a cache": _rows(
+        ("", "restore_keys", "if no cache matches 'files' exactly, the newest cache with the key is restored")
+    ),
     "a service": _rows(
         ("health", "healthcheck health_check", "write for example health: pg_isready -h 127.0.0.1"),
         ("", "options", "write for example health: {command: pg_isready -h 127.0.0.1, interval: 10s}, shm_size: 1g"),

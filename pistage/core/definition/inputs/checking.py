@@ -59,8 +59,8 @@ def check_inputs(
     faults: list[InputFault] = []
     size = sum(chars_in(value) for name, value in given.items() if name in declared.entries)
     if size > limits.INPUTS_BYTES_MAX:  # matching this much data against patterns would take too long
-        message = f"the inputs{whose} have {size} characters together; at most {limits.INPUTS_BYTES_MAX} are taken"
-        faults.append(InputFault((), TOO_LARGE, message, "keep data in files"))
+        message = f"the inputs{whose} have {size} characters in total; the limit is {limits.INPUTS_BYTES_MAX}"
+        faults.append(InputFault((), TOO_LARGE, message, "pass large data in files"))
         given, pending = {}, {*pending, *given}
     for name, one in declared.entries.items():
         label = f"the input '{shortened(name)}'{whose}"
@@ -78,7 +78,7 @@ def check_inputs(
             values[name] = one.default
         elif one.is_required:
             what = expected(one.domain)
-            faults.append(InputFault((name,), MISSING, f"{label} is not given", f"give it: {what}"))
+            faults.append(InputFault((name,), MISSING, f"{label} is required", f"provide {what}"))
         if len(faults) >= limits.FINDINGS_MAX:
             break
     coming = [*(name for name, value in given.items() if value is not None), *pending]
@@ -96,8 +96,8 @@ def _hidden(fault: InputFault, domain: Domain, label: str) -> InputFault:
         wanted += f" of {_span(domain.length_min, domain.length_max, unit)}"
     if domain.pattern is not None:
         wanted += f" that matches {shortened(domain.pattern.text)}"
-    message = f"{label} is not {wanted}; what was given is not shown"
-    return InputFault(fault.at, fault.code, message, "it is secret: look where it comes from")
+    message = f"{label} is not {wanted}; the value is not shown"
+    return InputFault(fault.at, fault.code, message, "the value is secret; check it at its source")
 
 
 def chars_in(value: object) -> int:
@@ -114,9 +114,9 @@ def _unknown(name: str, declared: Inputs, whose: str, *, looks_near: bool) -> In
     elif name in declared.own_names:
         hint = "the pipeline sets it; move it from 'with' to 'inputs' to let callers set it"
     elif known:
-        hint = f"there are {_listed(known)}"
+        hint = f"the inputs are {_listed(known)}"
     else:
-        hint = "there are none: 'inputs' is empty"
+        hint = "the pipeline accepts no inputs: 'inputs' is empty"
     return InputFault((name,), UNKNOWN, f"there is no input '{shortened(name)}'{whose}", hint)
 
 
@@ -145,13 +145,13 @@ def _problem_of(value: object) -> tuple[str, str] | None:
     if len(value) > limits.INPUT_VALUE_BYTES_MAX:
         return _too_long(f"{len(value)} characters")
     if _FORBIDDEN.search(value):
-        return "contains a character that no command can take", "remove it"
+        return "contains a character that cannot be passed to a command", "remove it"
     size = len(value.encode())
     return _too_long(f"{size} bytes") if size > limits.INPUT_VALUE_BYTES_MAX else None
 
 
 def _too_long(came: str) -> tuple[str, str]:
-    return f"has {came}; at most {limits.INPUT_VALUE_BYTES_MAX} bytes are taken", "keep data in a file"
+    return f"has {came}; the limit is {limits.INPUT_VALUE_BYTES_MAX} bytes", "pass large data in a file"
 
 
 # --- one value ---------------------------------------------------------------------------------------------
@@ -195,7 +195,7 @@ def _number_in(domain: Domain, value: object, label: str, at: At) -> tuple[Value
     is_less = domain.least is not None and exact < domain.least.value
     is_more = domain.most is not None and exact > domain.most.value
     if is_less or is_more:
-        return None, [_wrong(domain, value, label, at, "give a larger one" if is_less else "give a smaller one")]
+        return None, [_wrong(domain, value, label, at, "use a larger value" if is_less else "use a smaller value")]
     if domain.options:
         same = [option for option in domain.options if isinstance(option, Number) and option.value == exact]
         if not same:
@@ -215,15 +215,13 @@ def _boolean_in(domain: Domain, value: object, label: str, at: At) -> tuple[Valu
 def _list_in(domain: Domain, value: object, label: str, at: At) -> tuple[Value, list[InputFault]]:
     items = _items_of(value)
     if items is None:
-        hint = 'write items between commas, or as JSON: ["a", "b"]'
+        hint = 'separate the items with commas, or use JSON: ["a", "b"]'
         return None, [_wrong(domain, value, label, at, hint)]
     faults = []
     most = limits.INPUT_ITEMS_MAX if domain.length_max is None else domain.length_max
     if not _is_between(len(items), domain.length_min, most):
         spoken = _span(domain.length_min, most if len(items) > most else domain.length_max, "item")
-        faults.append(
-            InputFault(at, WRONG, f"{label} must have {spoken}, not {len(items)}", "give another number of them")
-        )
+        faults.append(InputFault(at, WRONG, f"{label} must have {spoken}, not {len(items)}", "add or remove items"))
     of_items = domain.items or Domain()
     values = []
     for number, item in enumerate(items[: limits.INPUT_ITEMS_MAX]):

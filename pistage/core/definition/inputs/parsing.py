@@ -222,7 +222,7 @@ def _domain(report: DocumentReport, node: MapNode, label: str, *, of_items: bool
     if type_ is None:
         return None
     if of_items and type_ is InputType.LIST:
-        report.error(node.entries["type"], "wrong-kind", f"{label} cannot be lists again", "take a list of strings")
+        report.error(node.entries["type"], "wrong-kind", f"{label} cannot be nested lists", "use a list of strings")
         return None
     own = KEYS_OF_TYPES[type_]
     for key in node.keys.keys() & (_ALL_KEYS - own):
@@ -273,13 +273,11 @@ def _note_without_effect(report: DocumentReport, node: MapNode, key: str, type_:
     if near:
         hint = f"did you mean '{near[0]}'?"
     elif type_ is InputType.LIST and key in {"pattern", "options", "min", "max", "min_length", "max_length"}:
-        hint = f"put it under 'items', where it is about each of them: items: {{{key}: …}}"
+        hint = f"put it under 'items', so that it applies to each item: items: {{{key}: …}}"
     elif type_ is InputType.STRING and key in {"items", "min_items", "max_items"}:
         hint = "write 'type: list'"
     else:
-        hint = (
-            f"{article} {type_} has {', '.join(sorted(own))}" if own else f"{article} {type_} has nothing of the kind"
-        )
+        hint = f"{article} {type_} accepts {', '.join(sorted(own))}" if own else f"{article} {type_} has no constraints"
     report.error(node.keys[key], "no-effect", f"'{node.keys[key].text}' has no effect for {article} {type_}", hint)
 
 
@@ -344,7 +342,9 @@ def _options(report: DocumentReport, node: MapNode, domain: Domain, label: str) 
     if not options and isinstance(item, ListNode):
         report.error(item, "empty", f"{label} is empty", "give it a value, or remove it")
     if len(options) > limits.INPUT_OPTIONS_MAX:
-        report.error(item, "too-many-options", f"{label} has more than {limits.INPUT_OPTIONS_MAX}", "use a pattern")
+        report.error(
+            item, "too-many-options", f"{label} has more than {limits.INPUT_OPTIONS_MAX} items", "use a pattern"
+        )
         return ()
     found: dict[object, Value] = {}
     for option in options:
@@ -356,7 +356,9 @@ def _options(report: DocumentReport, node: MapNode, domain: Domain, label: str) 
             report.error(option, "bad-option", fault.message, fault.hint)
         key = value.value if isinstance(value, Number) else value
         if not faults and key in found:
-            report.error(option, "repeated-option", f"{describe_node(option)} is twice in {label}", "keep one of them")
+            report.error(
+                option, "repeated-option", f"{describe_node(option)} appears twice in {label}", "keep one of them"
+            )
         elif not faults:
             found[key] = value
     return tuple(found.values())
@@ -373,8 +375,8 @@ def _default(report: DocumentReport, node: Node | None, domain: Domain, label: s
             report.warn(
                 scalar,
                 "literal-template",
-                f"{label}.default is taken as it is: the template in it is not rendered",
-                "make such a value in 'with', of inputs",
+                f"{label}.default is used literally: the template in it is not rendered",
+                "define computed values in 'with', where templates can use the inputs",
             )
     value, faults = value_in(domain, value_of(node), f"{label}.default")
     for fault in faults:
@@ -387,7 +389,7 @@ def _default_of_secret(report: DocumentReport, node: Node | None, label: str) ->
         return None
     found = stored_secret(text_values(node))
     if found is None:
-        message = f"{label} is secret, and everybody who sees the pipeline could read this default"
+        message = f"{label} is secret, but anyone who can see the pipeline could read this default"
         report.error(node, "secret-value", message, f"name a stored secret: {{{FROM_SECRET}: NAME}}")
     return found
 

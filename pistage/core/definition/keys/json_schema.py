@@ -101,7 +101,7 @@ def _steps_or_group() -> Schema:
     del group["required"]
     group |= only_with_matrix("max_parallel", "fail_fast")
     has_steps = {"required": ["steps"], "properties": {"steps": {"not": {"type": "null"}}}}
-    others = none_of(sorted(SHORT_GROUP.keys - GROUP.keys), "has no effect beside 'steps'")
+    others = none_of(sorted(SHORT_GROUP.keys - GROUP.keys), "has no effect together with 'steps'")
     rules = {"allOf": [{"if": has_steps, "then": others, "else": _with_work({})}]}
     return any_of(list_of(refer("step"), least=1), group) | rules
 
@@ -114,10 +114,13 @@ def _with_work(step: Schema) -> Schema:
             one_present("run", "dep", *_COMMANDS[1:], "settings"),
             {
                 "if": {"required": ["dep"], "properties": {"dep": {"not": {"type": "null"}}}},
-                "then": none_of(("cache", "settings"), "has no effect beside 'dep'"),
+                "then": none_of(("cache", "settings"), "has no effect together with 'dep'"),
             },
-            {"if": {"required": ["run"], **alone}, "then": none_of(_COMMANDS[1:], "has no effect beside 'run'")},
-            {"if": {"required": ["script"], **alone}, "then": none_of(_COMMANDS[2:], "has no effect beside 'script'")},
+            {"if": {"required": ["run"], **alone}, "then": none_of(_COMMANDS[1:], "has no effect together with 'run'")},
+            {
+                "if": {"required": ["script"], **alone},
+                "then": none_of(_COMMANDS[2:], "has no effect together with 'script'"),
+            },
             {
                 "if": {"not": {"required": ["script"]}},
                 "then": none_of(sorted(BESIDE_SCRIPT), "has no effect without 'script'"),

@@ -23,7 +23,7 @@ def body_of(definition: Definition, groups: Mapping[str, Block]) -> Node:
 
 
 def _parallel(definition: Definition, groups: Mapping[str, Block]) -> Block:
-    """Arrange an action's tasks in parallel. With `needs`, they form layers that each wait for the whole previous one."""
+    """Arrange an action's tasks in parallel. With `needs`, they form layers that run one after another."""
     needs = needs_of(definition.groups, definition.report)
     layers = layers_of(needs)
     for group in definition.groups:

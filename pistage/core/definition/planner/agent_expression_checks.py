@@ -22,10 +22,10 @@ def check_late_agents(
         own = [one for one in task.late if one.kind is LateKind.AGENT]
         name = shortened(task.name, 40)
         if own != chosen.setdefault(gang, own):
-            message = f"'{name}' shares volumes or networks with tasks that choose their agent in another way"
-            hint = "the first task binds all of them to its agent: give each the same 'agent'"
+            message = f"'{name}' shares volumes or networks with tasks that select their agent differently"
+            hint = "they all run on the first task's agent: give each the same 'agent'"
             report.error(at, "late-value", message, hint)
         elif any(path[0] == MATRIX for one in own for path in paths_read_by(one.text)):
             message = f"the matrix jobs of '{name}' share volumes or networks, and choose different agents"
-            hint = "the first matrix job binds all of them to its agent: remove '.matrix' from 'agent'"
+            hint = "they all run on the first matrix job's agent: remove '.matrix' from 'agent'"
             report.error(at, "late-value", message, hint)

@@ -17,14 +17,14 @@ def check_approvals(plan: Plan, report: DocumentReport, at: SourcePosition, *, a
     """
     count = sum(task.approval is not None for task in plan.tasks)
     if count > limits.APPROVALS_OF_RUN_MAX:
-        message = f"{count} tasks wait for an approval; at most {limits.APPROVALS_OF_RUN_MAX} of a run do"
-        report.error(at, "plan-too-large", message, "make them the jobs of a matrix, which has one for all")
+        message = f"{count} tasks require approval; the limit is {limits.APPROVALS_OF_RUN_MAX} per run"
+        report.error(at, "plan-too-large", message, "use a matrix, whose jobs share one approval")
     if not are_known and (count or any(one.on_approval for one in plan.notify)):
-        report.error(at, "not-yet", "not every master knows approvals yet", "upgrade the others first")
+        report.error(at, "not-yet", "some masters do not support approvals yet", "upgrade all masters first")
 
 
 def check_deployments(plan: Plan, report: DocumentReport, at: SourcePosition) -> None:
-    """Report deployments that the environment's lock could not serialize, or that a single rollback would not repeat."""
+    """Report deployments that the environment's lock cannot serialize, or that one rollback would not repeat."""
     first: dict[str, Task] = {}
     for task in plan.tasks:
         if task.deploys is None or task.skip_reason is not None:
@@ -35,7 +35,7 @@ def check_deployments(plan: Plan, report: DocumentReport, at: SourcePosition) ->
             hint = f"make them steps of one task, or name the parts, as in {environment}/api"
             report.error(at, "bad-deployment", message, hint)
         if task.on_partition is OnPartition.CONTINUE:
-            message = f"the task '{name}' deploys, so it must stop when its agent is cut off"
+            message = f"the task '{name}' deploys, so it must stop when its agent loses contact with the masters"
             report.error(at, "bad-deployment", message, "write on_partition: kill in that task")
 
 

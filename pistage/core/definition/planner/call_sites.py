@@ -52,7 +52,7 @@ class Use(Frozen):
 
     @property
     def is_alone(self) -> bool:
-        """Return whether this is a called action that gets only parameters, resources and time limits from its caller."""
+        """Return whether this is an action that gets only parameters, resources and time limits from its caller."""
         return not self.is_root and not self.given_by_caller
 
     @property

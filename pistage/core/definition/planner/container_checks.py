@@ -20,13 +20,13 @@ def check_containers(task: Task, report: DocumentReport, at: SourcePosition) -> 
         hint = "shared memory counts against 'memory': raise that, or lower 'shm_size'"
         report.error(at, "shm-too-large", "'shm_size' is larger than the 'memory' of its container", hint)
     if len(task.services) > limits.SERVICES_MAX:
-        message = f"the task has {len(task.services)} services; at most {limits.SERVICES_MAX} are started"
+        message = f"the task has {len(task.services)} services; the limit is {limits.SERVICES_MAX}"
         report.error(at, "too-many-services", message, "split it into several tasks")
     ports = Counter(port.local for service in task.services for port in service.ports)
     for local in (local for local, count in ports.items() if count > 1):
         names = " and ".join(f"'{one.name}'" for one in task.services if any(p.local == local for p in one.ports))
         hint = f"give each its own port on localhost, as in ports: ['{local % 65535 + 1}:{local}']"
-        report.error(at, "port-conflict", f"localhost:{local} is in 'ports' more than once, of {names}", hint)
+        report.error(at, "port-conflict", f"localhost:{local} appears more than once in the 'ports' of {names}", hint)
     _check_localhost(task, set(ports), report, at)
 
 
@@ -39,7 +39,7 @@ def _check_localhost(task: Task, ports: set[int], report: DocumentReport, at: So
     for step in task.steps() if hidden else ():
         for found in _LOOPBACK.finditer("\n".join((step.script or "", *step.env.values(), *(step.command or ())))):
             if int(found[1]) not in ports if found[1] else not ports:
-                message = f"'{shortened(step.name, 40)}' names {found[0]}, where the service '{hidden}' does not answer"
+                message = f"'{shortened(step.name, 40)}' uses {found[0]}, where the service '{hidden}' is not reachable"
                 hint = f"give the service ports: [{found[1] or 'PORT'}], or use its host name '{hidden}'"
                 report.warn(at, "service-not-on-localhost", message, hint)
                 return

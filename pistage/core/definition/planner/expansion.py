@@ -64,7 +64,7 @@ from pistage.core.values.text import with_newlines
 from pistage.value import Frozen, Mutable, field, replace
 
 #: Keys that are not valid on a `dep` step, each with a hint on what to do instead.
-_ALONE = {"cache": "write it in the steps of the action", "settings": "give parameters to the action by 'with'"}
+_ALONE = {"cache": "write it in the steps of the action", "settings": "pass parameters to the action in 'with'"}
 
 
 class Surroundings(Frozen, kw_only=False):
@@ -199,7 +199,7 @@ class Expander(Mutable, kw_only=False):
             program = program_of(step.node, report, self.library.languages)
         is_plugin = step.node.get("settings") is not None
         if is_plugin and image is None and not _has_command(step):
-            message = "a step with 'settings' alone runs its image, and there is none"
+            message = "a step with only 'settings' runs a plugin image, but it has no image"
             report.error(step.node, "no-image", message, "give it an 'image', or a 'run'")
         context = self._context(use, step, spot, image, settings, program=program)
         if step.with_ is not None:
@@ -442,7 +442,7 @@ class Expander(Mutable, kw_only=False):
         return LeftContainer(context=inherited_context(previous, step.node, report))
 
     def _refuse_from(self, step: StepSource, report: DocumentReport) -> None:
-        message = "'from' on the first step: there is no step before it"
+        message = "'from' cannot be used on the first step, because no step precedes it"
         report.error(step.node.keys["from"], "bad-from", message, "remove it")
 
 

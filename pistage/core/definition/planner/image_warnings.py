@@ -27,14 +27,14 @@ def check_image_is_used(group: GroupSource, task: Task, image: str | None, repor
         if isinstance(step, Step) and source.dep is None and step.context in of_action and not source.node.get("from"):
             message = (
                 f"this step runs in the image of the action before it, {shortened(images[step.context])}:"
-                f" {shortened(image)} is only for a first step that has none"
+                f" {shortened(image)} applies only to a first step without an image"
             )
             hint = f"give it 'image: {shortened(image)}', and write 'workspace: shared' so that it has the same files"
             report.warn(source.node, "unused-image", message, hint)
             return
     if group.image is not None and image not in images.values():
-        message = "no step runs in this image: it is only for a first step that has none, and the action has its own"
-        report.warn(group.image, "unused-image", message, "remove it, or write it beside 'dep' to replace that")
+        message = "no step runs in this image: it applies only to a first step without one, and the action has its own"
+        report.warn(group.image, "unused-image", message, "remove it, or move it next to 'dep' to override that")
 
 
 def check_clone_is_seen(group: GroupSource, task: Task, report: DocumentReport) -> None:

@@ -56,8 +56,8 @@ def imported(text: str, origin: str, *, read: FileReader, machine: CronMachine) 
         raise PistageError(Code.INVALID, f"{origin} cannot be read: {error}") from None
     tool = tool_of(root)
     if tool is not OtherTool.GITHUB and tool is not OtherTool.GITLAB and "include" not in root.entries:
-        message = f"{origin} is no workflow of GitHub Actions, no pipeline of GitLab CI and no crontab"
-        raise PistageError(Code.INVALID, message, hint="pistage lint FILE lists what files of other tools must change")
+        message = f"{origin} is not a GitHub Actions workflow, a GitLab CI pipeline or a crontab"
+        raise PistageError(Code.INVALID, message, hint="for other tools, pistage lint FILE lists the changes needed")
     conversion = Conversion(read)
     draft = draft_by(converted_workflow if tool is OtherTool.GITHUB else converted_pipeline, root, conversion)
     return [_checked("", draft, conversion, origin)]

@@ -52,8 +52,8 @@ def admit_to_run(inputs: Inputs | None, given: Scope, report: DocumentReport, re
     given = _with_times(inputs, given, renderer)
     admitted = _admitted(inputs, given, renderer.fuel, tell, origin="default of the input", later=needed)
     if renderer.keeps_parameters:
-        why = ", and what a schedule gives is stored where others can read it"
-        _refuse_plain_secrets(inputs, given, tell, why, f"store it by `pistage secret set NAME`, and give {_STORED}")
+        why = ", but a schedule's parameters are stored where others can read them"
+        _refuse_plain_secrets(inputs, given, tell, why, f"store it with pistage secret set NAME, and pass {_STORED}")
     options = {
         name: tuple(text for text in one.domain.options if isinstance(text, str)) for name, one in declared.items()
     }
@@ -81,8 +81,10 @@ def refuse_added_lines(inputs: Inputs | None, admitted: Scope, report: DocumentR
     """
     for name, value in _given_texts(inputs, admitted).items():
         if any("\n" in text or "\\" in text for text in texts_in(value)):
-            message = f"the input '{shortened(name)}' has a line break or a backslash, and could add to $GITHUB_ENV"
-            hint = "give one line without backslashes: the pipeline has compat: github"
+            message = (
+                f"the input '{shortened(name)}' has a line break or a backslash, which could inject into $GITHUB_ENV"
+            )
+            hint = "pass one line without backslashes, because the pipeline has compat: github"
             report.error(SourcePosition(path=_GIVEN / name), "free-text", message, hint)
 
 
@@ -135,7 +137,7 @@ def admit_to_action(
             report.error(at, *_finding_of(fault))
 
     whose = f" of the action '{shortened(name, 40)}'"
-    _refuse_plain_secrets(inputs, given, tell, f"{whose}, and everybody who sees a run could read the value here")
+    _refuse_plain_secrets(inputs, given, tell, f"{whose}, but anyone who can see a run could read this value")
     given = _with_times(inputs, given, renderer)
     admitted = _admitted(inputs, given, renderer.fuel, tell, origin=f"default of the input{whose}", whose=whose)
     return _with_hidden_secrets(inputs, admitted)
@@ -185,7 +187,7 @@ def check_scheduled(inputs: Inputs | None, node: Node | None, report: DocumentRe
         said = {name: value for name, value in with_.entries.items() if not is_null(value)}
         values = {name: with_stored_secrets(value_of(value)) for name, value in said.items()}
         given = Scope({name: ScopedParameter(value, "with of the schedule") for name, value in values.items()})
-        _refuse_plain_secrets(inputs, given, tell, ", and everybody who sees the pipeline could read the value here")
+        _refuse_plain_secrets(inputs, given, tell, ", but anyone who can see the pipeline could read this value")
         known = {name: value for name, value in values.items() if not isinstance(value, SecretText)}
         _valid_values(inputs, known, {*inputs.entries, *values}, renderer.fuel, tell)
 
@@ -251,7 +253,7 @@ def _valid_values(
         fuel.burn(FUEL_PER_CHAR * min(_chars_to_match(inputs, known), limits.INPUTS_BYTES_MAX))
     except TemplateError:
         message = "matching these values against the patterns of inputs would take too long"
-        tell(InputFault((), "inputs-too-large", message, "give shorter strings, or fewer"))
+        tell(InputFault((), "inputs-too-large", message, "use shorter or fewer strings"))
         coming, known = coming | known.keys(), {}
     checked = check_inputs(inputs, known, pending=coming, whose=whose)
     for fault in checked.faults:

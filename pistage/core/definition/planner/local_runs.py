@@ -1,4 +1,4 @@
-"""Skipping of steps and tasks in local runs: steps that need unavailable secrets, and tasks not selected by `--only`."""
+"""Skipping in local runs: steps that need unavailable secrets, and tasks that `--only` does not select."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def _chosen(plan: Plan, name: str) -> tuple[Task, str | None]:
     """Resolve a name from `--only` to a task and, if it names a matrix job, to that job's label."""
     found = (one for one in plan.tasks if name == one.name or (one.matrix and name.startswith(f"{one.name}:")))
     if (task := max(found, key=lambda one: len(one.name), default=None)) is None:
-        hint = f"there are {', '.join(one.name for one in plan.tasks[:20])}{', …' * (len(plan.tasks) > 20)}"
+        hint = f"the tasks are {', '.join(one.name for one in plan.tasks[:20])}{', …' * (len(plan.tasks) > 20)}"
         raise PistageError(Code.INVALID, f"--only: there is no task {name[:100]!r}", hint=hint)
     label = None if name == task.name else name[len(task.name) + 1 :]
     problem = task.skip_reason and f"it is skipped: {task.skip_reason}"

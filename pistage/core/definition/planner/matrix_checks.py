@@ -36,8 +36,8 @@ def check_legs(
         at, name = places.get(task.name, SourcePosition()), shortened(task.name, 40)
         count = legs_of(matrix, late)[1]
         if count > limits.LEGS_MAX:
-            message = f"the matrix of '{name}' has {count} jobs; at most {limits.LEGS_MAX} are made"
-            report.slip(at, "matrix-too-large", message, "let each matrix job do several of them", effect="")
+            message = f"the matrix of '{name}' has {count} jobs; the limit is {limits.LEGS_MAX}"
+            report.slip(at, "matrix-too-large", message, "let each matrix job handle several values", effect="")
         elif _runs_in_any_case(task) and (total := total + count) > limits.RUN_TASKS_MAX:
             message = f"with the {count} matrix jobs of '{name}' the run has more than {limits.RUN_TASKS_MAX} tasks"
             report.slip(at, "matrix-too-large", message, "split the work into several runs", effect="")
@@ -77,4 +77,4 @@ def _try_values(task: Task, at: SourcePosition, report: DocumentReport) -> None:
         resolved(task, ())
     except ResolutionError as error:
         message = f"'{shortened(task.name, 40)}' would fail before it starts: {error}"
-        report.warn(at, "late-value", message, "give each matrix job such a value, or skip the step by a condition")
+        report.warn(at, "late-value", message, "give every matrix job a valid value, or skip the step with 'when'")

@@ -39,14 +39,14 @@ def check_nested_group(
         report.error(at, "undeclared-artifact", message, "add it to the task's 'artifacts'")
     if group.reports is not None and not task.has_reports:
         message = f"the action '{name}' has 'reports', and this task has none"
-        report.error(at, "undeclared-reports", message, "write them in the task that uses it")
+        report.error(at, "undeclared-reports", message, "declare them in the calling task")
     if group.reuse is not None and not task.has_reuse:
-        message = f"the action '{name}' has 'reuse', which has no effect where it is a part of another task"
-        report.warn(at, "no-effect", message, "write 'reuse' in the task that uses it")
+        message = f"the action '{name}' has 'reuse', which has no effect when it is called from a task"
+        report.warn(at, "no-effect", message, "write 'reuse' in the calling task")
     if group.files is not None:
-        message = f"the action '{name}' has 'files' from one of its tasks to another, so it cannot be a part of a task"
-        report.error(at, "nested-files", message, "write its tasks into the pipeline")
+        message = f"the action '{name}' passes 'files' between its tasks, so it cannot be called from a task"
+        report.error(at, "nested-files", message, "copy its tasks into the pipeline")
     if group.matrix is not None:
-        message = f"the action '{name}' has a matrix, so it cannot be a part of a task"
-        hint = "give it a task of its own without a 'matrix', if it has a single task itself"
+        message = f"the action '{name}' has a matrix, so it cannot run as a step of this task"
+        hint = "if the action has a single task, call it as the only step of a task without 'matrix'"
         report.error(at, "nested-matrix", message, hint)

@@ -46,6 +46,6 @@ def check_that_they_wait(definition: Definition, tasks: Sequence[Task]) -> None:
     for group in definition.groups:
         when = when_of.get(group.name)
         if group.when is not None and (when is When.FAILURE or (when is When.ALWAYS and group.name not in needed)):
-            effect = "never runs" if when is When.FAILURE else "runs at once, beside the others"
+            effect = "never runs" if when is When.FAILURE else "starts immediately, in parallel with the others"
             message = f"'{group.name}' has 'when: {when}' and needs no other task, so it {effect}"
-            definition.report.warn(group.when, "no-effect", message, "name those that it waits for in 'needs'")
+            definition.report.warn(group.when, "no-effect", message, "list the tasks to wait for in 'needs'")

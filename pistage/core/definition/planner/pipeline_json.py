@@ -116,7 +116,7 @@ def _name(root: MapNode, report: DocumentReport) -> str | None:
     """
     if any(root.get(key) is not None for key in ("name", "crontab", "after")):
         return name_field(report, root.get("name"), root)
-    report.warn(root, "no-name", f"there is no 'name': the run is called '{NAMELESS}'", "begin with 'name: …'")
+    report.warn(root, "no-name", f"there is no 'name': the run is called '{NAMELESS}'", "add 'name: …'")
     return NAMELESS
 
 
@@ -233,7 +233,7 @@ class _Pipeline(Frozen, kw_only=False):
         at_once = count_field(self.report, node.get("maxParallel"), "maxParallel", limits.LEGS_MAX, 1)
         fail_fast = boolean_field(self.report, node.get("failFast"), "failFast")
         if node.get("matrix") is None and (at_once or fail_fast):
-            self.report.error(node, "no-effect", "'maxParallel' and 'failFast' are for a 'matrix'", "add one")
+            self.report.error(node, "no-effect", "'maxParallel' and 'failFast' require a 'matrix'", "add one")
         return matrix and replace(matrix, max_parallel=at_once, fail_fast=fail_fast), lists
 
     def _with_late_texts(self, node: MapNode, keys: Iterable[str], late: LateNames | None) -> MapNode:
@@ -353,7 +353,12 @@ def _auth(node: Node | None, report: DocumentReport) -> RegistryAuth | None:
         if name not in known:
             is_slip = name in WORK | GUARDS or closest_match(name, known) or find_work(report, mapping.keys[key], item)
             note = report.slip if is_slip else report.warn
-            note(mapping, "unknown-key", "a key of authConfig is not recognized", f"known are {', '.join(known)}")
+            note(
+                mapping,
+                "unknown-key",
+                "a key of authConfig is not recognized",
+                f"the valid keys are {', '.join(known)}",
+            )
         elif isinstance(item, ScalarNode):
             known[name] = "" if mapping.get(key) is None else item.text
         else:

@@ -38,7 +38,7 @@ class Counter(Mutable, kw_only=False):
             if total.steps > limits.PLAN_STEPS_MAX:
                 message = f"with this step the plan has more than {limits.PLAN_STEPS_MAX} steps"
             elif total.nodes > NODES_MAX:
-                message = f"with this step the plan goes through more than {NODES_MAX} keys and values of actions"
+                message = f"with this step the called actions expand to more than {NODES_MAX} keys and values"
             else:
                 continue
             definition.report.error(step.node, "plan-too-large", message, "split the work into several runs")

@@ -1,4 +1,4 @@
-"""Entry points of the planner: `make_plan` turns a pipeline file into a plan, and `lint` checks it without parameters."""
+"""Planner entry points: `make_plan` turns a pipeline file into a plan, and `lint` checks it without parameters."""
 
 from __future__ import annotations
 
@@ -398,9 +398,9 @@ class _Planner:
         parts = plan_groups(definition, given, self.library, self.renderer)
         self.images_missing, self.events = parts.images_missing, definition.events
         if self.events is not None and not self.library.is_of_repository and not self.lint_report.errors_count:
-            message = "this run is of no commit: 'on' starts nothing, and tasks have no checkout"
+            message = "this run has no Git context: 'on' triggers nothing, and tasks have no checkout"
             report.warn(
-                root.keys["on"], "no-commit", message, f"keep the file in {DIRECTORY}/, and see pistage repo add"
+                root.keys["on"], "no-commit", message, f"put the file in {DIRECTORY}/, and see pistage repo add"
             )
         if commit is not None and not self.renderer.is_strict and _has_no_start(root, commit):
             message = "nothing on a server starts this file: it has 'inputs', but no 'on' or 'schedule'"
@@ -460,7 +460,7 @@ class _Planner:
         if start not in parts.needs:
             names = ", ".join(shortened(name, 40) for name in list(parts.needs)[:20])
             report.error(
-                at, "unknown-start", f"there is no task '{shortened(start)}' to start at", f"there are {names}"
+                at, "unknown-start", f"there is no task '{shortened(start)}' to start at", f"the tasks are {names}"
             )
             return parts.tasks
         upstream = upstream_of(start, parts.needs)

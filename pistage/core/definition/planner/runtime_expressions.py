@@ -45,7 +45,7 @@ class EndedLeg(Frozen):
 
 
 class ResolvedTask(Frozen):
-    """The evaluated runtime expressions of a task in plan order, with the resulting agent constraints or skip reason."""
+    """A task's evaluated runtime expressions in plan order, with the resulting agent constraints or skip reason."""
 
     values: tuple[str, ...] = ()
     constraints: tuple[Constraint, ...] = ()
@@ -93,7 +93,7 @@ def _with_legs(task: Task, matrix: Matrix, evaluation: LateEvaluation, needed: S
     lists = {one.name: _list(one, evaluation, needed) for one in task.late if one.kind is LateKind.MATRIX}
     legs, count = legs_of(matrix, lists)
     if count > limits.LEGS_MAX:
-        raise ResolutionError(f"its matrix has {count} legs; at most {limits.LEGS_MAX} are made")
+        raise ResolutionError(f"its matrix has {count} jobs; the limit is {limits.LEGS_MAX}")
     if problem := problem_of_labels(matrix.only, legs):
         raise ResolutionError(problem)
     legs = [leg for leg in legs if not matrix.only or leg.label in matrix.only]
@@ -106,7 +106,7 @@ def _with_legs(task: Task, matrix: Matrix, evaluation: LateEvaluation, needed: S
         resolved_leg = _resolved(task, own, needed)
         size += sum(len(value) for value in resolved_leg.values)
         if size > limits.LATE_VALUES_BYTES_MAX:
-            raise ResolutionError(f"the values from other tasks have more than {size} characters in all its legs")
+            raise ResolutionError(f"the values from other tasks have more than {size} characters in all matrix jobs")
         text = json_of(leg.values, evaluation.fuel)
         made.append(ResolvedLeg(label=leg.label, matrix=text, task=resolved_leg, may_fail=leg.may_fail))
     reasons = [leg.task.skip_reason for leg in made]
@@ -119,7 +119,7 @@ def _list(one: LateValue, evaluation: LateEvaluation, needed: Sequence[NeededTas
     value = _evaluated(one, evaluation, needed)
     if isinstance(value, list) and fits_matrix(one.name, value):
         return value
-    raise ResolutionError(f"{shortened(one.text.template)} is no list of single values, so it has no legs")
+    raise ResolutionError(f"{shortened(one.text.template)} is not a list of single values, as a matrix requires")
 
 
 def _reads_matrix(one: LateValue) -> bool:
@@ -163,7 +163,7 @@ def _resolved(task: Task, evaluation: LateEvaluation, needed: Sequence[NeededTas
             constraints += _constraints(one, values[-1]) if one.kind is LateKind.AGENT else ()
     size = sum(len(value.encode()) for value in values)
     if size > limits.LATE_VALUES_BYTES_MAX:
-        raise ResolutionError(f"the values from other tasks have {size} bytes in all its steps: hand on a file")
+        raise ResolutionError(f"the values from other tasks have {size} bytes in all steps; pass large data in a file")
     return ResolvedTask(values=tuple(values), constraints=tuple(constraints))
 
 
@@ -174,9 +174,9 @@ def _is_shared_parameter(one: LateValue) -> bool:
 def _checked(one: LateValue, text: str) -> str:
     """Validate and normalize an evaluated string for its use, such as an image name or a cache key."""
     if one.kind is LateKind.IMAGE and not can_be_image(text := strip_invisible(text)):
-        raise ResolutionError(f"{shortened(text)!r} cannot be the name of an image")
+        raise ResolutionError(f"{shortened(text)!r} is not a valid image name")
     if one.kind is LateKind.ENV and bytes_of(f"{one.name}={text}") > limits.WORD_BYTES_MAX:
-        most = f"a process takes at most {limits.WORD_BYTES_MAX} in one: hand on a file"
+        most = f"the limit is {limits.WORD_BYTES_MAX}; pass large data in a file"
         raise ResolutionError(f"the variable {one.name} has {bytes_of(text)} bytes; {most}")
     if one.kind is LateKind.CACHE and (problem := problem_of_key(text)):
         raise ResolutionError(f"the key of its cache {problem}: {shortened(text)!r}")
@@ -189,7 +189,7 @@ def _evaluated(one: LateValue, evaluation: LateEvaluation, needed: Sequence[Need
         return evaluation.value(one.text) if is_typed else evaluation.text(one.text)
     except TemplateError as error:
         others = (f"{task.name!r} ended {task.state}" for task in needed if task.state is not State.SUCCEEDED)
-        reason = "; ".join([f"{shortened(one.text.template)} cannot be made: {error.message}", *others])
+        reason = "; ".join([f"{shortened(one.text.template)} cannot be evaluated: {error.message}", *others])
         raise ResolutionError(reason[: limits.REASON_CHARS_MAX]) from None
 
 
@@ -197,18 +197,18 @@ def _holds(value: Value) -> bool:
     try:
         return is_truthy(value)
     except TemplateError as error:
-        raise ResolutionError(f"its condition cannot be decided: {error.message}") from None
+        raise ResolutionError(f"its condition cannot be evaluated: {error.message}") from None
 
 
 def _constraints(one: LateValue, text: str) -> list[Constraint]:
     if one.name:
         values = tuple(text_of(item, Fuel()) for item in loads(text)) if one.text.is_structure else (text,)
         if (wrong := next(filterfalse(is_label_value, values), None)) is not None:
-            raise ResolutionError(f"{shortened(wrong)!r} cannot be the value of the label {one.name!r} of an agent")
+            raise ResolutionError(f"{shortened(wrong)!r} is not a valid value for the agent label {one.name!r}")
         return [Constraint(key=one.name, operator="in", values=values)]
     found = [constraint_of(part) for part in constraints_in(text)]
     if None in found:
-        raise ResolutionError(f"{shortened(text)!r} is not a demand on an agent's labels, as gpu=true is")
+        raise ResolutionError(f"{shortened(text)!r} is not a valid agent label selector, such as gpu=true")
     return [constraint for constraint in found if constraint is not None]
 
 

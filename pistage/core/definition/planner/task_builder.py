@@ -26,11 +26,11 @@ from pistage.value import Mutable, field, replace
 
 _STEP_BYTES = 400  # JSON size of a step, excluding its strings
 _Constraints = tuple[Constraint | LateConstraint, ...]
-_HINT = "keep it in a file"
+_HINT = "pass it in a file"
 
 
 class Arguments(Mutable, kw_only=False):
-    """Checks that the arguments and variables of steps are within process limits. Shared parameters are measured once."""
+    """Checks the arguments and variables of steps against process limits. Shared parameters are measured once."""
 
     _measured: dict[int, tuple[tuple[Parameter, ...], int]] = field(default_factory=dict)
 
@@ -259,7 +259,7 @@ class TaskBuilder(Mutable, kw_only=False):
         if approval is None or approval == self._approval:
             return
         if self._approval is not None:
-            message = "this action asks for an approval, and its task waits for another one already"
+            message = "this action requires an approval, but its task already has a different one"
             report.error(at, "two-approvals", message, "give each a task of its own, or remove the task's 'approve'")
             return
         self._approval = replace(approval, message=str(approval.message))
@@ -269,7 +269,7 @@ class TaskBuilder(Mutable, kw_only=False):
     def add_environment(self, name: str | None, report: DocumentReport, at: SourcePosition) -> None:
         """Make the whole task a deployment to `name`, from its own `deploys` or that of a called action."""
         if name is not None and self._deploys not in {None, name}:
-            message = f"this action deploys to '{shortened(name)}', and its task to another environment"
+            message = f"this action deploys to '{shortened(name)}', but its task deploys to another environment"
             report.error(at, "bad-deployment", message, "give each environment a task of its own")
         self._deploys = self._deploys or name
 
@@ -282,7 +282,7 @@ class TaskBuilder(Mutable, kw_only=False):
                 report.error(
                     at,
                     "service-conflict",
-                    f"two steps of one task ask for different services called '{service.name}'",
+                    f"two steps of one task declare different services named '{service.name}'",
                     "rename one of them",
                 )
 

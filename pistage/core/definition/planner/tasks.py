@@ -62,8 +62,8 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
     scope = replace(scope, late=LateNames())
     for name in LATE_NAMES & scope.entries.keys():
         at = definition.with_.keys.get(name) if definition.with_ is not None else None
-        message = f"the parameter '{name}' hides what '.{name}' names in tasks, such as outputs of other tasks"
-        report.warn(at or NOT_IN_THE_DOCUMENT, "hidden-name", message, "rename it to use them")
+        message = f"the parameter '{name}' hides the built-in '.{name}' in the templates of tasks"
+        report.warn(at or NOT_IN_THE_DOCUMENT, "hidden-name", message, "rename the parameter")
     concurrency = _concurrency(definition, scope, renderer, library)
     expander = Expander(library, renderer, Budget(may_share=renderer.may_share))
     verdict = evaluate_when(definition.when, scope, renderer, report)
@@ -99,7 +99,7 @@ def _check_effects(definition: Definition, tasks: Sequence[Task], scope: Scope, 
     """Report a file with `effects` in which every task has `reuse`, since reused results would skip the effects."""
     node, report = definition.node.get("effects"), definition.report
     if node is not None and evaluate_effects(node, scope, renderer, report) and all(task.reuse for task in tasks):
-        message = "the pipeline has effects, but every task has 'reuse', so hits would skip them"
+        message = "the pipeline has effects, but every task has 'reuse', so a reused result would skip them"
         report.slip(node, "not-reusable", message, "remove 'reuse' from the task that has the effects", effect="")
 
 
@@ -222,7 +222,7 @@ def _with_limits(matrix: Matrix | None, group: GroupSource, report: DocumentRepo
         most, is_fast = group.max_parallel or matrix.max_parallel, group.fail_fast or matrix.fail_fast
         return replace(matrix, max_parallel=most, fail_fast=is_fast)
     if group.matrix is None and group.has_matrix_of_action is False and (group.max_parallel or group.fail_fast):
-        report.error(group.node, "no-effect", "'max_parallel' and 'fail_fast' are for a 'matrix'", "add one")
+        report.error(group.node, "no-effect", "'max_parallel' and 'fail_fast' require a 'matrix'", "add one")
     return None
 
 

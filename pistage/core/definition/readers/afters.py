@@ -40,7 +40,7 @@ def afters_field(report: DocumentReport, node: Node | None, name: str | None) ->
             node,
             "too-many-afters",
             f"'after' has {len(items)} items; a pipeline file has at most {limits.AFTERS_OF_DEFINITION_MAX}",
-            "split it up",
+            "remove some of them",
         )
         return ()
     found = [_after(report, item, name) for item in items]
@@ -54,7 +54,7 @@ def _after(report: DocumentReport, node: Node, name: str | None) -> After | None
             node,
             "after-itself",
             f"'{name}' runs after itself: each of its runs would start the next one without end",
-            "name another pipeline; for a run by time, use 'schedule'",
+            "name another pipeline; to run periodically, use 'schedule'",
         )
     return after
 
@@ -81,5 +81,5 @@ def _patterns(report: DocumentReport, node: Node | None, label: str) -> tuple[st
         message = f"{label} has {len(patterns)} patterns; at most {limits.AFTERS_OF_DEFINITION_MAX} are allowed"
         report.error(node, "too-many-afters", message, REF_PATTERNS)
     elif node is not None and (bad := next((one for one in patterns if not is_ref_pattern(one)), None)) is not None:
-        report.error(node, "bad-name", f"{label}: {bad[:100]!r} is no pattern", REF_PATTERNS)
+        report.error(node, "bad-name", f"{label}: {bad[:100]!r} is not a valid pattern", REF_PATTERNS)
     return patterns

@@ -63,7 +63,7 @@ def _mapped(report: DocumentReport, node: MapNode, key: str) -> Constraint | Lat
         report.error(
             node.keys[key],
             "bad-label",
-            f"'{shortened(key)}' cannot be a label",
+            f"'{shortened(key)}' is not a valid label",
             "use letters, digits, '.', '_', '-', '/'",
         )
         return None

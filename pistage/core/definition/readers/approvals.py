@@ -100,7 +100,7 @@ def _message(report: DocumentReport, node: Node | None) -> str:
     text = text_field(report, node, "approve.message") or ""
     if node is not None and isinstance(text, LateString) and any(one[0] == MATRIX for one in paths_read_by(text.late)):
         report.error(
-            node, "late-value", "one approval is for all matrix jobs, so its message has no '.matrix'", "remove it"
+            node, "late-value", "all matrix jobs share one approval, so its message cannot use '.matrix'", "remove it"
         )
     return text
 
@@ -119,11 +119,11 @@ def _declared(report: DocumentReport, node: Node | None) -> str:
         return "{}"
     for name, one in inputs.entries.items():
         if not _NAME.fullmatch(name):
-            message = f"'{shortened(name)}' cannot be the name of an input of an approval"
-            report.error(one.place, "bad-name", message, "begin with a letter, continue with letters, digits and '_'")
+            message = f"'{shortened(name)}' is not a valid name for an approval input"
+            report.error(one.place, "bad-name", message, "use letters, digits and '_', starting with a letter")
         if one.is_secret:
-            message = f"'{shortened(name)}' is secret, but everybody who sees a run can read the inputs of an approval"
-            report.error(one.place, "secret-value", message, "keep it with pistage secret set NAME --approved-by WHO")
+            message = f"'{shortened(name)}' is secret, but anyone who can see a run can read the inputs of an approval"
+            report.error(one.place, "secret-value", message, "store it with pistage secret set NAME --approved-by WHO")
     return dumps(value_of(node))
 
 
@@ -148,6 +148,6 @@ def checked_inputs(declared: Inputs, given: Mapping[str, object], bytes_max: int
     fuel = Fuel()
     texts = {name: text_of(checked.values.get(name, ""), fuel) for name in declared.entries}
     if (size := sum(len(f"{name}{text}".encode()) for name, text in texts.items())) > bytes_max:
-        message = f"the inputs of the approval have {size} bytes; this task takes at most {bytes_max}"
+        message = f"the inputs of the approval have {size} bytes; the limit for this task is {bytes_max}"
         raise PistageError(Code.INVALID, message, hint="give shorter values")
     return texts

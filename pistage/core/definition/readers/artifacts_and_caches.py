@@ -1,4 +1,4 @@
-"""Readers for the keys that upload and download files: `artifacts` (and checkpoints), `files`, `reports` and `cache`."""
+"""Readers for the keys that transfer files: `artifacts` (including checkpoints), `files`, `reports` and `cache`."""
 
 from __future__ import annotations
 
@@ -165,19 +165,19 @@ class FilesReader(Frozen, kw_only=False):
         if mapping is not None and "paths" in mapping.entries and mapping.entries.keys() & _OF_ONE_ARTIFACT:
             message = "each artifact needs a name, but these are an artifact's options"
             hint = "write artifacts: {site: {paths: public/, keep: 7d}}"
-            self.report.slip(mapping, "unnamed-artifact", message, hint, effect="; each is taken for an artifact")
+            self.report.slip(mapping, "unnamed-artifact", message, hint, effect="; each is treated as an artifact")
             if not self.report.forgives_slips:
                 return ()
         for name, at, item in _entries_of(mapping):
             same = _as_file_name(name)
             if same in found:
-                message = f"the artifacts '{found[same].name}' and '{shortened(name)}' are the same on some machines"
+                message = f"the artifacts '{found[same].name}' and '{shortened(name)}' collide on some file systems"
                 self.report.error(at, "repeated-name", message, "rename one of them")
             elif _is_artifact_name(self.report, at, name):
                 found[same] = self._artifact(with_plain_spaces(name), at, item, late)
         if len(found) > limits.ARTIFACTS_MAX and mapping is not None:
             message = f"a task has at most {limits.ARTIFACTS_MAX} artifacts"
-            self.report.error(mapping, "too-many-files", message, "put files together")
+            self.report.error(mapping, "too-many-files", message, "combine files into fewer artifacts")
         return tuple(found.values())
 
     def _artifact(self, name: str, at: SourcePosition, item: Node, late: dict[str, LateValue]) -> Artifact:
@@ -256,7 +256,7 @@ class FilesReader(Frozen, kw_only=False):
             return None
         group, dot, artifact = normalised_reference(node).text.rpartition(".")
         if not dot or not group or not artifact:
-            self.report.error(node, "bad-artifact", f"'{shortened(text)}' names no artifact of a task", _SOURCE)
+            self.report.error(node, "bad-artifact", f"'{shortened(text)}' does not name a task's artifact", _SOURCE)
         elif group not in needed:
             known = ", ".join(shortened(name, 40) for name in list(needed)[:20]) or "nothing"
             hint = f"it needs {known}: add the task to 'needs'"
@@ -338,6 +338,6 @@ def _is_artifact_name(report: DocumentReport, at: SourcePosition, name: str) -> 
     problem = problem_of_name(name)
     if problem is None and not re.search(r"[./\\]", name):
         return True
-    message = f"'{shortened(name)}' cannot be the name of an artifact"
-    report.error(at, "bad-name", f"{message}: it {problem}" if problem else message, "a name has no '.' and no '/'")
+    message = f"'{shortened(name)}' is not a valid artifact name"
+    report.error(at, "bad-name", f"{message}: it {problem}" if problem else message, "use a name without '.' or '/'")
     return False

@@ -22,7 +22,7 @@ from pistage.value import Frozen, replace
 _WORDS = frozenset(When)
 _DENIALS = frozenset({"no", "off", "n", "0", "null", "none"})  # strings that a user may have intended as false
 _EXPECTED = "success, failure, always or a condition"
-_HINT = "a condition names parameters that are known, as in .branch == 'main'"
+_HINT = "a condition refers to known parameters, as in .branch == 'main'"
 
 
 class ConditionResult(Frozen, kw_only=False):
@@ -128,7 +128,7 @@ def _may_be_given_later(scope: Scope, renderer: Renderer) -> bool:
 def _is_true_condition(value: Value, node: ScalarNode, report: DocumentReport) -> bool:
     if isinstance(value, str) and value.strip().lower() in _DENIALS:
         message = f"the condition {shortened(node.text)} is true, because the string '{shortened(value)}' is not false"
-        report.warn(node, "odd-condition", message, "write false where that is meant")
+        report.warn(node, "odd-condition", message, "use the value false to skip it")
     return is_truthy(value)
 
 

@@ -18,5 +18,5 @@ def deploys_field(report: DocumentReport, node: Node | None) -> str | None:
         return None
     if node is None or name is None or is_environment_name(name):
         return name
-    report.error(node, "bad-name", f"{shortened(name)!r} cannot be the name of an environment", ENVIRONMENT_NAMES)
+    report.error(node, "bad-name", f"{shortened(name)!r} is not a valid environment name", ENVIRONMENT_NAMES)
     return None

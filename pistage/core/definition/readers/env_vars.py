@@ -40,7 +40,7 @@ def is_variable(report: DocumentReport, at: SourcePosition, name: str) -> bool:
         report.error(
             at,
             "reserved-variable",
-            f"the variable '{shortened(name)}' is reserved: names that begin with {RESERVED} are set by Pistage",
+            f"the variable '{shortened(name)}' is reserved: names that start with {RESERVED} are set by Pistage",
             "choose another name",
         )
         return False
@@ -48,8 +48,8 @@ def is_variable(report: DocumentReport, at: SourcePosition, name: str) -> bool:
         report.error(
             at,
             "bad-variable",
-            f"'{shortened(name)}' cannot be the name of a variable",
-            "begin with a letter or '_', continue with letters, digits, '_', '.' or '-'",
+            f"'{shortened(name)}' is not a valid variable name",
+            "use letters, digits, '_', '.' and '-', starting with a letter or '_'",
         )
         return False
     return True

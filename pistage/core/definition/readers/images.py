@@ -67,7 +67,7 @@ def inherited_context(previous: LeftContainer, node: MapNode, report: DocumentRe
         node,
         "ambiguous-context",
         f"the step before this one ends in several containers, those of its tasks {groups}, and none is 'main'",
-        f"say which with 'from: {next(iter(previous.choices), '…')}', or give this step an image",
+        f"choose one with 'from: {next(iter(previous.choices), '…')}', or give this step an image",
     )
     return UNKNOWN
 
@@ -111,7 +111,7 @@ def check_inherits(node: MapNode, report: DocumentReport) -> None:
 
 
 def image_field(report: DocumentReport, rendered: Node) -> str | None:
-    """Read an image name. If it cannot be rendered yet, or its step is skipped, the result may be a `<…>` placeholder."""
+    """Read an image name. The result may be a `<…>` placeholder if it is still unknown or its step is skipped."""
     if isinstance(rendered, ScalarNode):
         if isinstance(rendered.text, LateString) or rendered.is_unknown:
             return rendered.text
@@ -141,12 +141,10 @@ def check_images_in_use(task: Task, report: DocumentReport, at: SourcePosition) 
 def check_image(text: str, report: DocumentReport, at: SourcePosition) -> None:
     """Report `text` if it is not a valid image name."""
     if not can_be_image(text):
-        report.error(
-            at, "bad-image", f"'{shortened(text)}' cannot be the name of an image", "write it as registry/name:tag"
-        )
+        report.error(at, "bad-image", f"'{shortened(text)}' is not a valid image name", "write it as registry/name:tag")
     elif (strange := _STRANGE.search(text)) is not None:
-        message = f"'{shortened(text)}' cannot be the name of an image: it contains '{strange[0]}'"
+        message = f"'{shortened(text)}' is not a valid image name: it contains '{strange[0]}'"
         report.slip(at, "bad-image", message, "write it as registry/name:tag", effect="")
     elif not Alphabet.IMAGE.allows(text):
-        message = f"'{shortened(text)}' cannot be the name of an image"
+        message = f"'{shortened(text)}' is not a valid image name"
         report.slip(at, "bad-image", message, f"write it as {Alphabet.IMAGE.expected}", effect="")

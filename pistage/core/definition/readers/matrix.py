@@ -110,7 +110,7 @@ class MatrixReader(Frozen, kw_only=False):
         if len(lists) > _LISTS_MAX:
             self.report.error(mapping, "matrix-too-large", f"a matrix has at most {_LISTS_MAX} lists", "split it up")
         if len(names_in_matrix(mapping)) > _NAMES_MAX:
-            message = f"a matrix has at most {_NAMES_MAX} names, with those in 'include'"
+            message = f"a matrix has at most {_NAMES_MAX} names, including those in 'include'"
             self.report.error(mapping, "matrix-too-large", message, "split it up")
         names = frozenset(mapping.entries.keys() - {_INCLUDE, _EXCLUDE})
         include, exclude = (self._rows(mapping.get(key), key, names) for key in (_INCLUDE, _EXCLUDE))
@@ -144,8 +144,8 @@ class MatrixReader(Frozen, kw_only=False):
         # `may_fail` is reserved: in `include`, it marks a job as allowed to fail.
         if is_name and name not in _MAY_FAIL_SPELLINGS:
             return True
-        message = f"'{shortened(name)}' cannot be a name in a matrix"
-        self.report.error(at, "bad-name", message, "begin with a letter, continue with letters, digits and '_'")
+        message = f"'{shortened(name)}' is not a valid name in a matrix"
+        self.report.error(at, "bad-name", message, "use letters, digits and '_', starting with a letter")
         return False
 
     def _is_list(self, node: Node, name: str, value: Value) -> bool:
@@ -169,7 +169,7 @@ class MatrixReader(Frozen, kw_only=False):
             given = row.entries.keys() - ({_MAY_FAIL} if key == _INCLUDE else set())
             if key == _INCLUDE and (missing := names - given):
                 message = f"an item of {label} has no value for '{sorted(missing)[0]}', which other matrix jobs have"
-                self.report.error(row, "missing-value", message, "give it one for each list")
+                self.report.error(row, "missing-value", message, "give it a value for each list")
             elif key == _EXCLUDE and (strange := given - names):
                 known = ", ".join(sorted(names)) or "none"
                 message = f"the matrix has no list '{shortened(sorted(strange)[0], 40)}'"

@@ -102,7 +102,7 @@ def _notify(report: DocumentReport, item: Node) -> Notify | None:
             report.error(
                 item.keys[key],
                 "not-in-a-document",
-                f"'{key}' is secret, but everybody who sees a run can read its document",
+                f"'{key}' is secret, but anyone who can see a run can read its pipeline file",
                 "add a channel with pistage notification add, and write its name: 'to: NAME'",
             )
     rest = {key: at for key, at in item.keys.items() if key not in _OF_RECEIVERS}
@@ -148,7 +148,7 @@ def _body(report: DocumentReport, node: Node | None) -> str:
             node or ScalarNode(text="", kind=ScalarKind.NULL),
             "bad-body",
             f"notify.body {problem}",
-            "it is about 'run' and 'tasks': {{ run.name | tojson }}",
+            "the template can use 'run' and 'tasks': {{ run.name | tojson }}",
         )
     elif body is not None and node is not None and (mistake := mistake_in_body(body)) is not None:
         report.warn(node, "bad-body", f"notify.body {mistake}", "a field that a notification lacks is printed as empty")

@@ -44,7 +44,9 @@ def outputs_field(report: DocumentReport, node: Node | None) -> tuple[Output, ..
     for name, item in node.entries.items():
         if isinstance(item, MapNode) and "required" in item.entries:
             message = f"'required' has no effect for the output '{shortened(name, 40)}'"
-            report.error(item.keys["required"], "no-effect", message, "without a 'default' it must be there")
+            report.error(
+                item.keys["required"], "no-effect", message, "remove it: an output without a 'default' is required"
+            )
     usable = [name for name in node.entries if _is_name(report, node.keys[name], name)]
     inputs = inputs_field(report, node, what="outputs")
     if inputs is None or not inputs.is_sound:
@@ -59,8 +61,8 @@ def _declared(node: Node) -> str:
 def _is_name(report: DocumentReport, at: SourcePosition, name: str) -> bool:
     if NAME.fullmatch(name):
         return True
-    message = f"'{shortened(name)}' cannot be the name of an output"
-    report.error(at, "bad-name", message, "begin with a letter, continue with letters, digits and '_'")
+    message = f"'{shortened(name)}' is not a valid output name"
+    report.error(at, "bad-name", message, "use letters, digits and '_', starting with a letter")
     return False
 
 
@@ -85,7 +87,7 @@ def values_in(outputs: Sequence[Output], files: Mapping[str, bytes]) -> OutputVa
             problems.append(str(error))
     size = sum(len(files.get(one.name, b"")) for one in outputs)
     if not problems and size > limits.OUTPUTS_BYTES_MAX:
-        problem = f"its outputs have {size} bytes; at most {limits.OUTPUTS_BYTES_MAX} are kept: keep data in files"
+        problem = f"its outputs have {size} bytes; the limit is {limits.OUTPUTS_BYTES_MAX}: pass large data in files"
         return OutputValues(text="{}", problems=(problem,))
     left = sorted(files.keys() - {one.name for one in outputs})
     if problems and left:
@@ -103,7 +105,7 @@ def _value(output: Output, data: bytes | None) -> Value:
     declared, label = input_of(output), f"the output '{output.name}'"
     if data is None:
         if declared.default is None:
-            raise ValueError(f"{label} is missing: a step writes it to $PISTAGE_OUTPUTS/{output.name}")
+            raise ValueError(f"{label} is missing: a step must write it to $PISTAGE_OUTPUTS/{output.name}")
         return declared.default
     value, faults = value_in(declared.domain, _given(declared.domain, text_of(data, label)), label)
     if faults:

@@ -193,7 +193,7 @@ def _check_memory(report: DocumentReport, asked: RetryAsked, in_place: bool) -> 
         report.warn(
             asked.memory_at,
             "misplaced-key",
-            "'memory' has no effect in the retry of a step: its tries are made in the container that is there",
+            "'memory' has no effect in the retry of a step: a step is retried in its existing container",
             "move it to the retry of a pipeline or a task",
         )
     elif not asked.task.limits.get(FailureClass.OOM):

@@ -141,7 +141,7 @@ def dropped_times(schedule: Schedule, group: Concurrency | None) -> tuple[str, s
         cause, fix = "its window is too short to hold two of them", "remove 'window'"
     else:
         return None
-    return f"catch_up: all asks for every time, but {cause}", f"{fix}, or write catch_up: last"
+    return f"catch_up: all should run every missed time, but {cause}", f"{fix}, or write catch_up: last"
 
 
 def crontab_field(root: MapNode, report: DocumentReport) -> Schedule | None:
@@ -180,8 +180,8 @@ def _mapped(report: DocumentReport, node: MapNode, has_group: bool) -> Schedule 
         report.error(
             node.entries["overlap"],
             "overlap-and-concurrency",
-            "the concurrency group of the pipeline already decides about overlapping runs",
-            "remove 'overlap' here, or 'concurrency' there",
+            "the concurrency group of the pipeline already controls overlapping runs",
+            "remove either 'overlap' or 'concurrency'",
         )
     overlap = choice_field(report, node.get("overlap"), "schedule.overlap", Overlap)
     catch_up, limit, window_ms = _catch_up(report, node.get("catch_up"))
@@ -191,7 +191,7 @@ def _mapped(report: DocumentReport, node: MapNode, has_group: bool) -> Schedule 
     if given is not None and (problem := problem_of_stored(parameters)) is not None:
         report.error(given, "bad-number", f"in schedule.with, {problem}", "put it in quotes")
     if given is not None and reads_schedule(given):
-        message = "schedule.with is taken as it is: the template in it is not rendered"
+        message = "schedule.with is used literally: the template in it is not rendered"
         report.warn(given, "literal-template", message, "move it to the pipeline's 'with', or to an input's default")
     if given is not None and len(dumps(parameters)) > limits.SCHEDULE_WITH_BYTES_MAX:
         report.error(
@@ -232,7 +232,7 @@ def _timed(
     if cron is None or written is None or not _is_read(report, cron, "bad-cron", parse_cron, written) or not is_zone:
         return None
     if next_after(parse_cron(written), zone_named(zone), 0) is None:
-        report.error(cron, "bad-cron", f"the crontab '{written}' names no time", "look at its years")
+        report.error(cron, "bad-cron", f"the crontab '{written}' never fires", "check its year field")
     for remark in remarks_on(parse_cron(written)):
         report.warn(cron, ODD_STEP, remark.message, remark.hint)
     return made(written, zone)

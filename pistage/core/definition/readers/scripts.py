@@ -121,7 +121,7 @@ def _language(
         return name
     if not languages.is_name(name):
         report.error(
-            given, "bad-language", f"'{shortened(name)}' cannot be the name of a language", "write it in small"
+            given, "bad-language", f"'{shortened(name)}' is not a valid language name", "write it in lower case"
         )
         return None
     near = closest_match(name, known)
@@ -129,16 +129,18 @@ def _language(
         given,
         "unknown-language",
         f"no image is known for the language '{name}': only agents that have an interpreter of their own can run it",
-        f"did you mean '{near}'?" if near else "a master's `languages` names images",
+        f"did you mean '{near}'?" if near else "add an image for it to the master's `languages` setting",
     )
     return name
 
 
 def _args(report: DocumentReport, node: Node | None) -> tuple[str, ...]:
-    words = [word_field(report, item, "a word of args") for item in list_field(report, node, "args", "a list of words")]
+    words = [
+        word_field(report, item, "an item of args") for item in list_field(report, node, "args", "a list of arguments")
+    ]
     sizes = [len(word.encode()) for word in words if word is not None]
     if node is not None and sizes and max(sizes) > limits.SCRIPT_ARGUMENT_BYTES_MAX:
-        _too_large(report, node, "a word of args", max(sizes), limits.SCRIPT_ARGUMENT_BYTES_MAX)
+        _too_large(report, node, "an item of args", max(sizes), limits.SCRIPT_ARGUMENT_BYTES_MAX)
     elif node is not None and sum(sizes) > limits.SCRIPT_ARGUMENTS_BYTES_MAX:
         _too_large(report, node, "args", sum(sizes), limits.SCRIPT_ARGUMENTS_BYTES_MAX)
     return tuple(word for word in words if word is not None)
@@ -172,7 +174,9 @@ def _requirements(report: DocumentReport, node: Node | None, name: str, installe
     if node is None or not items:
         return ()
     if installer is None:
-        report.error(node, "no-installer", f"nothing installs requirements of '{name}'", "use an image that has them")
+        report.error(
+            node, "no-installer", f"requirements cannot be installed for '{name}'", "use an image that has them"
+        )
         return ()
     if len(items) > limits.SCRIPT_REQUIREMENTS_MAX:
         report.error(
@@ -188,8 +192,8 @@ def _requirements(report: DocumentReport, node: Node | None, name: str, installe
             report.error(
                 item,
                 "bad-requirement",
-                f"'{shortened(text)}' is not a package as {installer} takes it",
-                f"write for example {_SAMPLES[installer]}; options, files and addresses are not taken",
+                f"'{shortened(text)}' is not a valid {installer} package",
+                f"write for example {_SAMPLES[installer]}; options, files and URLs are not allowed",
             )
             continue
         found.append(text)
@@ -197,7 +201,7 @@ def _requirements(report: DocumentReport, node: Node | None, name: str, installe
 
 
 def _too_large(report: DocumentReport, node: Node, label: str, size: int, most: int) -> None:
-    report.error(node, "too-large", f"{label} has {size:,} bytes; at most {most:,} are taken", "keep data in files")
+    report.error(node, "too-large", f"{label} has {size:,} bytes; the limit is {most:,}", "pass large data in files")
 
 
 # --- pipeline files for a single script ---

@@ -78,9 +78,9 @@ def id_tokens_field(report: DocumentReport, node: Node | None) -> Mapping[str, S
         audience = text_field(report, told.get("audience"), f"the audience of {label}")
         if audience is None:
             if told.get("audience") is None:
-                report.error(item, "no-audience", f"{label} has no 'audience'", "write for whom it is")
+                report.error(item, "no-audience", f"{label} has no 'audience'", "add one, such as sts.amazonaws.com")
         elif not re.fullmatch(AUDIENCE, audience):
-            message = f"{label} cannot be for '{shortened(audience)}'"
+            message = f"{label} has the invalid audience '{shortened(audience)}'"
             report.error(told.entries["audience"], "bad-audience", message, "write a name or a URL without spaces")
         else:
             found[variable] = StepSecret(variable=variable, name=ID_TOKEN + audience, is_file=form is SecretForm.FILE)
@@ -102,7 +102,7 @@ def secret_field(report: DocumentReport, variable: str, item: Node) -> StepSecre
     if name is None or (isinstance(named, ScalarNode) and named.is_unknown):
         return None
     if not re.fullmatch(SECRET_NAME, name):
-        message = "this cannot be the name of a secret"  # never quote the value: it may be the secret itself
-        report.error(named, "bad-secret", message, "write the name under which `pistage secret set NAME` keeps it")
+        message = "this is not a valid secret name"  # never quote the value: it may be the secret itself
+        report.error(named, "bad-secret", message, "store the secret with pistage secret set NAME, and write that name")
         return None
     return StepSecret(variable=variable, name=name, is_file=form is SecretForm.FILE)

@@ -97,7 +97,7 @@ def _listed(report: DocumentReport, item: Node) -> Service | None:
     if mapping is None:
         return None
     if mapping.get("name") is None:
-        report.error(item, "no-name", "a service has no 'name'", "give it 'name: …', the host name it answers to")
+        report.error(item, "no-name", "a service has no 'name'", "give it 'name: …', which is also its host name")
     name = text_field(report, mapping.get("name"), "name")
     return None if name is None else _service(report, item, item, name)
 
@@ -111,7 +111,7 @@ def _service(report: DocumentReport, node: Node, at: SourcePosition, name: str) 
         report.error(
             at,
             "bad-name",
-            f"'{shortened(name)}' cannot be the name of a service",
+            f"'{shortened(name)}' is not a valid service name",
             "it is a host name: a-z, 0-9 and '-'",
         )
         return None
@@ -168,7 +168,7 @@ def _volumes(report: DocumentReport, node: Node | None) -> tuple[tuple[Mount, ..
     own = {id(one): one for one in node.items if isinstance(one, ScalarNode) and one.text.startswith(("./", ".:"))}
     mounts = mounts_field(report, replace(node, items=tuple(one for one in node.items if id(one) not in own)))
     if len(own) > _LINKS_MAX:
-        report.error(node, "bad-volume", f"a service has at most {_LINKS_MAX} of ./PATH", "name their directory")
+        report.error(node, "bad-volume", f"a service has at most {_LINKS_MAX} ./PATH volumes", "mount their directory")
         return mounts, ()
     links: list[WorkspaceLink] = []
     for item in own.values():
@@ -191,7 +191,7 @@ def _resources(report: DocumentReport, node: Node | None) -> tuple[int | None, i
         return None, None
     cpus_milli, memory_bytes, gpus = resources_field(report, node, "resources") or (None, None, None)
     if gpus:
-        report.error(node, "bad-value", "a service gets no GPUs", "run the server in a step with 'async: true'")
+        report.error(node, "bad-value", "a service cannot use GPUs", "run the server in a step with 'async: true'")
     return cpus_milli, memory_bytes
 
 

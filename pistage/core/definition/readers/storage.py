@@ -28,7 +28,7 @@ from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, Sourc
 from pistage.value import replace
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}")
-_OWN_FILES = "for files of this machine say pistage run --mount .:/src; a path of the agent's machine begins with '/'"
+_OWN_FILES = "to mount local files, use pistage run --mount .:/src; a path on the agent's machine starts with '/'"
 _NAME_RULE = "letters, digits, '_', '.' and '-', at most 100 of them"
 _MOUNT = "name:/path, /host/path:/path, each with an optional :ro"
 _PATH_CHARS_MAX = 4096
@@ -134,7 +134,7 @@ def _declaration(report: DocumentReport, node: Node | None, label: str) -> tuple
     check_keys(report, mapping, DECLARED[label])
     driver = text_field(report, mapping.get("driver"), "driver")
     if driver and not Alphabet.DRIVER.allows(driver):
-        message = f"'{shortened(driver)}' cannot be a driver"
+        message = f"'{shortened(driver)}' is not a valid driver"
         report.error(mapping.entries["driver"], "bad-name", message, f"write {Alphabet.DRIVER.expected}")
     return driver, boolean_field(report, mapping.get("external"), "external")
 
@@ -147,7 +147,7 @@ def is_name(report: DocumentReport, at: SourcePosition, name: str, label: str) -
     """Return whether `name` is a valid volume or network name. If not, report the reason."""
     if _NAME.fullmatch(name):
         return True
-    report.error(at, "bad-name", f"'{shortened(name)}' cannot be a name in {label}", f"a name has {_NAME_RULE}")
+    report.error(at, "bad-name", f"'{shortened(name)}' is not a valid name in {label}", f"a name has {_NAME_RULE}")
     return False
 
 
@@ -210,7 +210,7 @@ def _mount(report: DocumentReport, at: SourcePosition, source: str, target: str,
             at,
             "bad-volume",
             f"'{shortened(source)}' is neither the name of a volume nor an absolute path",
-            _OWN_FILES if source.startswith((".", "~", "$")) else f"a name has {_NAME_RULE}; a path begins with '/'",
+            _OWN_FILES if source.startswith((".", "~", "$")) else f"a name has {_NAME_RULE}; a path starts with '/'",
         )
         return None
     paths = [source, target] if is_bind else [target]
@@ -221,7 +221,7 @@ def _mount(report: DocumentReport, at: SourcePosition, source: str, target: str,
         report.error(at, "bad-path", message, f"use {Alphabet.MOUNT_PATH.expected}")
         return None
     if posixpath.normpath(target) == "/":
-        report.error(at, "bad-path", "a volume's target cannot be '/'", "mount it at a directory below")
+        report.error(at, "bad-path", "a volume's target cannot be '/'", "mount it at a subdirectory")
         return None
     return Mount(
         kind="bind" if is_bind else "volume",
@@ -248,7 +248,7 @@ def workdir_field(report: DocumentReport, node: Node | None, label: str) -> str 
 def is_path(report: DocumentReport, at: SourcePosition, path: str, label: str) -> bool:
     """Return whether `path` is absolute, printable and free of `..`. If not, report the reason."""
     if not path.startswith("/") or path.startswith("//"):
-        report.error(at, "bad-path", f"{label} must be absolute, not '{shortened(path)}'", "begin it with one '/'")
+        report.error(at, "bad-path", f"{label} must be absolute, not '{shortened(path)}'", "start it with one '/'")
     elif ".." in path.split("/"):
         report.error(at, "bad-path", f"{label} cannot contain '..': '{shortened(path)}'", "write the path without '..'")
     elif len(path) > _PATH_CHARS_MAX or not path.isprintable():

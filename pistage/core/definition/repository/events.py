@@ -41,7 +41,7 @@ _SKIP: Final = re.compile(
     r"\[(?:(?:skip|no)[ _-](?:ci|actions|pistage)|(?:ci|actions|pistage)[ _-]skip)\]|\*\*\*NO_CI\*\*\*", re.IGNORECASE
 )
 _EXAMPLE: Final = "write for example on: {push: main, tag: 'v*', pull_request: true}"
-BY_HAND: Final = "write manual: true, and start it with pistage repo run; its inputs belong in 'inputs', beside 'on'"
+BY_HAND: Final = "write manual: true, and start it with pistage repo run; its inputs belong in the top-level 'inputs'"
 #: Keys that other tools use in `on`, each with a hint on the Pistage equivalent.
 _FOREIGN: Final[Mapping[str, str]] = {
     name: hint
@@ -49,10 +49,10 @@ _FOREIGN: Final[Mapping[str, str]] = {
         ("tags release create", "write tag: true, or tag: 'v*'"),
         ("branch branches", "write push: [main], with the names of the branches"),
         ("pull_requests pull-request merge_request merge_requests pr", "write pull_request: true"),
-        ("pull_request_target", "write pull_request: true; the run is of the pull request's own commit"),
-        ("schedule cron", "write it beside 'on': schedule: '30 2 * * *'"),
+        ("pull_request_target", "write pull_request: true; the run uses the pull request's own commit"),
+        ("schedule cron", "write it at the top level: schedule: '30 2 * * *'"),
         ("workflow_dispatch", BY_HAND),
-        ("workflow_call", "remove it: other files use this one by dep: ./FILE"),
+        ("workflow_call", "remove it: other files call this one with dep: ./FILE"),
         ("workflow_run", "write both as tasks of one file, with 'needs'"),
         ("merge_group", "write pull_request: true, which also runs it in the merge queue"),
     )
@@ -115,7 +115,7 @@ def events_field(report: DocumentReport, node: Node | None) -> Events | None:
     if node is None:
         return None
     if isinstance(node, ListNode) and not all(isinstance(item, ScalarNode) for item in node.items):
-        report.slip(node, "wrong-kind", "a list in 'on' has names of events alone", f"leave the '-' out: {_EXAMPLE}")
+        report.slip(node, "wrong-kind", "a list in 'on' can contain only event names", f"remove the '-': {_EXAMPLE}")
         return None
     said = _as_mapping(node)
     unknown = [key for key in said.entries if key not in EVENTS.keys and not re.match(NOTE, key)]
@@ -208,4 +208,4 @@ def _hint_for(key: str, on: MapNode) -> str:
     if key in _FOREIGN:
         return _FOREIGN[key]
     near = closest_match(key, EVENTS.keys)
-    return f"did you mean '{near}'?" if near else f"{_EXAMPLE}; other events start runs by pistage webhook add"
+    return f"did you mean '{near}'?" if near else f"{_EXAMPLE}; for other events, use pistage webhook add"

@@ -41,7 +41,7 @@ _OF_NAMES: Final[Sequence[_Rule]] = (
         "write pull_request: true",
     ),
     (r"heads/(.+)", "is a ref, not a name", "write push: '{1}'"),
-    (r"refs/.*", "is a ref, not a name", "write the name alone, or {key}: true for all"),
+    (r"refs/.*", "is a ref, not a name", "write only the name, or {key}: true for all"),
     (r"HEAD|@", "is not a branch or a tag", "write the name, such as main"),
     (r".*(?:(?<![\d*?\]])\.\*|\.\+|\(.*\)).*", "looks like a regular expression", "write * for any characters"),
     (r"-.*|(?:.*/)?\..*|.*\.lock(?:/.*)?|.*\.|.*@\{.*", "is not a name that Git allows", "write for example main"),
@@ -77,8 +77,8 @@ _RULES: Final[dict[str, Sequence[_Rule]]] = {
         (r".*\s.*", "is read as one path", "write a list: {parts}; for a space in a name, write [ ]"),
         (r"\$[A-Z_]{2}.*|.*\$\{.*", *_VARIABLE[1:]),
         (r"(?:~|\.git)(?:/.*)?", "is not among the files of a commit", "write a path from the root of the repository"),
-        (r"(.+)/\.\.\.", "ends with '...', which is no wildcard", "write '{1}' for all that is in it"),
-        (r":(?:!|\(exclude\))(.+)", "is a pathspec of Git", "write '!{1}'"),
+        (r"(.+)/\.\.\.", "ends with '...', which is not a wildcard", "write '{1}' to match the whole directory"),
+        (r":(?:!|\(exclude\))(.+)", "is a Git pathspec", "write '!{1}'"),
         (r".*[@+!]\(.*\).*", "is not a plain pattern", "write it with *, ?, [0-9] and **"),
     ),
 }
@@ -140,7 +140,7 @@ def _check_exclusions(report: DocumentReport, node: Node, names: NameFilter, key
         if not later or any(not any(rule.fullmatch(one) for _, rule in later) for one in samples):
             is_alive = True
         elif item is not None:
-            message = f"all that '{shortened(pattern)}' in on.{key} matches is excluded by a later pattern"
+            message = f"everything that '{shortened(pattern)}' in on.{key} matches is excluded by a later pattern"
             report.warn(item, NEVER_MATCHES, message, "the last match decides: put it after the '!', or narrow that")
         elif not is_alive:
             report.warn(node, NEVER_MATCHES, f"on.{key} excludes everything", "exclude less, or add what should match")

@@ -90,7 +90,7 @@ def _filter(report: DocumentReport, node: Node, label: str, clean: Callable[[str
     items = node.items if isinstance(node, ListNode) else (node,)
     if not 0 < len(items) <= limits.FILTER_PATTERNS_MAX:
         message = f"{label} has {len(items)} patterns; it takes 1 to {limits.FILTER_PATTERNS_MAX}"
-        report.slip(node, "bad-pattern", message, "'*' stands for a part of a name, '**' for any number of names")
+        report.slip(node, "bad-pattern", message, "'*' matches part of a name, and '**' any number of path segments")
         return None
     found = [one for item in items if (one := _pattern(report, item, label, clean)) is not None]
     return NameFilter(tuple(found)) if len(found) == len(items) else None
@@ -119,9 +119,9 @@ def _with_known_signs(text: str) -> str:
     if _OF_EXPRESSIONS.search(text):
         raise PathPatternError("is a regular expression", "write it with *, ?, [0-9] and **, as in 'v[0-9]*'")
     if re.search(r"\{[^{}]*,", text) or ", " in text:
-        raise PathPatternError("lists several", "write a list, with a pattern for each")
+        raise PathPatternError("contains several patterns", "write a list, with a pattern for each")
     if text.count("[") > text.count("]"):
-        raise PathPatternError("has a '[' that does not end", "close it, or write [[] for the sign itself")
+        raise PathPatternError("has an unclosed '['", "close it, or write [[] for a literal '['")
     text = re.sub(r"(?<![^/])\*\*(?=[^/*])", "**/*", text)
     if any("**" in part and part != "**" for part in text.split("/")):
         raise PathPatternError("has '**' within a name", "write '*' for a part of a name, and '/**' for all below it")
@@ -132,7 +132,7 @@ def _ref_pattern(text: str) -> str:
     for prefix, key in ((BRANCHES, "push"), (TAGS, "tag")):
         if text.startswith(prefix):
             name = shortened(text.removeprefix(prefix))
-            raise PathPatternError(f"begins with {prefix}", f"write the name alone: {key}: '{name}'")
+            raise PathPatternError(f"starts with {prefix}", f"write only the name: {key}: '{name}'")
     if _NOT_IN_NAMES.search(text):
         raise PathPatternError("matches no name that Git allows", "write for example main, or 'release/*'")
     return text
@@ -143,6 +143,6 @@ def _path_pattern(text: str) -> str:
         hint = f"write it from the root of the repository: '{shortened(text.lstrip('/')) or '**'}'"
         raise PathPatternError("is absolute", hint)
     if text.startswith(NOT):
-        raise PathPatternError("begins with two '!'", "write one to exclude files")
+        raise PathPatternError("starts with two '!'", "write one to exclude files")
     pattern = clean_pattern(text, may_be_anywhere=True)
     return "**" if pattern == "." else pattern

@@ -62,7 +62,7 @@ def _check_files(task: Task, reuse: Reuse, at: Node, report: DocumentReport) -> 
     """Warn if `reuse.paths` has no effect or omits a file that the task's cache depends on."""
     if task.checkout is None:
         message = "reuse.paths has no effect without a checkout: no change of a file makes this task run"
-        report.warn(at, "no-effect", message, "write reuse: true, or keep the file in .pistage/ of a repository")
+        report.warn(at, "no-effect", message, "write reuse: true, or put the file in .pistage/ of a repository")
         return
     passes = expression_of_list(reuse.paths).fullmatch
     named = (posixpath.join(step.workdir, one) for step in task.steps() if step.cache for one in step.cache.files)

@@ -128,7 +128,7 @@ class Library(Mutable, kw_only=False):
     parse: TreeReader = read_tree
 
     def is_file(self, dep: str) -> bool:
-        """Return whether a `dep` names a file of the commit. Files are never pinned, so they get no action's secrets."""
+        """Return whether a `dep` names a file of the commit. A file is never pinned, so it gets no action secrets."""
         return self.is_of_repository and names_a_file(dep)
 
     def definition_of(self, dep: ScalarNode, report: DocumentReport, chain: tuple[str, ...]) -> Definition | None:
@@ -139,7 +139,7 @@ class Library(Mutable, kw_only=False):
         name = dep.text
         if self.is_file(name) and report.is_of_action:  # the file would run with the action's secrets
             message = f"a registered action cannot use the file '{shortened(name)}' of its caller"
-            report.error(dep, "file-in-action", message, "register that as an action, too")
+            report.error(dep, "file-in-action", message, "register that file as an action too")
             return None
         if name in chain:
             self._refuse_cycle(dep, report, (*chain[chain.index(name) :], name))
@@ -210,7 +210,7 @@ class Library(Mutable, kw_only=False):
             report.warn(dep, "unknown-file", message, f"pistage lint finds it for a file in {DIRECTORY}/")
             return
         near = closest_match(dep.text, map(dep_for, self.commit.files)) if len(self.missing) <= _COMPARED_MAX else None
-        hint = f"'dep' names a {' or '.join(ENDINGS)} file below {DIRECTORY}/, from the directory of its own file"
+        hint = f"'dep' names a {' or '.join(ENDINGS)} file below {DIRECTORY}/, relative to the calling file"
         message = f"there is no file '{shortened(path)}'"
         report.error(dep, "unknown-file", message, f"did you mean '{shortened(path_of(near))}'?" if near else hint)
 

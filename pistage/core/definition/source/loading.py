@@ -88,7 +88,7 @@ def _text_in(text: str | bytes, bytes_max: int) -> str:
     if size > bytes_max:
         raise UnreadableError(
             "too-large",
-            f"the document has {size} bytes; at most {bytes_max} are read",
+            f"the file has {size} bytes; the limit is {bytes_max}",
             "split it into actions, and keep data in files",
             SourcePosition(),
         )
@@ -98,7 +98,7 @@ def _text_in(text: str | bytes, bytes_max: int) -> str:
         return decode_text(text)
     except NoTextError as error:
         at = SourcePosition(line=error.line, column=error.column)
-        raise UnreadableError("bad-encoding", f"the document {error.message}", error.hint, at) from None
+        raise UnreadableError("bad-encoding", f"the file {error.message}", error.hint, at) from None
 
 
 def _root(node: Node | None) -> MapNode:
@@ -106,12 +106,12 @@ def _root(node: Node | None) -> MapNode:
         return node
     if node is None or (isinstance(node, MapNode | ScalarNode) and not getattr(node, "text", "")):
         raise UnreadableError(
-            "empty", "the document is empty", "a pipeline file has at least 'name' and 'run'", SourcePosition()
+            "empty", "the file is empty", "a pipeline file has at least 'name' and 'run'", SourcePosition()
         )
     came = "a list" if isinstance(node, ListNode) else "a string"
     raise UnreadableError(
         "not-a-mapping",
         f"a pipeline file must be a mapping, not {came}",
-        "begin it with 'name: …'",
+        "start it with 'name: …'",
         SourcePosition(line=node.line),
     )

@@ -297,7 +297,7 @@ def _listed_step(node: Node, report: DocumentReport) -> StepSource | None:
         return None
     if node.get("run") is None and (key := next((one for one in ("shell", "compat") if node.get(one)), None)):
         tell = report.slip if key == "shell" else report.warn
-        tell(node.keys[key], "no-effect", f"'{key}' is for 'run', which this step lacks", "remove it")
+        tell(node.keys[key], "no-effect", f"'{key}' applies only to 'run', which this step does not have", "remove it")
     return _step(node, report)
 
 
@@ -362,7 +362,7 @@ def _check_command(node: MapNode, report: DocumentReport) -> bool:
             node.keys[present[1]],
             "run-and-command",
             f"a step has both 'run' and '{present[1]}'",
-            "'run' is a shell script; for an image without a shell keep 'command' alone",
+            "'run' is a shell script; for an image without a shell use only 'command'",
         )
         return False
     elif "script" in present and len(present) > 1:

@@ -22,8 +22,8 @@ _IN_QUOTES: Final = re.compile(r"'[^']*'|\"[^\"]*\"|\{\{[^{}]*\}\}")
 _INTO_DIRECTORY: Final = re.compile(r'> *"?\$\{?(PISTAGE_ENV|PISTAGE_OUTPUTS)\}?"?(?![^\s;&|)])')
 #: Typographic dashes and quotes where a shell expects an option or a quote, with their effect and a hint.
 _OFFICE: Final = (
-    (re.compile("(?:^|\\s)([\u2010-\u2015\u2212])(?=\\w)"), "begins no option", "write '-' or '--'"),
-    (re.compile("(?:^|[\\s=])([\u201c\u201e\u201f\u2018\u201a])(?=\\S)"), "quotes nothing", "write \" or '"),
+    (re.compile("(?:^|\\s)([\u2010-\u2015\u2212])(?=\\w)"), "does not start an option", "write '-' or '--'"),
+    (re.compile("(?:^|[\\s=])([\u201c\u201e\u201f\u2018\u201a])(?=\\S)"), "is not a quote", "write \" or '"),
 )
 
 
@@ -48,7 +48,7 @@ def check_shell_text(run: Node, lines: Sequence[str], report: DocumentReport, *,
 def check_command(command: Node, report: DocumentReport) -> None:
     """Warn about shell operators in `command`, which does not run in a shell."""
     if isinstance(command, ScalarNode) and (found := _OPERATOR.search(_IN_QUOTES.sub("", command.text))):
-        message = f"no shell reads 'command', so '{found[0]}' and what follows are arguments of its first word"
+        message = f"'command' does not run in a shell, so '{found[0]}' and the rest are passed as plain arguments"
         report.warn(command, "no-shell", message, "write it as 'run'")
 
 
@@ -56,10 +56,10 @@ def _check_rows(run: ScalarNode, report: DocumentReport) -> None:
     """Warn if a missing `|` makes YAML join several lines into one, or treat the text after ` #` as a comment."""
     pairs = zip(run.rows, run.rows[1:], strict=False)
     if any(not _IS_OPEN.search(row) and not _GOES_ON.match(following) for row, following in pairs):
-        message = f"its {len(run.rows)} lines are one command: {shortened(run.text)}"
+        message = f"YAML joins these {len(run.rows)} lines into one command: {shortened(run.text)}"
         report.warn(run, "joined-lines", message, "write 'run: |' and the commands below it")
     if run.has_comment and (run.text.count('"') % 2 or run.text.count("'") % 2):
-        message = "what follows the ' #' is a comment in YAML, so a quote in this command does not end"
+        message = "YAML treats the text after ' #' as a comment, which leaves a quote in this command unclosed"
         report.warn(run, "cut-command", message, "write 'run: |' and the command below it")
 
 
@@ -94,7 +94,7 @@ def _check_interpreter(run: Node, first: str, report: DocumentReport) -> None:
     wanted = interpreter_of(first.lstrip())
     if wanted is None or wanted == SHELL:
         return
-    message = f"'run' is a script for /bin/sh, and its first line asks for {shortened(wanted, 40)}"
+    message = f"'run' is a script for /bin/sh, but its first line names {shortened(wanted, 40)}"
     hint = "write it as 'script:', which is run by its own interpreter"
     if wanted in _LIKE_SHELL:
         report.warn(run, "other-interpreter", message, hint)

@@ -35,9 +35,9 @@ class Oddity(NamedTuple):
 def oddities_of(text: str, tree: nodes.Node, scope: Scope) -> Iterator[Oddity]:
     """Yield the problems in the condition `text`, whose parsed expression is `tree`."""
     if isinstance(tree, nodes.Const) and _LIKE_A_CONDITION.search(str(tree.value)):
-        yield Oddity("all is in quotes twice, and a string is always true", "take one pair of quotes away")
+        yield Oddity("everything is quoted twice, and a string is always true", "remove one pair of quotes")
     if any(text[one.end() : other.start()].isspace() for one, other in pairwise(_QUOTED.finditer(text))):
-        yield Oddity("two strings have nothing between them, so they are one", "put a comma between them")
+        yield Oddity("two strings have nothing between them, so they are joined", "put a comma between them")
     inner: set[int] = set()  # parts of a longer `a or b or c`
     for node in walk(tree):
         if isinstance(node, nodes.Or | nodes.And):
@@ -56,7 +56,9 @@ def _of_version(node: nodes.Compare, versions: Mapping[str, str]) -> Iterator[Od
     for version in (versions[name] for name in names):
         if any(re.fullmatch(rf"{version.partition('.')[0]}\.\d", number) for number in numbers):
             hint = f"compare a version as a string: == '{version}', or in ['{version}', …]"
-            yield Oddity(f"{version} counts as a fraction, so 3.10 is 3.1 and less than 3.9", hint, is_slip=False)
+            yield Oddity(
+                f"{version} is read as a decimal number, so 3.10 is 3.1 and less than 3.9", hint, is_slip=False
+            )
 
 
 def _of_alternatives(node: nodes.Or | nodes.And) -> Iterator[Oddity]:
@@ -98,8 +100,8 @@ def _of_comparison(left: nodes.Node, right: nodes.Operand, scope: Scope) -> Iter
             hint = "for a part of a string write for example 'release/' in .branch"
             yield Oddity(f"the '*' of '{shortened(text, 40)}' is not a wildcard", hint, is_slip=False)
         elif text and (options := _options_of(name, scope)) and text not in options:
-            what = f"'{shortened(text, 40)}' is none of the values that '{shortened(name, 40)}' can have"
-            yield Oddity(what, f"they are {shortened(', '.join(options))}", is_slip=is_denial and not is_of_many)
+            what = f"'{shortened(text, 40)}' is not a valid value of '{shortened(name, 40)}'"
+            yield Oddity(what, f"its values are {shortened(', '.join(options))}", is_slip=is_denial and not is_of_many)
 
 
 def _of_fact(left: nodes.Node, texts: list[str], scope: Scope) -> Iterator[Oddity]:
@@ -112,7 +114,7 @@ def _of_fact(left: nodes.Node, texts: list[str], scope: Scope) -> Iterator[Oddit
             name = shortened(text.split("/", 2)[2], 40)
             yield Oddity(f".{'.'.join(path)} has a name without 'refs/…/'", f"write '{name}', or compare .git.ref")
         elif path[1:] == ("event",) and text not in set(GitEvent):
-            yield Oddity(f"'{shortened(text, 40)}' is no event", f"they are {', '.join(GitEvent)}")
+            yield Oddity(f"'{shortened(text, 40)}' is not an event", f"the events are {', '.join(GitEvent)}")
 
 
 def _options_of(name: str, scope: Scope) -> tuple[str, ...]:

@@ -73,7 +73,7 @@ def parse_expression(source: str, fuel: Fuel) -> Expression:
         if not parser.stream.eos:
             raise TemplateError(f"the template '{source.strip()[:60]}' is not one expression", RAW_HINT)
     except TemplateSyntaxError as error:
-        raise TemplateError(f"the template '{source.strip()[:60]}' is wrong: {error.message}", RAW_HINT) from None
+        raise TemplateError(f"the template '{source.strip()[:60]}' is invalid: {error.message}", RAW_HINT) from None
     _check_allowed(tree)
     return Expression(tree, _names(tree), _guarded(tree))
 
@@ -147,12 +147,12 @@ def _check_token(kind: str | None, token: str, count: int, depth: int, source: s
     if count > _TOKENS_MAX or depth > _NESTING_MAX:
         raise TemplateError(
             f"the template '{source.strip()[:40]}…' is too long or too deeply nested",
-            f"an expression has at most {_TOKENS_MAX} words and signs",
+            f"an expression has at most {_TOKENS_MAX} tokens",
         )
     if kind == "number" and len(token) > 64:
         raise TemplateError("a number in a template has more than 64 digits")
     if kind == "sign" and token in "'\"":
-        raise TemplateError("a string in a template does not end", "close its quotes")
+        raise TemplateError("a string in a template has no closing quote", "close its quotes")
     if kind == "text" and _ESCAPE.search(token.replace("\\\\", "")):
         raise TemplateError("a string in a template contains an escape other than \\\\ \\' \\\" \\n \\r \\t")
 
@@ -171,7 +171,7 @@ def _check_allowed(tree: nodes.Node) -> None:
         if isinstance(node, nodes.Test) and (node.name not in TESTS or node.args or node.kwargs):
             raise TemplateError(
                 f"there is no test '{node.name}' in templates",
-                f"there are {', '.join(sorted(TESTS))}",
+                f"the tests are {', '.join(sorted(TESTS))}",
                 "template-not-allowed",
             )
 
@@ -181,7 +181,7 @@ def _check_filter(node: nodes.Filter) -> None:
     if node.name not in known or node.node is None or node.dyn_args or node.dyn_kwargs or node.kwargs:
         raise TemplateError(
             f"there is no filter '{node.name}' in templates" if node.name not in known else f"bad use of '{node.name}'",
-            f"there are {', '.join(sorted(known))}",
+            f"the filters are {', '.join(sorted(known))}",
             "template-not-allowed",
         )
 

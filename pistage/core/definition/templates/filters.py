@@ -60,7 +60,7 @@ def _join(fuel: Fuel, value: Value, separator: Value = "") -> Value:
 def _replace(fuel: Fuel, value: Value, old: Value, new: Value) -> Value:
     text, before, after = text_of(value, fuel), text_of(old, fuel), text_of(new, fuel)
     if not before:
-        raise TemplateError("the filter 'replace' cannot replace an empty text")
+        raise TemplateError("the filter 'replace' cannot replace an empty string")
     fuel.spend(len(text) + text.count(before) * max(0, len(after) - len(before)))
     return text.replace(before, after)
 
@@ -69,7 +69,7 @@ def _split(fuel: Fuel, value: Value, separator: Value = None) -> Value:
     text = text_of(value, fuel)
     between = None if separator is None else text_of(separator, fuel)
     if between == "":
-        raise TemplateError("the filter 'split' cannot split at an empty text")
+        raise TemplateError("the filter 'split' cannot split at an empty string")
     fuel.spend(2 * len(text))
     return list(text.split(between))
 

@@ -55,11 +55,11 @@ def problem_of_body(template: str) -> str | None:
     try:
         names = parse_template(template, Fuel(FUEL_BYTES)).names
     except TemplateError as error:
-        return f"is no template: {error.message}"
+        return f"is not a valid template: {error.message}"
     if "git" in names:
-        return "takes 'git', which a notification has as .run.git"
+        return "uses 'git'; in a notification, write .run.git"
     if strange := sorted(names - _NAMES):
-        return f"takes '{strange[0][:40]}', but there are only {', '.join(sorted(_NAMES))}"
+        return f"uses '{strange[0][:40]}', but the only names are {', '.join(sorted(_NAMES))}"
     return None
 
 
@@ -74,7 +74,7 @@ def mistake_in_body(template: str) -> str | None:
     try:
         rendered_body(template, sample)
     except PistageError:
-        return f"makes more than {limits.NOTICE_BODY_BYTES_MAX} bytes"
+        return f"produces more than {limits.NOTICE_BODY_BYTES_MAX} bytes"
     return unknown_field_in(template, sample)
 
 

@@ -31,7 +31,7 @@ def rendered_body(template: str, content: Mapping[str, Any]) -> bytes:
             names["tasks_left_out"] = given_value(content["tasks_left_out"] + len(content["tasks"][length // 10 :]))
             body = "".join(_pieces(parse_template(template, fuel).segments, names, fuel)).encode("utf-8", "replace")
         except TemplateError as error:
-            problem = f"cannot be made: {error.message}"
+            problem = f"cannot be rendered: {error.message}"
         else:
             if len(body) <= limits.NOTICE_BODY_BYTES_MAX:
                 return body
@@ -55,7 +55,7 @@ def unknown_field_in(template: str, sample: Mapping[str, object]) -> str | None:
             else:
                 names = list(known) if isinstance(known, dict) else []
                 meant = f"; did you mean {near!r}?" if (near := closest_match(name, names)) else ""
-                return f"takes '{'.'.join(path[: count + 1])[:80]}', which no notification has{meant}"
+                return f"uses '{'.'.join(path[: count + 1])[:80]}', which no notification has{meant}"
     return None
 
 

@@ -34,7 +34,7 @@ def check_names(scope: Scope, report: DocumentReport, node: MapNode | None) -> f
         if problem := _problem_of_parameter(name):
             report.error(at, "bad-parameter", problem, "a parameter's name is one short line")
             unusable.add(name)
-        elif variable in seen and name.isascii() and seen[variable].isascii():  # else only templates tell them apart
+        elif variable in seen and name.isascii() and seen[variable].isascii():  # non-ASCII names may collide
             is_given = scope.entries[seen[variable]].origin == GIVEN_TO_RUN != scope.entries[name].origin
             report.error(
                 at,
@@ -51,7 +51,7 @@ def _problem_of_parameter(name: str) -> str | None:
     problem = "is empty" if not name else None if name.isprintable() else problem_of_name(name)
     if problem is None and len(name) <= limits.NAME_CHARS_MAX:
         return None
-    return f"'{shortened(name)}' cannot be the name of a parameter{f': it {problem}' if problem else ''}"
+    return f"'{shortened(name)}' is not a valid parameter name{f': it {problem}' if problem else ''}"
 
 
 def given_value(value: object, depth: int = 0) -> Value:
@@ -61,7 +61,7 @@ def given_value(value: object, depth: int = 0) -> Value:
             return value
         case str():
             if "\0" in value or any("\ud800" <= char <= "\udfff" for char in value):
-                raise TemplateError("contains a character that no command can take", code="bad-parameter")
+                raise TemplateError("contains a character that cannot be passed to a command", code="bad-parameter")
             if len(value) > limits.TEMPLATE_OUTPUT_BYTES_MAX:
                 raise TemplateError(f"has more than {limits.TEMPLATE_OUTPUT_BYTES_MAX} bytes", code="bad-parameter")
             return value

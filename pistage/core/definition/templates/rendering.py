@@ -89,7 +89,9 @@ LATE_SETTINGS: Final = frozenset({"env", "agent"})
 _IN_SETTINGS: Final = dict.fromkeys(LATE_SETTINGS, Special.LATE) | {"env": Special.LATE | Special.SECRET | Special.TEXT}
 #: Service keys whose values may be runtime expressions.
 LATE_IN_SERVICES: Final = ("image", "env", "environment")
-_GRAMMAR: Final = "write for example .branch == 'main' and not .dry: parameters after a dot, strings in straight quotes"
+_GRAMMAR: Final = (
+    "write for example .branch == 'main' and not .dry: a dot before parameters, straight quotes for strings"
+)
 _NOTHING_SPECIAL: Final[Mapping[str, Special]] = {}
 
 
@@ -282,16 +284,16 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def _stored_secret(self, node: MapNode, report: DocumentReport, may_have: Special) -> tuple[Value, bool]:
         found = stored_secret(text_values(node))
         if found is None:
-            message = f"'{FROM_SECRET}' must be the name of a secret, and alone"
+            message = f"'{FROM_SECRET}' must be the only key, and must name a secret"
             report.error(node, "bad-secret", message, f"write {{{FROM_SECRET}: NAME}}")
             return "", False
         is_expected = Special.SECRET in may_have
         if not is_expected:
-            report.error(node, "secret-value", "no secret can be here", "'with' and 'settings' may have one")
+            report.error(node, "secret-value", "a secret is not allowed here", "use it in 'with' or 'settings'")
         return found, is_expected
 
     def condition(self, source: ScalarNode, scope: Scope, report: DocumentReport) -> Value:
-        """Evaluate an expression written without braces. Return True after an error or if the value is still unknown."""
+        """Evaluate an expression written without braces. Return True after an error or if the value is unknown."""
         wrapped = replace(source, text="{{" + source.text + "}}")
         try:
             self._template(wrapped.text)
@@ -337,7 +339,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
 
     def refuse_git_parameter(self, at: SourcePosition, report: DocumentReport) -> None:
         """Report a parameter that would shadow the Git context."""
-        message = f"no parameter can be called '{GIT}' in the run of a commit: '.{GIT}' has the facts of that"
+        message = f"a parameter cannot be named '{GIT}' in the run of a commit: '.{GIT}' is the Git context"
         report.error(at, "hidden-name", message, "rename it")
 
     def defaults(
@@ -381,7 +383,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
         return template.names | template.optional
 
     def segments_of(self, condition: str) -> Sequence[Segment]:
-        """Parse a condition, with or without braces, into literals, expressions and `if` blocks. Return () if invalid."""
+        """Parse a condition, with or without braces, into template segments. Return () if it is invalid."""
         try:
             return self._template(_in_braces(condition)).segments
         except TemplateError:
@@ -459,8 +461,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
                 text = self._secret_text(node, template, secret, scope, report)
                 return replace(node, text=text or "", is_unknown=text is None)
             name = shortened(sorted(secret)[0], 40)
-            message = f"the parameter '{name}' is secret, and everybody who sees a run could read it here"
-            hint = f"steps have it as ${variable_of(name)}; 'env', 'with' and 'settings' may have it, too"
+            message = f"the parameter '{name}' is secret, but anyone who can see a run could read it here"
+            hint = f"read ${variable_of(name)} in the step, or use it in 'env', 'with' or 'settings'"
             report.error(node, "secret-value", message, hint)
             return _unknown(node)
         return None
@@ -473,8 +475,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
         if template.names - late - scope.entries.keys():
             return self._without_parameters(node, unknown, template.names - late, scope, report)
         if scope.secret_names_in(template.names | template.optional):
-            message = "a string cannot be made of a secret parameter and of what is known only during the run"
-            report.error(node, "secret-value", message, "make it in a step")
+            message = "a template cannot combine a secret parameter with a runtime expression"
+            report.error(node, "secret-value", message, "build the string in a step")
             return unknown
         problems = list(problems_of(template, scope.late)) if scope.late is not None and late & LATE_NAMES else []
         for message, hint in problems:
@@ -500,8 +502,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
         name = shortened(sorted(secret)[0], 40)
         text = text_with_secrets(template, scope.values, name, self.fuel)
         if text is None:
-            message = f"the parameter '{name}' is a stored secret, so no other text can be made of it here"
-            report.error(node, "secret-value", message, "pass it on alone, or make the string in a step")
+            message = f"the parameter '{name}' is a stored secret, so it cannot be part of another string here"
+            report.error(node, "secret-value", message, "pass it on unchanged, or build the string in a step")
         return text if text is None or not self.is_strict or any(map(scope.has_secret, secret)) else str(text)
 
     def _unknown_text(self, node: ScalarNode, scope: Scope, report: DocumentReport, error: TemplateError) -> ScalarNode:
@@ -534,18 +536,18 @@ class Renderer(Mutable, kw_only=False, dict=True):
         if scope.is_root and not self.is_strict and all(map(scope.may_take, missing)):
             self.needed.update(dict.fromkeys(missing))
             if foreign is not None and "${{" not in node.text:  # `check_texts` already reported `${{ … }}`
-                message = f"'{shortened(node.text, 60)}' names what another tool has"
+                message = f"'{shortened(node.text, 60)}' uses a variable of another CI tool"
                 report.warn(node, "foreign-name", message, foreign)
             return unknown
         subject = f"the parameter '{missing[0]}' has no value" if missing else reason
         if len(missing) > 1:
             subject = f"the parameters {_listed(missing)} have no values"
-        known = f"; known are {_listed(sorted(scope.entries))}" if scope.entries else ""
+        known = f"; the known parameters are {_listed(sorted(scope.entries))}" if scope.entries else ""
         hint = _hint_for_missing(missing, scope)
         if missing and missing[0][:1].isupper():
-            hint = f"{hint}; around braces meant for a command write {{% raw %}}…{{% endraw %}}"
+            hint = f"{hint}; for literal braces write {{% raw %}}…{{% endraw %}}"
         if missing and (near := closest_match(missing[0], scope.entries)) is not None:
-            hint = f"did you mean '{near}'? else {hint}"
+            hint = f"did you mean '{near}'? otherwise {hint}"
         if foreign is not None:
             hint = foreign
         note = report.error if self.is_strict else report.warn
@@ -581,18 +583,18 @@ def _in_braces(condition: str) -> str:
 def _hint_for_missing(missing: Sequence[str], scope: Scope) -> str:
     """Return a hint on how to provide the missing parameters."""
     if GIT in missing:
-        return "'.git' has the facts of a commit in a file of .pistage/; a parameter of that name needs a value"
+        return "'.git' is the Git context only in files in .pistage/; elsewhere it is a parameter that needs a value"
     if SCHEDULE in missing:
         return f"{SCHEDULE_HINT}; a parameter of that name needs a value"
     strange = [name for name in missing if not scope.may_take(name)]
     if strange:
-        return f"declare '{shortened(strange[0], 40)}' in 'inputs', or make it of them in 'with'"
+        return f"declare '{shortened(strange[0], 40)}' in 'inputs', or derive it from inputs in 'with'"
     name = shortened(missing[0], 40) if missing else ""  # empty if only a part of a supplied value is missing
-    how = "give it to the run" if scope.is_root else "give it in 'with' beside the 'dep'"
+    how = "pass it to the run" if scope.is_root else "pass it in the 'with' of the 'dep' step"
     how += f": --with {name}=…" if scope.is_root and name else ""
     if scope.declared is not None:
         return f"{how}, or give the input a 'default', or make it 'required'"
-    return f"{how}, or in 'with'" if scope.is_root else how
+    return f"{how}, or set it in 'with'" if scope.is_root else how
 
 
 def _listed(names: Iterable[str]) -> str:

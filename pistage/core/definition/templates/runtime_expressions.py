@@ -23,7 +23,7 @@ NEEDS: Final = "needs"
 MATRIX: Final = "matrix"
 #: Template names that get their values only during the run, unless a parameter shadows them.
 LATE_NAMES: Final = frozenset({NEEDS, MATRIX})
-WHERE: Final = "they are for 'env', 'when', 'image', 'with', 'agent', 'cache', 'settings' and paths of files"
+WHERE: Final = "runtime values work in 'env', 'when', 'image', 'with', 'agent', 'cache', 'settings' and file paths"
 
 
 class LateString(str):
@@ -124,7 +124,7 @@ def _problems_of_need(path: tuple[str, ...], names: LateNames) -> Iterator[tuple
     elif len(path) > 2 and path[2] == "legs" and path[1] in names.may_have_legs:
         return
     elif len(path) < 4 or path[2] != "outputs":
-        yield f"'{spelled}' is no value", "write .needs.TASK.outputs.NAME"
+        yield f"'{spelled}' does not name an output", "write .needs.TASK.outputs.NAME"
     elif path[1] not in names.needs:
         known = ", ".join(shortened(name, 40) for name in list(names.needs)[:20]) or "nothing"
         yield f"this task does not need '{shortened(path[1], 40)}'", f"it needs {known}: add the task to 'needs'"

@@ -41,7 +41,7 @@ class ScriptChecks(Mutable, kw_only=False):
         """Warn, for lint, about free-text inputs that the code in `node` prints without `q`."""
         for line in (line for _, lines in _scripts_in(node, words_before) for line in lines):
             for name in dict.fromkeys(one.name for one in open_texts_in(self._segments(line), scope)):
-                message = f"'.{shortened(name)}' can be any text, and is a part of this script: shell syntax is refused"
+                message = f"'.{shortened(name)}' is free text in this script, so shell syntax in it is rejected"
                 report.warn(line, "unquoted-input", message, _how_to_read(name))
 
     def check(self, node: Node, scope: Scope, report: DocumentReport, words_before: Sequence[str] | None) -> None:
@@ -70,11 +70,13 @@ class ScriptChecks(Mutable, kw_only=False):
                 self._chosen_images.append((report, node, one.name))
 
     def refuse_chosen_images(self, plan: Plan) -> None:
-        """Reject images selected by a runner or a payload, if the plan has access to something that outlasts the run."""
+        """Reject images selected by a runner or a payload, if the plan can access something that outlasts the run."""
         if not self._chosen_images or not (access := _access_of(plan)):
             return
         for report, node, name in self._chosen_images:
-            message = f"the free text of '{shortened(name)}' chooses who publishes this image, and the run has {access}"
+            message = (
+                f"the free text of '{shortened(name)}' selects the publisher of this image, and the run has {access}"
+            )
             hint = "give the input 'options' or a 'pattern', or insert it only as the tag"
             report.error(node, "free-text", message, hint)
 

@@ -1,4 +1,4 @@
-"""Rendering of templates that use secret parameters, so that nothing derived from a secret reaches a plan or message."""
+"""Rendering of templates with secret parameters, so that nothing derived from a secret reaches a plan or message."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ def text_with_secrets(template: Template, values: Mapping[str, Value], secret: s
     except TemplateError as error:
         if error.code == "template-too-large":
             raise
-        message = f"no text can be made here of the parameter '{secret}'; the reason is not shown, since it is secret"
-        raise TemplateError(message, "pass it on alone, or make the string in a step", error.code) from None
+        message = f"this template cannot be rendered; the reason is hidden because the parameter '{secret}' is secret"
+        raise TemplateError(message, "pass it on unchanged, or build the string in a step", error.code) from None
 
 
 def _passed_on(template: Template, used: Mapping[str, Value], fuel: Fuel) -> str | None:

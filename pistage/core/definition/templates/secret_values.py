@@ -46,7 +46,7 @@ class SecretText(str):
 class SecretStructure(SecretText):
     """A list or mapping (`value`) that contains SecretText items.
 
-    The plan holds `public`, its JSON with the secrets masked. The agent inserts the secrets before it runs the step.
+    The plan holds `public`, its JSON with the secrets masked. The agent inserts them (see `core.nested_secrets`).
     """
 
     value: Value

@@ -28,7 +28,7 @@ def as_foreign(name: str, entry: ScopedParameter, giver: Giver) -> ScopedParamet
 
 
 def open_texts_in(segments: Sequence[Segment], scope: Scope) -> Iterator[ForeignText]:
-    """Yield the free-text inputs that a template may print without the filter `q`. Lint uses this, as it has no values."""
+    """Yield the free-text inputs that a template may print without the filter `q`. For lint, which has no values."""
     for name in (name for one in printed_in(segments) for name in names_printed_by(one, but_quoted=True)):
         if name in scope.open_names:
             yield ForeignText(name=name, giver=Giver.STRANGER, text="")

@@ -33,7 +33,7 @@ _BRANCHES_MAX = 16
 
 
 class Branching(Frozen, kw_only=False):
-    """An `if` block of a template. The first branch with a true condition is rendered; a None condition means `else`."""
+    """An `if` block of a template. The first branch with a true condition is rendered; None means `else`."""
 
     branches: list[tuple[Expression | None, list[Segment]]]
 
@@ -69,7 +69,7 @@ def parse_template(text: str, fuel: Fuel | None = None) -> Template:
     """Parse a template, spending fuel. Raise TemplateError if it is invalid."""
     if len(text) > limits.TEMPLATE_BYTES_MAX:
         raise TemplateError(
-            f"a string with templates has {len(text)} characters; at most {limits.TEMPLATE_BYTES_MAX} are read",
+            f"a string with templates has {len(text)} characters; the limit is {limits.TEMPLATE_BYTES_MAX}",
             "keep long scripts in a file of the image or the repository",
             "template-too-large",
         )
@@ -183,7 +183,7 @@ class _Parser(Mutable, kw_only=False):
                 break
             at = found.end()
         begun = self.text[start - 2 : start + 30].split("\n")[0]
-        raise TemplateError(f"the template that begins with '{begun}' does not end with '{closer}'", RAW_HINT)
+        raise TemplateError(f"the template that starts with '{begun}' does not end with '{closer}'", RAW_HINT)
 
     def _raw(self, start: int, eats_blanks: bool) -> tuple[int, bool]:
         end = _ENDRAW.search(self.text, start)
@@ -222,7 +222,7 @@ class _Parser(Mutable, kw_only=False):
 
     def _innermost(self, word: str) -> Branching:
         if not self._open:
-            raise TemplateError(f"'{{% {word} %}}' has no '{{% if %}}'", "begin with {% if … %}")
+            raise TemplateError(f"'{{% {word} %}}' has no '{{% if %}}'", "start with {% if … %}")
         return self._open[-1]
 
     def _expression(self, source: str, where: str) -> Expression:

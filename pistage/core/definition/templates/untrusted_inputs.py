@@ -52,7 +52,7 @@ def problem_of_text(name: str, place: str = "here") -> tuple[str, str]:
     """Return the message and hint for a name from `input_texts_in` that is used where free text is not allowed."""
     closed = "give it 'options', or a type such as version, date or integer; a 'pattern' is not enough"
     if name.startswith(f"{NEEDS}."):
-        message = f"'.{shortened(name)}' may repeat free text given to this run, and could choose code {place}"
+        message = f"'.{shortened(name)}' may contain free text given to this run, and could select code {place}"
         return message, f"start the run without free text; or where the output is declared, {closed}"
-    message = f"the input '{shortened(name)}' is free text of whoever starts the run, and could choose code {place}"
+    message = f"the input '{shortened(name)}' is free text from the run's user, and could select code {place}"
     return message, f'read "${variable_of(shortened(name, 40))}" in a script; or {closed}'

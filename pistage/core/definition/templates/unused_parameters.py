@@ -34,7 +34,7 @@ Note = Callable[[SourcePosition, str, str, str], None]
 
 
 class UsedParameters(Frozen, kw_only=False):
-    """The parameters that a file or step uses by name (`{{ .repo }}`, or declared) or by variable (PISTAGE_PARAM_REPO)."""
+    """The parameters that a file or step declares, or uses by name (`{{ .repo }}`) or as PISTAGE_PARAM_REPO."""
 
     names: frozenset[str]
     variables: frozenset[str]

@@ -81,8 +81,8 @@ class Fuel:
         """Spend `size` bytes on one string. Raise TemplateError if the string or the total exceeds its limit."""
         if size > limits.TEMPLATE_OUTPUT_BYTES_MAX:
             raise TemplateError(
-                f"the template makes a string of more than {limits.TEMPLATE_OUTPUT_BYTES_MAX} bytes",
-                "make the string in a step, into a file",
+                f"the template produces a string of more than {limits.TEMPLATE_OUTPUT_BYTES_MAX} bytes",
+                "generate the text in a step, and write it to a file",
                 "template-too-large",
             )
         self.burn(size)
@@ -92,7 +92,7 @@ class Fuel:
         self._left -= size
         if self._left < 0:
             raise TemplateError(
-                f"the templates of this document make more than {FUEL_BYTES_MAX} bytes of text in all",
+                f"the templates of this file produce more than {FUEL_BYTES_MAX} bytes in total",
                 "use fewer or smaller parameters",
                 "template-too-large",
             )

@@ -46,12 +46,12 @@ def test_the_suggested_crontabs_fire_at_the_intended_interval(text: str, every_s
 @pytest.mark.parametrize(
     ("text", "means", "plain"),
     [
-        ("*/100 * * * *", "0 alone, not every 100 minutes", "0 * * * *"),
-        ("*/90 9 * * *", "0 alone, not every 90 minutes", "0 9 * * *"),
-        ("0 */36 * * *", "0 alone, not every 36 hours", "0 0 * * *"),
+        ("*/100 * * * *", "0 only, not every 100 minutes", "0 * * * *"),
+        ("*/90 9 * * *", "0 only, not every 90 minutes", "0 9 * * *"),
+        ("0 */36 * * *", "0 only, not every 36 hours", "0 0 * * *"),
         ("0 */18 * * *", "0 and 18, not every 18 hours", "0 0,18 * * *"),
         ("0 0 */20 * *", "1 and 21, not every 20 days", "0 0 1,21 * *"),
-        ("0 0 1 */18 *", "1 alone, not every 18 months", "0 0 1 1 *"),
+        ("0 0 1 */18 *", "1 only, not every 18 months", "0 0 1 1 *"),
         ("0 0 * * */5", "SUN and FRI, not every 5 days", "0 0 * * SUN,FRI"),
         ("0 0 0 ? * 1/5", "SUN and FRI, not every 5 days", "0 0 0 ? * SUN,FRI"),
     ],

@@ -24,11 +24,11 @@ def test_the_plan_has_the_environment(text: str) -> None:
 @pytest.mark.parametrize(
     ("tasks", "said"),
     [
-        ("a: {deploys: 'review/', run: x}", "cannot be the name of an environment"),
-        ("a: {deploys: '..', run: x}", "cannot be the name of an environment"),
+        ("a: {deploys: 'review/', run: x}", "is not a valid environment name"),
+        ("a: {deploys: '..', run: x}", "is not a valid environment name"),
         ("a: {deploys: true, run: x}", "a string"),
         ("a: {deploys: p, run: x}, b: {deploys: p, run: x}", "both deploy to 'p'"),
-        ("a: {deploys: p, on_partition: continue, run: x}", "must stop when its agent is cut off"),
+        ("a: {deploys: p, on_partition: continue, run: x}", "must stop when its agent loses contact"),
         ("a: {deploys: 'p/{{ .matrix.n }}', matrix: {n: [a]}, run: x}", "is one deployment"),
     ],
 )

@@ -128,7 +128,7 @@ def test_an_output_that_a_task_did_not_leave_has_its_default_or_fails_who_needs_
     ],
 )
 def test_a_value_that_fits_no_image_or_label_fails_the_task(keys: dict[str, object], version: str) -> None:
-    with pytest.raises(ResolutionError, match=r"cannot be|not a demand"):
+    with pytest.raises(ResolutionError, match="is not a valid"):
         known(use_of(**keys), version=version)
 
 
@@ -139,7 +139,7 @@ def test_a_value_that_fits_no_image_or_label_fails_the_task(keys: dict[str, obje
         ({"workdir": "{{ .needs.build.outputs.version }}"}, "too late for this key"),
         ({"env": {"A": "{{ .needs.build.outputs.versions }}"}}, "declares no output 'versions'"),
         ({"env": {"A": "{{ .needs.other.outputs.version }}"}}, "does not need 'other'"),
-        ({"env": {"A": "{{ .needs.build }}"}}, "is no value"),
+        ({"env": {"A": "{{ .needs.build }}"}}, "does not name an output"),
         ({"env": {"A": "{{ .needs.build.outputs.version }}{{ .nowhere }}"}}, "'nowhere' has no value"),
     ],
 )
@@ -196,7 +196,7 @@ def test_tasks_that_share_volumes_choose_their_agent_late_together() -> None:
     plan = plan_of(text)
     assert plan.task_of("use").gang == plan.task_of("also").gang is not None
     for wrong, message in (
-        (text.replace("zone", "rack", 1), "'also' shares volumes or networks with tasks that choose their agent"),
+        (text.replace("zone", "rack", 1), "'also' shares volumes or networks with tasks that select their agent"),
         (
             document(shared | {"agent": "zone={{ .matrix.z }}", "matrix": {"z": ["a", "b"]}}),
             "the matrix jobs of 'use' share",
@@ -209,7 +209,7 @@ def test_tasks_that_share_volumes_choose_their_agent_late_together() -> None:
 @pytest.mark.parametrize(
     ("declaration", "message"),
     [
-        ("[a-b]", "cannot be the name of an output"),
+        ("[a-b]", "is not a valid output name"),
         ("{a: {required: true}}", "'required' has no effect for the output 'a'"),
         ("{a: {type: integer, default: x}}", "outputs.a.default must be an integer"),
         ("{a: {type: text}}", "outputs.a.type must be"),

@@ -145,7 +145,7 @@ def test_a_time_is_named_by_its_date_its_local_time_or_its_instant() -> None:
     assert [days.local_time(at, BERLIN.timezone) for at in gap] == ["2026-03-29T03:00:00+02:00"]
     with pytest.raises(PistageError, match="no time at 2026-03-01T04:00") as refusal:
         days.time_named(BERLIN, "2026-03-01T04:00")
-    assert refusal.value.hint == "name one, such as 2026-03-01T02:30:00+01:00"
+    assert refusal.value.hint == "specify a scheduled time, such as 2026-03-01T02:30:00+01:00"
     with pytest.raises(PistageError, match="several times on 2026-03-01"):
         days.time_named(Schedule(cron="@hourly"), "2026-03-01")
 

@@ -22,15 +22,15 @@ def with_condition(when: str) -> str:
 
 
 ODD = [
-    ("error", with_condition(".e != 'prod'"), "'prod' is none of the values"),
-    ("warning", with_condition(".e in ['staging', 'prod']"), "'prod' is none of the values"),
+    ("error", with_condition(".e != 'prod'"), "'prod' is not a valid value"),
+    ("warning", with_condition(".e in ['staging', 'prod']"), "'prod' is not a valid value"),
     ("error", with_condition(".b != ['main', 'master']"), "compared to a list"),
     ("warning", with_condition(".b == ['main', 'master']"), "compared to a list"),
     ("error", with_condition(".b not in ['main' 'master']"), "nothing between them"),
     ("warning", with_condition(".b not in ['main, master']"), "a single string"),
     ("error", with_condition(".b != 'main' or .e == 'staging' or .b != 'master'"), "'!=' is always true"),
     ("warning", with_condition(".b == 'main' and .b == 'master'"), "'==' is never true"),
-    ("error", with_condition("'.b == main'"), "in quotes twice"),
+    ("error", with_condition("'.b == main'"), "quoted twice"),
     ("error", with_condition(".b == ('main' or 'master')"), "only the first"),
     ("warning", with_condition(".b == 'release/*'"), "is not a wildcard"),
     ("error", "uses:\n  a: {run: x}\n  b: {env: {A: 1, needs: a}, run: y}\n", "'needs' is inside 'env'"),
@@ -38,10 +38,10 @@ ODD = [
     ("error", "uses:\n  a: {env: {when: failure}, steps: [{run: y}]}\n", "'when' is inside 'env'"),
     ("error", "uses:\n  a: [{with: {when: .d == true}, run: 'y {{ .when }}'}]\n", "'when' is inside 'with'"),
     ("warning", "uses:\n  a: {run: x}\n  tell: {run: y, when: failure}\n", "never runs"),
-    ("warning", "uses:\n  a: {run: x}\n  clean: {when: always, steps: [{run: y}]}\n", "runs at once"),
+    ("warning", "uses:\n  a: {run: x}\n  clean: {when: always, steps: [{run: y}]}\n", "starts immediately"),
     ("warning", "uses:\n  a: {run: x, matrix: {e: [staging, production], exclude: [{e: prod}]}}\n", "nothing is excl"),
-    ("warning", "command: echo build && exit 1\n", "no shell reads"),
-    ("warning", "command: echo a > f\n", "no shell reads"),
+    ("warning", "command: echo build && exit 1\n", "does not run in a shell"),
+    ("warning", "command: echo a > f\n", "does not run in a shell"),
 ]
 MEANT = [
     *map(

@@ -48,7 +48,7 @@ def test_other_kinds_of_spaces_in_names_become_plain_ones() -> None:
         ("a\U000e0041", "contains U+E0041 (tag latin capital letter a), which is invisible"),
         ("a\nb", "contains a character that cannot be shown on one line"),
         ("a\u2028b", "contains a character that cannot be shown on one line"),
-        ("a\u00a0", "begins or ends with a space"),
+        ("a\u00a0", "starts or ends with a space"),
     ],
 )
 def test_invisible_characters_in_names_are_refused_and_identified(name: str, problem: str) -> None:

@@ -106,7 +106,7 @@ def test_a_key_of_another_tool_is_refused_with_its_equivalent(key: str, here: st
         (in_task("depends_on"), 'write "dependencies"'),
         (in_task("when"), "a pipeline file with 'tasks' supports it"),
         (in_task("env"), "env: {NAME: value}"),
-        (in_group("after", "build"), "a task waits for others by 'needs'"),
+        (in_group("after", "build"), "to order tasks, use 'needs'"),
         (f"{LEAF}schedule: '0 3 * * *'\ntimezone: Asia/Tokyo\n", "schedule: {cron: '30 2 * * *', timezone:"),
         (f"{LEAF}schedule: {{cron: '0 3 * * *', tz: Asia/Tokyo}}\n", "'tz' is called 'timezone' here"),
         (f"{LEAF}schedule: {{cron: '0 3 * * *', suspend: true}}\n", "enabled: false"),
@@ -181,8 +181,8 @@ def test_a_pipeline_needs_a_name_only_for_a_trigger() -> None:
 @pytest.mark.parametrize(
     ("text", "severity", "expected"),
     [
-        ("name: a\nimage: i\nrun: |\n  #!/bin/bash\n  make\n", "warning", "asks for bash"),
-        ("name: a\nimage: i\nrun: ['#!/usr/bin/env python3', 'print(1)']\n", "error", "asks for python"),
+        ("name: a\nimage: i\nrun: |\n  #!/bin/bash\n  make\n", "warning", "first line names bash"),
+        ("name: a\nimage: i\nrun: ['#!/usr/bin/env python3', 'print(1)']\n", "error", "first line names python"),
         ("name: a\nimage: 'alpine,3'\nrun: make\n", "error", "it contains ','"),
     ],
 )
@@ -219,7 +219,7 @@ def test_the_advice_on_files_can_be_followed(key: str) -> None:
     is_cache = key == "cache"
     (finding,) = refused(in_group(key) if is_cache else in_step(key))
     place, _, example = str(finding["hint"]).partition(f"{key}: ")
-    assert ("in a step" if is_cache else "in the task") in place
+    assert ("in a step" if is_cache else "add to the task") in place
     first = "  build: {artifacts: {dist: x}, steps: [{image: i, run: x}]}\n"
     text = in_step(key, example) if is_cache else in_group(key, example) + f"    needs: [build]\n{first}"
     assert planned(text).findings == ()

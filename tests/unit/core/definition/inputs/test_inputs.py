@@ -98,8 +98,8 @@ def test_values_are_converted_to_the_type_of_the_input(
         ({}, ["a"], ["the input 'x' must be a string, not a list"]),
         ({}, {"a": 1}, ["the input 'x' must be a string, not a mapping"]),
         ({}, object, ["the input 'x' must be a string, not a type"]),
-        ({}, "a\0b", ["the input 'x' contains a character that no command can take"]),
-        ({}, "\ud800", ["the input 'x' contains a character that no command can take"]),
+        ({}, "a\0b", ["the input 'x' contains a character that cannot be passed to a command"]),
+        ({}, "\ud800", ["the input 'x' contains a character that cannot be passed to a command"]),
         ({}, float("nan"), ["the input 'x' must be a string, not the number nan"]),
         ({"min_length": 3}, "ab", ["the input 'x' must have at least 3 characters, not 2"]),
         ({"max_length": 1}, "ab", ["the input 'x' must have at most 1 character, not 2"]),
@@ -168,9 +168,9 @@ def test_values_are_converted_to_the_type_of_the_input(
         ({"type": "list", "max_items": 0}, "a", ["the input 'x' must have at most 0 items, not 1"]),
         ({"type": "list", "min_items": 1, "max_items": 2}, "a,b,c", ["the input 'x' must have 1 to 2 items, not 3"]),
         ({"type": "list"}, ["a"] * 1001, ["the input 'x' must have at most 1000 items, not 1001"]),
-        ({"type": "list"}, ["a" * 40_000] * 2, ["the input 'x' has 80008 bytes; at most 65536 bytes are taken"]),
-        ({}, "a" * 65_537, ["the input 'x' has 65537 characters; at most 65536 bytes are taken"]),
-        ({}, "ä" * 40_000, ["the input 'x' has 80000 bytes; at most 65536 bytes are taken"]),
+        ({"type": "list"}, ["a" * 40_000] * 2, ["the input 'x' has 80008 bytes; the limit is 65536 bytes"]),
+        ({}, "a" * 65_537, ["the input 'x' has 65537 characters; the limit is 65536 bytes"]),
+        ({}, "ä" * 40_000, ["the input 'x' has 80000 bytes; the limit is 65536 bytes"]),
     ],
     ids=count(),  # some of them are too long to be their own names
 )
@@ -193,8 +193,8 @@ def test_all_faults_of_all_inputs_are_reported_at_once_with_their_places() -> No
         ("with.hosts[2]", 10, "wrong-input"),
         ("with.evn", 5, "unknown-input"),
     ]
-    assert findings[0]["message"] == "the input 'env' is not given"
-    assert findings[0]["hint"] == "give it: one of 'staging', 'production'"
+    assert findings[0]["message"] == "the input 'env' is required"
+    assert findings[0]["hint"] == "provide one of 'staging', 'production'"
     assert findings[-1]["hint"] == "did you mean 'env'?"
     assert all(finding["hint"] for finding in findings)
 
@@ -250,7 +250,7 @@ def test_an_input_without_a_type_is_a_string() -> None:
 
 def test_an_empty_declaration_accepts_no_parameters() -> None:
     (finding,) = refused("name: a\nimage: i\ninputs: {}\nrun: x\n", None, {"y": 1})
-    assert (finding["code"], finding["hint"]) == ("unknown-input", "there are none: 'inputs' is empty")
+    assert (finding["code"], finding["hint"]) == ("unknown-input", "the pipeline accepts no inputs: 'inputs' is empty")
 
 
 def test_without_inputs_every_parameter_is_accepted() -> None:
@@ -286,8 +286,11 @@ def test_the_with_of_a_step_can_override_an_input() -> None:
 
 def test_a_template_with_an_undeclared_name_is_reported() -> None:
     (finding,) = refused("name: a\nimage: i\ninputs: {repo: {default: r}}\nrun: echo {{ .rpeo }}\n")
-    assert finding["message"] == "the parameter 'rpeo' has no value; known are 'repo'"
-    assert finding["hint"] == "did you mean 'repo'? else declare 'rpeo' in 'inputs', or make it of them in 'with'"
+    assert finding["message"] == "the parameter 'rpeo' has no value; the known parameters are 'repo'"
+    assert (
+        finding["hint"]
+        == "did you mean 'repo'? otherwise declare 'rpeo' in 'inputs', or derive it from inputs in 'with'"
+    )
 
 
 def test_an_optional_input_without_a_value_needs_a_default_in_the_template() -> None:
@@ -295,7 +298,7 @@ def test_an_optional_input_without_a_value_needs_a_default_in_the_template() -> 
     (finding,) = refused(text)
     assert (finding["code"], finding["hint"]) == (
         "missing-parameter",
-        "give it to the run: --with x=…, or give the input a 'default', or make it 'required'",
+        "pass it to the run: --with x=…, or give the input a 'default', or make it 'required'",
     )
     assert only_step(text.replace(".x }}", ".x | default('none') }}")).script == "echo none"
 
@@ -426,7 +429,7 @@ def test_the_total_size_of_values_is_limited() -> None:
     inputs = declared(**{f"x{number}": {} for number in range(5)})
     result = check_inputs(inputs, {f"x{number}": "a" * 60_000 for number in range(5)})
     assert [fault.message for fault in result.faults] == [
-        "the inputs have 300000 characters together; at most 262144 are taken"
+        "the inputs have 300000 characters in total; the limit is 262144"
     ]
 
 

@@ -321,7 +321,7 @@ def test_a_small_document_that_expands_to_a_huge_plan_is_refused_at_once() -> No
 def test_a_condition_that_holds_by_a_word_of_denial_is_warned_of(word: str) -> None:
     text = f"name: a\nimage: i\nrun: x\nwith: {{publish: {word}}}\nwhen: .publish\n"
     (finding,) = lint(text, actions=None).findings
-    assert (finding.code, finding.hint) == ("odd-condition", "write false where that is meant")
+    assert (finding.code, finding.hint) == ("odd-condition", "use the value false to skip it")
 
 
 def test_a_line_end_of_windows_in_a_text_of_json_does_not_reach_the_shell() -> None:

@@ -35,10 +35,10 @@ def test_after_is_valid_in_pipeline_json() -> None:
     ("text", "message"),
     [
         ("after: 1\n", "after must be a name"),
-        ("after: {state: failed}\n", "there is no 'after.pipeline'"),
+        ("after: {state: failed}\n", "'after.pipeline' is missing"),
         ("after: {pipeline: Build, state: done}\n", "after.state must be succeeded, failed or ended"),
         ("after: [[Build]]\n", "after must be a name"),
-        ("after: ' Build'\n", "after begins or ends with a space"),
+        ("after: ' Build'\n", "after starts or ends with a space"),
         ("after: [Build, Deploy]\n", "'Deploy' runs after itself"),
         (f"after: [{', '.join(f'B{n}' for n in range(21))}]\n", "'after' has 21 items; a pipeline file has at most 20"),
     ],

@@ -124,7 +124,7 @@ def test_inputs_are_checked_and_become_texts() -> None:
     declared = declared_inputs(approval.inputs)
     assert checked_inputs(declared, {"n": "3"}, 100) == {"n": "3", "dry": "true", "note": ""}
     assert checked_inputs(declared, {"n": 3, "note": "{{ .n }}"}, 100)["note"] == "{{ .n }}"
-    wrong = {"is not given": {}, "at most 5": {"n": 6}, "no input 'm'": {"n": 1, "m": 1}}
-    for message, given in (wrong | {"at most 100": {"n": 1, "note": "x" * 100}}).items():
+    wrong = {"is required": {}, "at most 5": {"n": 6}, "no input 'm'": {"n": 1, "m": 1}}
+    for message, given in (wrong | {"the limit for this task is 100": {"n": 1, "note": "x" * 100}}).items():
         with pytest.raises(PistageError, match=message):
             checked_inputs(declared, given, 100)

@@ -102,7 +102,7 @@ def test_a_list_may_be_known_only_when_another_task_has_ended() -> None:
 
 def test_more_legs_than_may_be_fail_the_group_and_are_never_counted_out() -> None:
     lists = ", ".join(f"l{n}: {list(range(50))}" for n in range(8))
-    with pytest.raises(ResolutionError, match="at most 1000 are made"):
+    with pytest.raises(ResolutionError, match="the limit is 1000"):
         stored = make_plan(TEXT.replace("MATRIX", f"{{{lists}}}"), actions=library({}), is_stored=True)
         resolve(stored.plan.task_of("test"))
 
@@ -136,13 +136,13 @@ def test_who_needs_a_matrix_sees_all_of_its_legs() -> None:
         ("[a]", "matrix must be a mapping"),
         ("{a: x}", "matrix.a must be a list of single values"),
         ("{a: [[1]]}", "matrix.a must be a list of single values"),
-        ("{a-b: [1]}", "cannot be a name in a matrix"),
+        ("{a-b: [1]}", "is not a valid name in a matrix"),
         ("{a: [1], include: [{b: 1}]}", "has no value for 'a'"),
-        ("{a: [1], include: [{a: 2, b-c: 1}]}", "'b-c' cannot be a name in a matrix"),
+        ("{a: [1], include: [{a: 2, b-c: 1}]}", "'b-c' is not a valid name in a matrix"),
         (f"{{include: [{{{', '.join(f'n{n}: 1' for n in range(21))}}}]}}", "at most 20 names"),
         ("{a: [1], exclude: [{c: 1}]}", "the matrix has no list 'c'"),
         ("{a: [1], exclude: [{a: 1, may_fail: true}]}", "the matrix has no list 'may_fail'"),
-        ("{a: [1], may_fail: [true]}", "'may_fail' cannot be a name in a matrix"),
+        ("{a: [1], may_fail: [true]}", "'may_fail' is not a valid name in a matrix"),
         ("{include: [{may_fail: true}]}", "the matrix has no list"),
         ("{a: ['{{ .matrix.a }}']}", "'.matrix.a' has no value here"),
         ("{a: '{{ .matrix.a }}'}", "'.matrix.a' has no value here"),
@@ -162,9 +162,9 @@ def test_a_wrong_matrix_is_refused(matrix: str, message: str) -> None:
             "  sum: {needs: test, env: {A: '{{ .needs.test.outputs.x }}'}, steps: [{run: x}]}\n",
             "has outputs of its own",
         ),
-        ("  one: {max_parallel: 2, steps: [{run: x}]}\n", "are for a 'matrix'"),
+        ("  one: {max_parallel: 2, steps: [{run: x}]}\n", "require a 'matrix'"),
         ("  one: {steps: [{run: 'echo {{ .matrix.a }}'}]}\n", "too late for this key"),
-        ("  one: {steps: [{dep: B}, {run: x}]}\n", "has a matrix, so it cannot be a part of a task"),
+        ("  one: {steps: [{dep: B}, {run: x}]}\n", "has a matrix, so it cannot run as a step of this task"),
     ],
 )
 def test_lint_knows_the_names_of_a_matrix(more: str, message: str) -> None:
@@ -215,7 +215,7 @@ def test_pipeline_json_spells_the_keys_in_its_own_way() -> None:
     assert [leg.task.values for leg in legs] == [("i:1",), ("i:2",)]
     assert legs[1].may_fail
     findings = refused(json.dumps({"name": "a", "pipelineTasks": [task | {"matrix": None}]}))
-    assert "'maxParallel' and 'failFast' are for a 'matrix'" in str([found["message"] for found in findings])
+    assert "'maxParallel' and 'failFast' require a 'matrix'" in str([found["message"] for found in findings])
 
 
 def numbers(count: int) -> str:
@@ -253,7 +253,7 @@ def test_too_many_legs_from_a_parameter_refuse_the_run_and_only_warn_in_a_stored
 def test_lint_warns_of_a_leg_whose_values_would_fail() -> None:
     text = "{name: a, uses: {t: {matrix: {a: [1, 2], include: [{a: 1, i: alpine}]}, image: '{{ .matrix.i }}', run: x}}}"
     (warned,) = lint(text, actions=None).findings
-    assert "'t' would fail before it starts: '' cannot be the name of an image" in warned.message
+    assert "'t' would fail before it starts: '' is not a valid image name" in warned.message
     assert lint(text.replace("run: x", "run: x, when: .matrix.i"), actions=None).findings == ()
 
 

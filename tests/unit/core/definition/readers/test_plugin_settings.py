@@ -64,11 +64,11 @@ def test_a_setting_may_be_a_secret() -> None:
 @pytest.mark.parametrize(
     ("step", "expected"),
     [
-        ("{settings: {a: b}}", "runs its image, and there is none"),
+        ("{settings: {a: b}}", "runs a plugin image, but it has no image"),
         ("{image: i, settings: [a]}", "settings must be a mapping"),
         ("{image: i, settings: {a-b: 1, a_b: 2}}", "the settings 'a-b' and 'a_b' are both PLUGIN_A_B"),
-        ("{image: i, settings: {a: {from_secret: 'no name'}}}", "this cannot be the name of a secret"),
-        ("{image: i, settings: {'a b=': 1}}", "cannot be the name of a variable"),
+        ("{image: i, settings: {a: {from_secret: 'no name'}}}", "this is not a valid secret name"),
+        ("{image: i, settings: {'a b=': 1}}", "is not a valid variable name"),
         ("{dep: B, settings: {a: b}}", "'settings' has no effect on a step with 'dep'"),
     ],
 )

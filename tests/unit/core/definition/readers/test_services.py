@@ -62,7 +62,7 @@ def test_a_wrong_service_is_refused(db: str, code: str) -> None:
 
 def test_two_services_on_one_port_of_localhost_are_named_with_a_way_out() -> None:
     (finding,) = refused(document("ports: [5432]", more="old: {image: pg, ports: [5432]}"))
-    assert finding["message"] == "localhost:5432 is in 'ports' more than once, of 'db' and 'old'"
+    assert finding["message"] == "localhost:5432 appears more than once in the 'ports' of 'db' and 'old'"
     assert "'5433:5432'" in str(finding["hint"])
 
 

@@ -102,7 +102,7 @@ def test_a_message_can_ask_for_no_run(words: str) -> None:
         ("{push: 'v[1'}", "close it"),
         ("{push: '{{ .x }}'}", "'when'"),
         ("{push: yes}", "true or false"),
-        ("[push: main]", "leave the '-' out"),
+        ("[push: main]", "remove the '-'"),
         ("{push: []}", "'*'"),
         ("{pussh: true}", "did you mean 'push'?"),
         ("{paths: src}", "push: main"),
@@ -112,7 +112,7 @@ def test_a_message_can_ask_for_no_run(words: str) -> None:
         ("{push: {tags: ['v*']}}", "write tag: ['v*'] in 'on'"),
         ("{pull_request: {branches-ignore: [a], paths: [b]}}", "write pull_request: ['!a'], paths: ['b'] in 'on'"),
         ("[push, workflow_dispatch]", "manual: true"),
-        ("{schedule: [{cron: '0 0 * * *'}]}", "beside 'on'"),
+        ("{schedule: [{cron: '0 0 * * *'}]}", "at the top level"),
     ],
 )
 def test_a_mistake_in_on_says_what_to_write_and_makes_a_failed_run(on: str, hint: str) -> None:

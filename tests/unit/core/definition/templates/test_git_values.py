@@ -46,7 +46,7 @@ def test_facts_go_with_late_values_and_stay_text() -> None:
         (".git.brnach", "did you mean .git.branch?"),
         (".git.sha", "commit, short_commit"),
         (".git.pull_request.titel | default('')", ".git.pull_request.title"),
-        (".git.branch.name", "write .git.branch alone"),
+        (".git.branch.name", ".git.branch has no fields"),
     ],
 )
 def test_a_name_that_no_commit_has_is_an_error_in_lint_too(name: str, hint: str) -> None:
@@ -73,7 +73,7 @@ def test_no_parameter_hides_the_facts(text: str) -> None:
     ("condition", "hint"),
     [
         (".git.branch == 'refs/heads/main'", "write 'main', or compare .git.ref"),
-        (".git.event in ['push', 'pr']", "they are push, tag, pull_request, schedule, local, manual"),
+        (".git.event in ['push', 'pr']", "the events are push, tag, pull_request, schedule, local, manual"),
     ],
 )
 def test_a_fact_is_not_compared_with_a_text_that_it_never_has(condition: str, hint: str) -> None:

@@ -142,8 +142,8 @@ def test_a_given_null_counts_as_absent() -> None:
 def test_all_missing_parameters_are_reported_with_the_known_ones() -> None:
     text = "name: a\nimage: '{{ .image }}'\nrun: echo {{ .b }} {{ .c }}\nwith: {x: 1, y: 2}\n"
     assert [finding["message"] for finding in refused(text)] == [
-        "the parameter 'image' has no value; known are 'x', 'y'",
-        "the parameters 'b', 'c' have no values; known are 'x', 'y'",
+        "the parameter 'image' has no value; the known parameters are 'x', 'y'",
+        "the parameters 'b', 'c' have no values; the known parameters are 'x', 'y'",
     ]
 
 

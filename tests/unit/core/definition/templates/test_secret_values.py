@@ -129,8 +129,8 @@ def test_a_value_that_everybody_can_read_is_refused() -> None:
     with pytest.raises(PistageError) as refusal:
         make_plan(ASKS + "run: x\n", actions=library({}), parameters={"token": "hunter2"}, keeps_parameters=True)
     (finding,) = refusal.value.details["findings"]
-    assert "what a schedule gives is stored where others can read it" in finding["message"]
-    assert "`pistage secret set NAME`" in finding["hint"]
+    assert "a schedule's parameters are stored where others can read them" in finding["message"]
+    assert "store it with pistage secret set NAME" in finding["hint"]
 
 
 def test_a_wrong_value_is_not_shown() -> None:

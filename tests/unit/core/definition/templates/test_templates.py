@@ -197,13 +197,13 @@ def test_the_output_of_templates_is_limited_for_each_value_and_the_plan() -> Non
     with pytest.raises(TemplateError, match="more than 1048576 bytes"):
         render(parse_template("{{ .x }}{{ .x }}{{ .x }}"), {"x": half}, Fuel())
     fuel = Fuel()
-    with pytest.raises(TemplateError, match="in all"):
+    with pytest.raises(TemplateError, match="in total"):
         for _ in range(100):
             render(one, {"x": half}, fuel)
 
 
 def test_template_work_without_output_is_limited() -> None:
-    with pytest.raises(TemplateError, match="in all"):
+    with pytest.raises(TemplateError, match="in total"):
         render(parse_template("{{ .x | upper | lower | length }}" * 1000), {"x": "x" * 2**17}, Fuel())
 
 

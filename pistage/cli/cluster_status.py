@@ -28,7 +28,7 @@ _NO_NEWS: Final = ("in sync", "-")  # results of `clock` that need no warning
 Cluster = dict[str, Any]
 
 
-# --- the status table ---
+# --- the status table ------------------------------------------------------------------------------------------------
 
 
 async def fetch_group_status(client: Client) -> Cluster:
@@ -177,7 +177,7 @@ def _disk(master: Mapping[str, Any]) -> str:
     return "-" if free is None else f"{stdio.size(free)} free"
 
 
-# --- checks before changing the cluster's membership ---
+# --- checks before changing the cluster's membership -----------------------------------------------------------------
 
 
 def _fetch_all(client: Client, urls: Mapping[str, str]) -> dict[str, Cluster | PistageError]:
@@ -220,14 +220,14 @@ async def fetch_group(urls: Sequence[str], token: str | None, authorities: str =
         first = next((error for error in errors if error.code is not Code.UNAVAILABLE), None)
         raise first or PistageError(
             Code.UNAVAILABLE,
-            f"none of the peers answers: {'; '.join(error.message for error in errors)}",
+            f"none of the peers responds: {'; '.join(error.message for error in errors)}",
             hint="the cluster must be running for a master to join; check peers"
             + (", and that all masters have the same cluster_key_file" if authorities else ""),
         )
     if len({answer["group_id"] for answer in said.values()}) > 1:
         raise PistageError(
             Code.CONFLICT,
-            f"the peers belong to different groups: {', '.join(sorted(said))}",
+            f"the peers belong to different clusters: {', '.join(sorted(said))}",
             hint="list the masters of one cluster in peers, and join the others one by one",
         )
     # The leader, or else the master with the longest log, has the latest list of members.

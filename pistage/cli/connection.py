@@ -54,7 +54,7 @@ class Connection:
 
     def meanwhile(self, work: Callable[[], object]) -> None:
         """Call `work` once, while waiting for the response to the next request."""
-        assert isinstance(self.client.network, SocketNetwork), "verbs have no event loop"
+        assert isinstance(self.client.network, SocketNetwork), "commands have no event loop"
         self.client.network.meanwhile = work
 
     def require_lasting_cluster(self, what: str) -> None:

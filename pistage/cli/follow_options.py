@@ -34,14 +34,14 @@ class FollowOptions:
     report: Callable[[Run], None] | None = None  # Prints the run. If set, nothing else is written to stdout.
 
     def in_format(self, fmt: str) -> FollowOptions:
-        """Return these options adjusted for an `-o` format. With JSON or YAML, the run is printed instead of its logs."""
+        """Adapt these options to an `-o` format. With JSON or YAML, the run is printed instead of its logs."""
         if fmt == "table":
             return self
         return replace(self, report=functools.partial(stdio.print_value, fmt=fmt))
 
 
 def add_follow_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add `--detach`, `--wait`, `--plain` and `--runtime` to a command, which receives them as one `follow` argument."""
+    """Add `--detach`, `--wait`, `--plain` and `--runtime` to a command, which receives them as `follow`."""
 
     @functools.wraps(function)
     def collected(

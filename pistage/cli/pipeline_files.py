@@ -45,7 +45,7 @@ def submission(
     else:
         body["action"] = target
     if script_name is not None and not is_script:
-        raise PistageError(Code.USAGE, f"{target} is no script: its runs are named by its key `name`")
+        raise PistageError(Code.USAGE, f"{target} is not a script: set the name of its runs with the `name` key")
     return body | inputs_of(parameters, start_node, mounts)
 
 

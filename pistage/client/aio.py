@@ -123,7 +123,7 @@ async def through_proxy(request: aiohttp.ClientRequest, send: aiohttp.ClientHand
 
 
 def _reason(error: BaseException) -> str:
-    """Describe a connection failure in the operating system's terms, because aiohttp's messages expose its internals."""
+    """Describe a connection failure in the system's terms, because aiohttp's messages expose its internals."""
     match error:
         case aiohttp.ClientConnectorDNSError():
             return f"the name {error.host} is not known"

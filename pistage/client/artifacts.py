@@ -52,7 +52,7 @@ async def _save_once(transport: Transport, path: str, placed: PlacedFiles) -> Sa
     while cursor:
         page = await transport.fetch_json(Request(method="GET", path=path, parameters={"cursor": cursor}))
         if sha256 not in {"", page["sha256"]}:
-            raise PistageError(Code.CONFLICT, "the artifact was stored anew while it was read", hint="try again")
+            raise PistageError(Code.CONFLICT, "the artifact was replaced during the download", hint="try again")
         entries, sha256, cursor = page["items"], page["sha256"], page["next"]
         await transport.network.aside(placed.expect, entries)
         end = start + sum(entry["size"] for entry in entries)
@@ -81,5 +81,7 @@ async def _content(
                 patience = transport.patience()
             elif patience.is_over():
                 reason = str(error) or type(error).__name__
-                raise PistageError(Code.UNAVAILABLE, f"the download broke off: {reason}", hint="try again") from None
+                raise PistageError(
+                    Code.UNAVAILABLE, f"the download was interrupted: {reason}", hint="try again"
+                ) from None
             await patience.pause()

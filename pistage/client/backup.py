@@ -81,7 +81,7 @@ async def _unbroken(transport: Transport, fetch: Callable[[], Awaitable[T]], wha
         except BROKEN as error:  # start over, because the next response may have other content
             if patience.is_over():
                 raise PistageError(
-                    Code.UNAVAILABLE, f"{what} broke off: {error or type(error).__name__}", hint="try again"
+                    Code.UNAVAILABLE, f"{what} was interrupted: {error or type(error).__name__}", hint="try again"
                 ) from None
             await patience.pause()
 

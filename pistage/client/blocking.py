@@ -25,4 +25,4 @@ def done(work: Coroutine[Any, Any, T]) -> T:
 
 async def pause(seconds: float) -> None:
     """Block for `seconds`."""
-    time.sleep(seconds)  # noqa: ASYNC251 - there is no event loop that it could hold up
+    time.sleep(seconds)  # noqa: ASYNC251 - there is no event loop to block

@@ -207,7 +207,7 @@ class Client(
 
         return streams.follow_events(self._transport, API + _run_path(run), after)
 
-    # --- output --------------------------------------------------------------------------------------------
+    # --- logs ----------------------------------------------------------------------------------------------
 
     def output(self, run: str) -> Output:
         """Return a reader for the run's logs, which yields bytes, or chunks and lines as JSON objects."""
@@ -309,7 +309,7 @@ class Client(
         request = Request(method="DELETE", path=f"{API}/caches/{quoted(pipeline)}", parameters=parameters)
         return int((await self._transport.fetch_json(request))["removed"])
 
-    # --- definitions ---------------------------------------------------------------------------------------
+    # --- pipeline files and actions ------------------------------------------------------------------------
 
     async def lint(self, body: Mapping[str, Any]) -> dict[str, Any]:
         """Lint a pipeline file on the cluster, and return its diagnostics."""
@@ -490,7 +490,7 @@ class Client(
         return cast("FleetDemand", await self._transport.fetch_json(request))
 
     async def drain_agent(self, agent_id: str, *, deadline_s: float | None = None) -> Agent:
-        """Stop assigning tasks to an agent. Tasks still running after `deadline_s` are stopped and retried elsewhere."""
+        """Stop assigning tasks to an agent. Any still running after `deadline_s` are stopped and retried elsewhere."""
         body = {} if deadline_s is None else {"deadline_s": deadline_s}
         return cast("Agent", await self._post(f"/agents/{quoted(agent_id)}/drain", body))
 

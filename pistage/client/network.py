@@ -26,9 +26,9 @@ class BrokenError(ConnectionError):
 
 
 def untrusted(host: str, reason: str, advice: str = _SET_AUTHORITY) -> BrokenError:
-    """Build the error for a master's rejected TLS certificate. `advice` is the hint unless its dates are the problem."""
+    """Build the error for a master's rejected TLS certificate. `advice` is the hint for an unknown CA."""
     if "expired" in reason or "not yet valid" in reason:
-        advice = "compare the clocks here and there; then start the master again, or renew its tls_cert"
+        advice = "compare the clocks of this machine and the master; then restart the master, or renew its tls_cert"
     return BrokenError(f"the certificate of {host} is not trusted: {reason}", advice)
 
 

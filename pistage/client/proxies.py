@@ -15,7 +15,7 @@ from pistage.errors import Code, PistageError
 
 #: Never proxied: a proxy would take these hosts to mean itself, and `pistage dev` should work without NO_PROXY.
 _THIS_MACHINE: Final = frozenset({"localhost", "127.0.0.1", "::1", "0.0.0.0", "::"})
-_DIRECTLY: Final = "list the host in NO_PROXY to ask it directly"
+_DIRECTLY: Final = "list the host in NO_PROXY to connect directly"
 
 
 @dataclass(frozen=True)
@@ -31,7 +31,7 @@ class Proxy:
     @property
     def hint(self) -> str:
         """Return the hint to add to the error when a request through this proxy fails."""
-        return f"it is asked through the proxy {self.url}; {_DIRECTLY}"
+        return f"the request went through the proxy {self.url}; {_DIRECTLY}"
 
 
 def proxy_for(url: str) -> Proxy | None:
@@ -70,5 +70,5 @@ def _parsed(text: str, variable: str) -> Proxy:
             basic = b64encode(unquote(login if ":" in login else f"{login}:").encode()).decode()
             return Proxy(url=f"http://{address}", headers={"Proxy-Authorization": f"Basic {basic}"} if login else {})
     raise PistageError(
-        Code.USAGE, f"{variable}: expected http://[USER:PASSWORD@]HOST:PORT", hint=f"set it so, or {_DIRECTLY}"
+        Code.USAGE, f"{variable}: expected http://[USER:PASSWORD@]HOST:PORT", hint=f"use that form, or {_DIRECTLY}"
     )

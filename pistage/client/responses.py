@@ -59,14 +59,14 @@ def _flaw_of(response: client.HTTPResponse) -> str:
     `http.client` would guess in these cases, and could mistake part of a body for all of it.
     """
     if any(isinstance(one, MissingHeaderBodySeparatorDefect) for one in response.headers.defects):
-        return "a line of its head is no field"  # the headers after that line are lost
+        return "a header line is invalid"  # the headers after that line are lost
     if response.chunked:
         return ""
     if "chunked" in (encoding := response.getheader("Transfer-Encoding", "")).lower():
-        return f"its encoding is {encoding[:20]!r}"
+        return f"its Transfer-Encoding is {encoding[:20]!r}"
     length = response.getheader("Content-Length")
     if length is not None and (response.length is None or "," in length):
-        return f"its length is {length[:20]!r}"
+        return f"its Content-Length is {length[:20]!r}"
     return ""
 
 
@@ -93,7 +93,7 @@ class _BorrowedStream:
         """Read and verify the CRLF after an HTTP chunk, which `http.client` discards unchecked. Bodies use `read1`."""
         end = self._stream.read(count)
         if not b"\r\n".startswith(end):
-            raise BrokenError("the response is malformed: a chunk has another length than it announces")
+            raise BrokenError("the response is malformed: a chunk does not have its declared length")
         return end
 
     def close(self) -> None:

@@ -95,7 +95,7 @@ class PlacedFiles:
         for entry in self._entries:
             path, kind = entry["path"], entry["kind"]
             if not is_clean(path):
-                raise PistageError(Code.INVALID, f"the artifact has a file {path!r}, which would be outside of it")
+                raise PistageError(Code.INVALID, f"the artifact has a file {path!r} outside its directory")
             if kind == "directory":
                 with _explained(self._root / path):
                     self._enter(f"{path}/.")
@@ -152,5 +152,7 @@ def _explained(path: Path) -> Iterator[None]:
     except OSError as error:
         shown = os.fsencode(path).decode("utf-8", "replace")
         raise PistageError(
-            Code.STORAGE, f"cannot write {shown}: {error.strerror}", hint="give another directory, or make room"
+            Code.STORAGE,
+            f"cannot write {shown}: {error.strerror}",
+            hint="choose another directory, or free some disk space",
         ) from None

@@ -32,7 +32,9 @@ def trusting(authorities: str) -> ssl.SSLContext:
             context.load_verify_locations(cadata=certificate)
     except (ValueError, ssl.SSLError):
         raise PistageError(
-            Code.USAGE, "tls_ca is no certificate", hint="`pistage cluster authority` prints that of a cluster"
+            Code.USAGE,
+            "tls_ca is not a certificate",
+            hint="`pistage cluster authority` prints a cluster's CA certificate",
         ) from None
     return context
 

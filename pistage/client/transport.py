@@ -165,10 +165,10 @@ class Transport:
         # Update the time first, because other threads may get here while this one prints.
         told_at, self._told_at = self._told_at, now
         if told_at is None or now - told_at > _TELL_AGAIN_S:
-            self._tell("the master went away; waiting for one to go on with")
+            self._tell("lost the connection to the master; reconnecting")
 
     def patience(self, seconds: float | None = None) -> Patience:
-        """Return a new retry deadline. By default it is short until a master has responded once, and long afterwards."""
+        """Return a new retry deadline, by default short until a master has responded once and long afterwards."""
         usual_s = self._patience_s if self._has_answered else self._first_patience_s
         return Patience(seconds or usual_s, self.network.sleep)
 
@@ -223,7 +223,7 @@ class Transport:
                 return answer
             answer.close()
             self._prefer(self._moved_to(request, answer))
-        raise PistageError(Code.UNAVAILABLE, "the masters redirect in a circle", hint="try again")
+        raise PistageError(Code.UNAVAILABLE, "the masters redirect in a loop", hint="try again")
 
     def _moved_to(self, request: Request, answer: Response) -> str:
         """Return the server that a redirect points to. Raise PistageError `usage` if following it would be unsafe."""
@@ -235,11 +235,11 @@ class Transport:
         base, api, _ = target.path.partition("/".join(request.path.split("/")[:3]))
         server = f"{target.scheme}://{target.netloc}{base}".rstrip("/")
         if target.scheme not in {"http", "https"} or (not api and base.strip("/")):
-            hint = "that is no master's API; if a proxy asks for a login there, let it pass /api/ on"
+            hint = "that is not a master's API; if a proxy requires a login there, exempt /api/ from it"
         elif answer.status not in {307, 308}:  # other redirects allow a client to change the method
             hint = f"if that is the master, set --server to {server}"
         elif self.server.startswith("https:") and target.scheme == "http":
-            hint = "the token would go there without TLS; let the redirect name an https:// URL"
+            hint = "the token would be sent without TLS; redirect to an https:// URL instead"
         else:
             return server
         shown = f"{target.scheme}://{target.netloc}{target.path}"
@@ -258,7 +258,7 @@ class Transport:
         return is_news
 
     async def _refusal(self, answer: Response) -> PistageError:
-        """Convert an error response to a PistageError. One from another server, such as a proxy, is mapped by status."""
+        """Convert an error response to a PistageError, by its HTTP status if it came from a proxy or other server."""
         try:
             text = (await answer.read()).decode("utf-8", "replace")
         except BROKEN:

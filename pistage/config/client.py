@@ -53,7 +53,7 @@ class ClientConfig:
         project: str | None = None,
     ) -> None:
         if any(isinstance(text, list | dict) for text in (token, tls_ca, project)):
-            raise ValueError("expected one text; put it in quotes")
+            raise ValueError("expected a single string; put it in quotes")
         self.server = _texts(server)
         self.token = token
         self.token_file = None if token_file is None else expand_home(Path(token_file))
@@ -81,5 +81,5 @@ class ClientConfig:
 def _texts(value: object) -> tuple[str, ...]:
     texts = as_list(value)
     if not isinstance(texts, list | tuple) or not all(isinstance(text, str) for text in texts):
-        raise ValueError("expected one or more texts")
+        raise ValueError("expected a string or a list of strings")
     return tuple(texts)

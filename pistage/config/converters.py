@@ -24,7 +24,7 @@ def expand_home(value: Path) -> Path:
 
 
 def absolute_path(value: Path) -> Path:
-    """Return the absolute path, with `~` expanded. Sandboxes and engines have another working directory and need this."""
+    """Return the absolute path with `~` expanded, because sandboxes and engines have another working directory."""
     return expand_home(value).absolute()
 
 

@@ -49,7 +49,7 @@ def _as_bytes(value: object) -> object:
 
 
 def _as_seconds(value: object) -> object:
-    """Convert a duration such as "90s", "1h30m" or "5 m" to seconds, as in pipeline files. Pass other values through."""
+    """Convert a duration such as "90s", "1h30m" or "5 m" to seconds, as in pipeline files. Keep other values."""
     if not isinstance(value, str):
         return value
     seconds = seconds_of(_BLANKS_BEFORE_UNIT.sub("", value.strip()))
@@ -95,7 +95,7 @@ def _checked_public_url(value: str) -> str:
 def _checked_provider_url(value: str) -> str:
     parts = urlsplit(_checked_base_url(value))
     if parts.scheme != "https" and not is_loopback(parts.hostname or ""):
-        raise ValueError("expected https://; http:// is for a provider on loopback alone")
+        raise ValueError("expected https://; http:// is allowed only for a provider on a loopback address")
     return value
 
 

@@ -109,7 +109,7 @@ def load_client(file: Path | None, flags: Mapping[str, object], *, has_login: bo
 
     `file` defaults to the user's configuration file, if it exists.
     """
-    if file is None and os.path.isfile(user_config_file()):  # noqa: PTH113 - False if its directory is closed
+    if file is None and os.path.isfile(user_config_file()):  # noqa: PTH113 - False if the directory is inaccessible
         file = user_config_file()
     config = load(ClientConfig, flags=flags, file=file)
     if not (has_login and os.access(logins_file(), os.F_OK)):

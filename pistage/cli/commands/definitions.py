@@ -175,7 +175,7 @@ def plan_verb(
 ) -> int:
     given = pipeline_files.parameters(pairs, with_files)
     if (tree := tree_of(target)) is None:
-        assert target is not None, "without one there is a tree"
+        assert target is not None, "without a target, tree_of returns a tree or raises"
         body = pipeline_files.submission(target, parameters=given, start_node=start_node)
         results = {target: _plan(target, body, config, actions, fmt)}
     else:
@@ -302,7 +302,7 @@ def _value_lines(task: Mapping[str, Any]) -> Iterator[str]:
         yield f"output {output['name']}{'' if output['declared'] == '{}' else ' ' + output['declared']}"
     yield from artifacts_and_caches.lines_of_task(task)
     for one in task.get("late") or []:
-        # Expressions at an "a..." position only repeat step conditions.
+        # The conditions of agent constraints ("a1", ...) only repeat those of steps.
         if one["kind"] in {"env", "when"} and not one["at"].startswith("a"):
             where = f" of step {one['at']}" if one["at"] else ""
             named = f"{one['name']} = " if one["name"] else ""

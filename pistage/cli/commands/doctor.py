@@ -125,7 +125,12 @@ def _python() -> Check:
 def _git() -> Check:
     if (git := shutil.which("git")) is None:
         hint = "install Git 2.31 or newer, and git-lfs if repositories use it"
-        return Check(name="git", verdict="note", text="not installed: no repositories and no checkouts here", hint=hint)
+        return Check(
+            name="git",
+            verdict="note",
+            text="not installed: this machine cannot poll repositories or check out code",
+            hint=hint,
+        )
     has_lfs = shutil.which("git-lfs") is not None
     return Check(name="git", verdict="fine", text=f"{git}, {'with' if has_lfs else 'without'} git-lfs")
 
@@ -163,7 +168,7 @@ async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Che
         text = "not tried: it would first move the processes of this container to another cgroup"
         yield Check(name="oci", verdict="note", text=text, hint="`pistage run --runtime oci` does that")
     elif oci.is_usable:
-        yield Check(name="oci", verdict="fine", text=f"containers run without an engine, by {oci.reason}")
+        yield Check(name="oci", verdict="fine", text=f"containers run without an engine, using {oci.reason}")
         for lack in oci.lacks:
             yield Check(name="oci lacks", verdict="note", text=lack)
     else:
@@ -209,7 +214,7 @@ async def _server(config: Config[ClientConfig]) -> list[Check]:
     except PistageError as error:
         name = "token" if error.code in {Code.UNAUTHENTICATED, Code.FORBIDDEN} else "server"
         return [Check(name=name, verdict="bad", text=error.message, hint=error.hint or "")]
-    answer = "answers" if len(servers) == 1 else "answer"
+    answer = "responds" if len(servers) == 1 else "respond"
     text = f"{', '.join(servers)} {answer}, version {cluster.get('version')}, leader {cluster.get('leader')}"
     checks = [Check(name="server", verdict="fine", text=text), *caller]
     if cluster_status.is_in_clear([cluster, *cluster.get("masters", ()), *({"url": url} for url in servers)]):
@@ -241,4 +246,6 @@ async def _caller(client: Client, chosen: str | None) -> list[Check]:
             checks.append(Check(name="strict", verdict="note", text=text, hint=HOW_TO_CLOSE))
         return checks
     hint = f"set --project or PISTAGE_PROJECT to one of {', '.join(seen)}" if seen else "ask an admin for a role"
-    return [Check(name="user", verdict="bad", text=f"{text}; commands ask for project {project!r}", hint=hint)]
+    return [
+        Check(name="user", verdict="bad", text=f"{text}; no access to the configured project {project!r}", hint=hint)
+    ]

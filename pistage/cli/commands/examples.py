@@ -17,7 +17,7 @@ from pistage.predefined import example, examples
 
 _FIRST = "hello"
 _FIRST_FILE = "pipeline.yaml"
-_ABOUT_CI = "# Each task begins with the files of the repository in /workspace."
+_ABOUT_CI = "# Each task starts with the files of the repository in /workspace."
 _EDITORS = "# For editors: pistage schema >schema.json, and here `# yaml-language-server: $schema=schema.json`"
 
 

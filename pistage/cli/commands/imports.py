@@ -47,7 +47,7 @@ def import_verb(files: tuple[str, ...], to: Path | None, is_system: bool, fmt: s
     names = files or tuple(os.path.relpath(file) for file in importable_files(required_top()))
     if not names:
         message = "this working tree has neither .github/workflows/ nor .gitlab-ci.yml"
-        raise PistageError(Code.NOT_FOUND, message, hint="name a FILE, or begin with pistage init")
+        raise PistageError(Code.NOT_FOUND, message, hint="name a FILE, or start with pistage init")
     items: list[dict[str, Any]] = []
     for name in names:
         try:

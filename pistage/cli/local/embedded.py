@@ -59,7 +59,7 @@ class Cluster(Frozen):
 
 
 def load_services(*, needs_agent: bool) -> None:
-    """Import the master and, if needed, the agent ahead of their first use. Raise PistageError `usage` unless on Linux."""
+    """Import the master and, if needed, the agent before first use. Raise PistageError `usage` unless on Linux."""
     refuse_unless_linux()
     import pistage.master.service
 

@@ -56,7 +56,7 @@ class Home:
         return self.master_dir.exists()
 
     def lock(self) -> AbstractContextManager[bool]:
-        """Try to lock the directory as its owner, yielding False if another process has it. Exiting releases the lock."""
+        """Try to take the owner's lock, yielding False if another process has it. Process exit also releases it."""
         return self._locked("lock", fcntl.LOCK_EX)
 
     def guest_lock(self) -> AbstractContextManager[bool]:
@@ -64,7 +64,7 @@ class Home:
         return self._locked("guests", fcntl.LOCK_SH)
 
     def try_leave(self) -> int | None:
-        """Try to lock out new guests before the owner exits. Return the lock's descriptor, or None while guests remain."""
+        """Lock out new guests before the owner exits. Return the lock's descriptor, or None while guests remain."""
         return self._try_lock("guests", fcntl.LOCK_EX)
 
     def is_owned_at(self, endpoint: Endpoint) -> bool:

@@ -54,7 +54,7 @@ async def probe_oci(settings: AgentConfig) -> Probe:
 
 
 async def probe_oci_image(settings: AgentConfig, image: str, *, may_pull: bool = True) -> Probe:
-    """Check that `image` is in the local store, or pull it. Without `may_pull`, only check that its registry responds."""
+    """Check that `image` is stored locally, or pull it. Without `may_pull`, only check that its registry responds."""
     from pistage.agent.runtimes.common.contract import ExecutionError
     from pistage.agent.runtimes.common.registry.documents import RegistryError
     from pistage.agent.runtimes.oci.checks import image_store
@@ -70,7 +70,7 @@ async def probe_oci_image(settings: AgentConfig, image: str, *, may_pull: bool =
         return Probe(is_usable=False, reason=f"pulling {image} took longer than {_PULL_S:g} s")
     except (PistageError, ExecutionError, RegistryError, OSError) as error:
         return Probe(is_usable=False, reason=str(error))
-    return Probe(is_usable=True, reason="pulled" if may_pull else "its registry answers")
+    return Probe(is_usable=True, reason="pulled" if may_pull else "its registry responds")
 
 
 async def look_for_oci_image(settings: AgentConfig, image: str) -> Probe:
@@ -86,7 +86,7 @@ async def look_for_oci_image(settings: AgentConfig, image: str) -> Probe:
             await _require_registry(settings, image)
             await store.ask_registry(image)
     except TimeoutError:
-        return Probe(is_usable=False, reason=f"the registry did not answer within {_PULL_S:g} s")
+        return Probe(is_usable=False, reason=f"the registry did not respond within {_PULL_S:g} s")
     except (PistageError, ExecutionError, RegistryError, OSError) as error:
         return Probe(is_usable=False, reason=str(error))
     return Probe(is_usable=True, reason="available in the registry")
@@ -100,7 +100,7 @@ def probe_oci_mounts(settings: AgentConfig, paths: Sequence[str]) -> Probe:
     own = [one.resolve() for one in (settings.data_dir, settings.images_dir or settings.data_dir)]
     for path in paths:
         if inside := next((one for one in own if one.is_relative_to(os.path.realpath(path))), None):
-            return Probe(is_usable=False, reason=f"it cannot mount {path}, which has its own files in {inside}")
+            return Probe(is_usable=False, reason=f"cannot mount {path}: it contains the runtime's data in {inside}")
     return Probe(is_usable=True, reason="")
 
 
@@ -161,7 +161,7 @@ async def _silence_of(url: str) -> str:
 
 
 def _aside(work: Callable[[], str]) -> Future[str]:
-    """Run `work` in a daemon thread that is never joined, because a DNS lookup can be slow and cannot be interrupted."""
+    """Run `work` in a daemon thread that is never joined, because a slow DNS lookup cannot be interrupted."""
     outcome: Future[str] = Future()
     outcome.set_running_or_notify_cancel()
     threading.Thread(target=lambda: outcome.set_result(work()), daemon=True).start()

@@ -62,7 +62,7 @@ async def probe_image(image: str, address: str = "") -> Probe:
                 return Probe(is_usable=True, reason="already pulled by the engine")
             await engine.ask_registry(image)
     except TimeoutError:
-        return Probe(is_usable=False, reason=f"the registry did not answer within {_REGISTRY_S:g} s")
+        return Probe(is_usable=False, reason=f"the registry did not respond within {_REGISTRY_S:g} s")
     except (EngineGoneError, EngineError, ValueError) as error:
         if "is not supported" in str(error):  # Podman does not implement this registry query
             return Probe(

@@ -20,7 +20,7 @@ def top_above(directory: Path) -> Path | None:
 
 
 def required_top() -> Path:
-    """Return the root of the current working tree, for a command without a FILE. Raise PistageError if there is none."""
+    """Return the current working tree's root, for a command without a FILE, or raise PistageError `usage`."""
     if (top := top_above(Path())) is None:
         hint = "name a pipeline file, or create one with pistage init"
         raise PistageError(Code.USAGE, "no FILE was given, and this is not a Git working tree", hint=hint)

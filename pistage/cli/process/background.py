@@ -55,7 +55,7 @@ class _ServiceThread(Generic[T]):
 
     def leave(self, *, is_failed: bool) -> None:
         """Stop the service and wait for its thread."""
-        assert self._loop is not None, "it was entered"
+        assert self._loop is not None, "the service thread has started"
         self._is_block_failed = is_failed
         with suppress(RuntimeError):  # the event loop has already closed
             self._loop.call_soon_threadsafe(self._left.set)

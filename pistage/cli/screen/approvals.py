@@ -47,10 +47,10 @@ def change_lines(changes: Mapping[str, Any]) -> Iterator[str]:
     commits, count = changes["commits"], f"{len(changes['commits'])}{'+' if changes['has_more'] else ''}"
     if now := changes["current"]:
         yield f"deployed now: {now['name']}#{now['number']} {(now['commit'] or '')[:COMMIT_CHARS]} {now['state']}"
-        heading = f"commits {'that it takes back' if changes['is_rollback'] else 'since that deployment'}: {count}"
+        heading = f"commits {'that it reverts' if changes['is_rollback'] else 'since that deployment'}: {count}"
     else:
         heading = "nothing is deployed yet; the latest commits:"
-    yield f"no list of commits: {changes['problem']}" if changes["problem"] else heading
+    yield f"cannot list the commits: {changes['problem']}" if changes["problem"] else heading
     yield from (f"{one['commit'][:COMMIT_CHARS]} {one['subject']} ({one['author']})" for one in commits)
 
 

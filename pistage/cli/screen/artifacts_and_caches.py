@@ -15,7 +15,7 @@ _FAILURE_CHARS_MAX = 200
 def lines_of_task(task: Mapping[str, Any]) -> Iterator[str]:
     """Yield lines about the artifacts that a task downloads and uploads, and the reports that it reads."""
     for one in task.get("files") or []:
-        yield f"begins with {one['task']}.{one['artifact']} in {one['directory'] or '.'}/"
+        yield f"starts with {one['task']}.{one['artifact']} in {one['directory'] or '.'}/"
     for one in task.get("artifacts") or []:
         terms = ", ".join(_terms(one))
         yield f"keeps {one['name']}: {', '.join(one['paths'])}{f' ({terms})' if terms else ''}"
@@ -55,9 +55,9 @@ def _terms(artifact: Mapping[str, Any]) -> Iterator[str]:
     if artifact["every_s"]:
         yield f"every {_spelled(artifact['every_s'])}"
     if artifact["is_resumed"]:
-        yield "the next attempt begins with it"
+        yield "restored for the next attempt"
     if artifact["keep_s"]:
-        yield "for ever" if artifact["keep_s"] >= limits.KEEP_FOREVER_S else f"for {_spelled(artifact['keep_s'])}"
+        yield "forever" if artifact["keep_s"] >= limits.KEEP_FOREVER_S else f"for {_spelled(artifact['keep_s'])}"
     if artifact["may_be_missing"]:
         yield "may be missing"
 

@@ -17,6 +17,13 @@ _OUTCOMES: Final = {
     "drained": "the hold ended because the agent is draining or stopping",
     "stopped": "the hold ended with the attempt",
 }
+#: Display names for the reserved identities of `core.access`, which would read as user names.
+_IDENTITIES: Final = {"cluster": "a user with the cluster token", "local": "a local user"}
+
+
+def actor_name(name: str) -> str:
+    """Return a user's name for display, or a description if the caller had no user account."""
+    return _IDENTITIES.get(name, name)
 
 
 def command_lines(title: str, task: str, server_hint: str = "") -> list[str]:
@@ -30,7 +37,7 @@ def command_lines(title: str, task: str, server_hint: str = "") -> list[str]:
 
 def outcome_text(outcome: str, by: str | None) -> str:
     """Describe how a pause ended, such as "resumed by ada"."""
-    return terminal.one_line(_OUTCOMES.get(outcome, outcome) + (f" by {by}" if by else ""))
+    return terminal.one_line(_OUTCOMES.get(outcome, outcome) + (f" by {actor_name(by)}" if by else ""))
 
 
 def held_text(hold: Mapping[str, Any]) -> str:

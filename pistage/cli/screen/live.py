@@ -224,7 +224,7 @@ def _fit(level: list[TaskProgress], width: int) -> list[list[TaskProgress]]:
 
 
 def _visible_rows(task: TaskProgress) -> list[Row]:
-    """Return the rows to show in a task's panel: none for a reused task, and those near the current step if too many."""
+    """Return the rows of a task's panel. A long list is cut around the current step, and a reused task has none."""
     rows = [] if task.is_reused else list(task.rows)
     if len(rows) <= _STEPS_SHOWN:
         return rows
@@ -241,7 +241,7 @@ def _leg_line(task: TaskProgress) -> Text:
     """Summarize a matrix task's jobs in one line, such as "487 of 500 jobs, 3 failed, 10 running"."""
     counts = task.leg_counts
     over = sum(count for state, count in counts.items() if state in OVER)
-    text = Text(f"{over} of {len(task.legs)} legs", no_wrap=True, overflow="ellipsis")
+    text = Text(f"{over} of {len(task.legs)} jobs", no_wrap=True, overflow="ellipsis")
     for state in ("failed", "lost", "cancelled", "running", "queued"):
         if count := counts.get(state):
             text.append(f", {count} {state}", style=_style(state))
@@ -278,5 +278,5 @@ def _style(state: str) -> str:
 
 
 def _has_reason_to_show(task: TaskProgress) -> bool:
-    """Return whether to show the task's reason. For a running task, do so only while its attempt is waiting to start."""
+    """Return whether to show the task's reason. A running task shows it only while its attempt waits to start."""
     return bool(task.reason) and (task.state != "running" or task.reason.startswith("waits"))

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.screen.approvals import verdict
-from pistage.cli.screen.holds import outcome_text
+from pistage.cli.screen.holds import actor_name, outcome_text
 from pistage.cli.screen.log_lines import sentence
 from pistage.cli.screen.progress import ended, shortened, waits
 
@@ -102,7 +102,7 @@ class PlainScreen:
             case "approval_asked" if task:
                 line = "\n".join(task.asked)
             case "approval_approved" if task:
-                line = f"task {task.name}: {verdict('approved', fields['owner'], fields['comment'])}"
+                line = f"task {task.name}: {verdict('approved', actor_name(fields['owner']), fields['comment'])}"
             case "task_assigned" if task:
                 again = f", attempt {task.attempts}" if task.attempts > 1 else ""
                 line = f"task {task.name}: started{again}"
@@ -132,7 +132,8 @@ class PlainScreen:
         title, run, fields = self._progress.title, self._progress.run, event.fields
         match event.kind:
             case "run_debugged":
-                return terminal.one_line(f"run {title}: {fields['owner']} has a shell in {fields['task']}")
+                user = actor_name(fields["owner"])
+                return terminal.one_line(f"run {title}: {user} opened a debug shell in task {fields['task']}")
             case "run_cancelling":
                 return f"run {title}: {run.reason}"
             case "run_finished":

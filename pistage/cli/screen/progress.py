@@ -315,7 +315,7 @@ def _apply_hold(event: Event, task: TaskProgress) -> None:
 
 
 def _is_cleanup(node: Mapping[str, Any]) -> bool:
-    """Return whether a plan node is cleanup: a task or step that follows others and runs `always`, even after a cancel."""
+    """Return whether a task or step is cleanup: it follows others and runs `always`, even after a cancel."""
     return node.get("when") == "always" and bool(node.get("needs", True))
 
 

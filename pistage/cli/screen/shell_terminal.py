@@ -59,7 +59,7 @@ class ShellAttachment:
                 async with running(_pass_input(shell), *([_pass_sizes(shell)] if self._has_terminal else [])):
                     async for stream, data in shell.output():
                         await _write(stream, data)
-        assert shell.exit_code is not None, "its output has ended"
+        assert shell.exit_code is not None, "the shell's output has ended"
         return shell.exit_code
 
     def _greet(self, shell: ShellSession) -> None:
@@ -76,7 +76,7 @@ class ShellAttachment:
 
 def _cancel_at_signals() -> None:
     main = asyncio.current_task()
-    assert main is not None, "it is called in one"
+    assert main is not None, "must be called in a task"
     for number in _ENDING:
         if signal.getsignal(number) != signal.SIG_IGN:
             asyncio.get_running_loop().add_signal_handler(number, main.cancel)

@@ -70,7 +70,7 @@ def styled(text: str, *, fg: str | None = None, bold: bool = False) -> str:
 
 
 def accept_all_characters() -> None:
-    """Prevent encoding errors on stdout: use UTF-8 if the locale is ASCII, else print `?` for unsupported characters."""
+    """Prevent encoding errors on stdout: use UTF-8 in an ASCII locale, else print `?` for unsupported characters."""
     if isinstance(sys.stdout, io.TextIOWrapper) and (name := codecs.lookup(sys.stdout.encoding).name) != "utf-8":
         sys.stdout.reconfigure(encoding="utf-8" if name == "ascii" else name, errors="replace")
 

@@ -110,7 +110,7 @@ async def connected(url: str, headers: Mapping[str, str], tls_ca: str, about: Sh
         except (aiohttp.ClientError, OSError) as error:
             raise _not_connected(str(master), error) from None
         lost = f"the shell has ended: the connection to the master at {master} is lost"
-        line = ShellLine(socket, ShellAnswer, PistageError(Code.UNAVAILABLE, lost, hint="open another"))
+        line = ShellLine(socket, ShellAnswer, PistageError(Code.UNAVAILABLE, lost, hint="open a new shell"))
         async with begun(line, about) as session:
             yield session
 
@@ -135,8 +135,8 @@ async def _ping(line: ShellLine) -> None:
 
 def _not_connected(master: str, error: Exception) -> PistageError:
     status = error.status if isinstance(error, aiohttp.WSServerHandshakeError) else 0
-    reason = f"it answered {status}" if status else str(error) or "no answer in time"
-    hint = "try again; a proxy in front of the masters must pass WebSockets on"
+    reason = f"it responded with {status}" if status else str(error) or "no answer in time"
+    hint = "try again; a proxy in front of the masters must forward WebSockets"
     if (proxy := proxy_for(master)) is not None:
         hint = f"a shell needs a WebSocket, and {proxy.hint}"
     code = {401: Code.UNAUTHENTICATED, 403: Code.FORBIDDEN}.get(status, Code.UNAVAILABLE)

@@ -109,7 +109,7 @@ class AccountCalls(Calls):
         age_s: float | None = None,
         name: str = "",
     ) -> NewToken:
-        """Create an API token, by default for the caller and for 90 days. Its secret, `token`, is returned only here."""
+        """Create an API token, by default for the caller and 90 days. Its secret, `token`, is returned only here."""
         given = {"user": user, "project": project, "role": role, "age_s": age_s}
         body = {key: value for key, value in given.items() if value is not None}
         body |= {"all_projects": is_for_all_projects, "name": name}

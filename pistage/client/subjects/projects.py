@@ -21,7 +21,7 @@ class ProjectCalls(Calls):
         return cast("list[ListedProject]", (await self._get("/projects"))["items"])
 
     async def put_project(self, name: str, body: Mapping[str, Any] | None = None) -> ListedProject:
-        """Create or update a project. Omitted keys of {is_public, is_strict, uses_shared_agents, quota} are unchanged."""
+        """Create a project, or update only the given keys of {is_public, is_strict, uses_shared_agents, quota}."""
         return cast("ListedProject", await self._send("PUT", f"/projects/{quoted(name)}", body or {}))
 
     async def fetch_strictness(self, project: str | None = None) -> Strictness:
@@ -29,7 +29,7 @@ class ProjectCalls(Calls):
         return cast("Strictness", await self._get("/strictness", None if project is None else {"project": project}))
 
     async def remove_project(self, name: str, *, is_purged: bool = False) -> None:
-        """Delete a project. Raise PistageError `conflict` if it is not empty, unless `is_purged` deletes its contents."""
+        """Delete a project, and with `is_purged` its contents. Otherwise a nonempty project raises `conflict`."""
         parameters = {"purge": "1"} if is_purged else {}
         request = Request(method="DELETE", path=f"{API}/projects/{quoted(name)}", parameters=parameters)
         while await self._transport.fetch_text(request):  # a response with a body means that runs remain to be deleted

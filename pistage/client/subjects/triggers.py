@@ -63,7 +63,7 @@ class TriggerCalls(Calls):
         """Fetch a schedule's results per local date, newest first, for `limit` days back from the date `cursor`."""
         return await self._page(f"/schedules/{quoted(name)}/days", {"limit": limit, "cursor": cursor})
 
-    # --- how repositories fare -----------------------------------------------------------------------------
+    # --- repository status ---------------------------------------------------------------------------------
 
     async def fetch_repositories(self, *, limit: int | None = None, cursor: str | None = None) -> Page:
         """Fetch one page of repositories, ordered by name."""
@@ -86,7 +86,7 @@ class TriggerCalls(Calls):
         """Fetch one page of a repository's events ("deliveries") with the runs that they started, newest first."""
         return await self._page(f"/repositories/{quoted(name)}/deliveries", {"limit": limit, "cursor": cursor})
 
-    # --- runs after other runs -----------------------------------------------------------------------------
+    # --- `after` rules -------------------------------------------------------------------------------------
 
     async def fetch_afters(self, *, limit: int | None = None, cursor: str | None = None) -> Page:
         """Fetch one page of the pipelines that run after other pipelines, ordered by name."""
@@ -118,7 +118,7 @@ class TriggerCalls(Calls):
         """Delete a webhook. Its runs are retained."""
         await self._delete(f"/webhooks/{quoted(name)}")
 
-    # --- forges and repositories ---------------------------------------------------------------------------
+    # --- Git providers and repositories --------------------------------------------------------------------
 
     async def fetch_forges(self, *, limit: int | None = None, cursor: str | None = None) -> Page:
         """Fetch one page of Git providers, ordered by name."""
@@ -145,7 +145,7 @@ class TriggerCalls(Calls):
         request = Request(method=method, path=API + path, headers=headers, body=sent, is_slow=True)
         return await self._transport.fetch_json(request)
 
-    # --- notices -------------------------------------------------------------------------------------------
+    # --- notification channels -----------------------------------------------------------------------------
 
     async def fetch_receivers(self) -> list[Receiver]:
         """Fetch all notification channels."""

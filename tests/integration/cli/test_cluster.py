@@ -256,7 +256,7 @@ def test_join_needs_peers_that_answer(data: Path, capsys: pytest.CaptureFixture[
     assert offline("join", data, peers="http://127.0.0.1:10") == 2  # itself
     assert "peers names no other master" in said(capsys)
     assert offline("join", data) == 7
-    assert "none of the peers answers: " in said(capsys)
+    assert "none of the peers responds: " in said(capsys)
     assert not (data / "raft.db").exists()
 
 

@@ -56,7 +56,7 @@ def test_the_authority_is_printed_for_other_programs_too(tmp_path: Path, capsys:
 
 def test_nothing_is_written_over(tmp_path: Path) -> None:
     (tmp_path / "token").write_text("known")
-    with pytest.raises(PistageError, match="has token already"):
+    with pytest.raises(PistageError, match="already has token"):
         write_configuration(tmp_path, ["10.0.0.1"])
     assert [path.name for path in tmp_path.iterdir()] == ["token"]
 

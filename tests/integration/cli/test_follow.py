@@ -89,7 +89,7 @@ def test_a_matrix_is_one_box_with_counts() -> None:
         screen.on_event(item)
     console.print(screen)
     picture = console.file.getvalue()  # type: ignore[attr-defined]
-    assert "19 of 500 legs, 1 failed, 11 running, 470 queued" in picture
+    assert "19 of 500 jobs, 1 failed, 11 running, 470 queued" in picture
     assert "✗ lint:18" in picture and "lint:17" not in picture
     assert "/3 tasks" in picture
 

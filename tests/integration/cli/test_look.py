@@ -99,7 +99,7 @@ def test_cancel_of_an_ended_run_says_how_it_had_ended(
     whole = FakeMaster.run
     monkeypatch.setattr(FakeMaster, "run", lambda self: whole(self) | {"state": "failed"})
     assert pistage("cancel", "demo#1") == 0
-    assert capsys.readouterr().err == "demo#1 had already ended: failed\n"
+    assert capsys.readouterr().err == "demo#1 had already finished: failed\n"
 
 
 def test_agents_are_listed_and_drained(

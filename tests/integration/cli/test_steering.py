@@ -132,7 +132,7 @@ def test_why_tells_what_each_state_needs(
     assert "b  pending: needs a (running)\n" in out
     assert "c  cancelled: enough\n    it was cancelled by ann " in out
     assert "d  skipped: needs 'c', which ended cancelled" in out
-    assert "box-2: label gpu=true is missing\n    no existing agent can ever take it" in out
+    assert "box-2: label gpu=true is missing\n    no existing agent can ever run this task" in out
     assert "f  queued: the reason is not known yet" in out
     assert out.count("set `retry: 0` to turn this off") == 1
 
@@ -242,7 +242,7 @@ def test_an_agent_is_drained_until_it_is_idle_or_the_wait_is_over(
     master.slots_used = [1, 1, 0]
     assert pistage("agent", "drain", "box", "--deadline", "10m", "--wait") == 0
     err = capsys.readouterr().err
-    assert "takes no new work; current work is stopped after 10m00s" in err
+    assert "accepts no new tasks; running tasks are stopped after 10m00s" in err
     assert "1 task left" in err and err.endswith("box: is idle\n")
     assert ("POST", "/agents/ag1/drain", {"deadline_s": 600}) in master.requests
     master.slots_used = [2]

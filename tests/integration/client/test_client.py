@@ -214,7 +214,7 @@ def test_streams_that_break_together_are_told_of_once(caplog: pytest.LogCaptureF
     transport = Transport(["http://127.0.0.1:1"], None)
     transport.tell_of_loss()
     transport.tell_of_loss()
-    assert [record.message for record in caplog.records] == ["the master went away; waiting for one to go on with"]
+    assert [record.message for record in caplog.records] == ["lost the connection to the master; reconnecting"]
 
 
 def test_streams_of_several_threads_that_break_together_are_told_of_once() -> None:
@@ -222,7 +222,7 @@ def test_streams_of_several_threads_that_break_together_are_told_of_once() -> No
     client = Client(["http://127.0.0.1:1"], network=SocketNetwork(), tell=told.append)
     client.another()._transport.tell_of_loss()
     client.another()._transport.tell_of_loss()
-    assert told == ["the master went away; waiting for one to go on with"]
+    assert told == ["lost the connection to the master; reconnecting"]
 
 
 @pytest.mark.parametrize("server", ["localhost:8470", "http://[::1:8470"])

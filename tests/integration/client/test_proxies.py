@@ -107,7 +107,8 @@ async def test_a_redirect_to_another_path_is_followed_and_remembered(status: int
 
 
 @pytest.mark.parametrize(
-    ("status", "to", "advice"), [(301, "/ci/api/v1/cluster", "set --server to {}/ci"), (307, "/sso", "no master's API")]
+    ("status", "to", "advice"),
+    [(301, "/ci/api/v1/cluster", "set --server to {}/ci"), (307, "/sso", "not a master's API")],
 )
 async def test_a_redirect_that_is_not_followed_is_shown(status: int, to: str, advice: str) -> None:
     async with listening(ROUTES, (), "127.0.0.1", 0) as port:

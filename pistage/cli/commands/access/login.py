@@ -172,7 +172,9 @@ def _password(prompt: str) -> str:
     else:
         password = read_text("-").removesuffix("\n").removesuffix("\r")
     if not password or "\n" in password:
-        raise PistageError(Code.USAGE, "expected a password in one line", hint="type it, or write it to standard input")
+        raise PistageError(
+            Code.USAGE, "expected a password on a single line", hint="type it, or write it to standard input"
+        )
     return password
 
 

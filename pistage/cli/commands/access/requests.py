@@ -26,7 +26,7 @@ def ask(config: Config[ClientConfig], question: Callable[[Client], Awaitable[T]]
     except PistageError as error:
         if error.code is Code.NOT_FOUND and error.message.endswith(": Not Found"):  # no such endpoint
             if "//" in error.message or "/: " in error.message:  # a segment of the URL path is empty
-                raise PistageError(Code.USAGE, "the name is empty", hint="is a variable not set?") from None
+                raise PistageError(Code.USAGE, "the name is empty", hint="check for an unset shell variable") from None
             hint = "upgrade them; `pistage cluster status` shows their versions"
             raise PistageError(Code.NOT_FOUND, "these masters do not support user accounts", hint=hint) from None
         raise

@@ -214,7 +214,7 @@ async def remove_users(client: Client, name: str, heir: str | None) -> Sequence[
 def _announced(name: str, link: LoginLink) -> str:
     """Print how to use an invitation link, and return its URL."""
     if link["expires_at"] is None:
-        stdio.say("this cluster has no token, so nobody needs to log in")
+        stdio.say("this cluster has no token, so no login is required")
     else:
         stdio.say(f"send this link only to {name}; it works once, until {timestamps.second_of(link['expires_at'])}")
     return terminal.one_line(link["url"])

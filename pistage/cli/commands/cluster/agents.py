@@ -121,8 +121,8 @@ def drain_agent(
     async def drain(client: Client) -> None:
         agent = await _find(client, name)
         await client.drain_agent(agent["id"], deadline_s=deadline_s)
-        until = f"; current work is stopped after {stdio.duration(deadline_s)}" if deadline_s is not None else ""
-        stdio.say(f"{agent['name']}: takes no new work{until}")
+        until = f"; running tasks are stopped after {stdio.duration(deadline_s)}" if deadline_s is not None else ""
+        stdio.say(f"{agent['name']}: accepts no new tasks{until}")
         if is_waiting:
             await _until_idle(client, agent, timeout_s)
             stdio.say(f"{agent['name']}: is idle")
@@ -160,7 +160,7 @@ async def _until_idle(client: Client, agent: Agent, timeout_s: float | None) -> 
 async def resume_agent(client: Client, *, name: str, fmt: str = "table") -> None:
     agent = await _find(client, name)
     await client.resume_agent(agent["id"])
-    stdio.say(f"{agent['name']}: takes work again")
+    stdio.say(f"{agent['name']}: accepts tasks again")
     await _print_changed(client, agent, fmt)
 
 
@@ -188,7 +188,7 @@ def assign_agent(
         return await client.assign_agent(agent["id"], projects or None)
 
     agent = ask(config, assign)
-    stdio.say(f"{agent['name']}: {'is shared' if is_shared else f'takes only tasks of {projects_of(agent)}'}")
+    stdio.say(f"{agent['name']}: {'is shared' if is_shared else f'runs only tasks of {projects_of(agent)}'}")
     stdio.print_result(agent, fmt=fmt)
 
 

@@ -127,7 +127,7 @@ async def _dev(
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda number, _: stops.append(number))
         while not stops:  # Poll, because a signal delivered to another thread does not wake this thread.
-            time.sleep(_STOP_CHECK_S)  # noqa: ASYNC251 - the cluster has a thread of its own
+            time.sleep(_STOP_CHECK_S)  # noqa: ASYNC251 - the cluster runs in its own thread
         stdio.say("stopping")
     return 0
 

@@ -36,7 +36,7 @@ def write_configuration(directory: Path, masters: Sequence[str]) -> None:
     known = [name for name in ("token", "cluster-key", "client.yaml", *files) if (directory / name).exists()]
     if known:
         raise PistageError(
-            Code.CONFLICT, f"{directory} has {', '.join(known)} already", hint="name a directory for a new cluster"
+            Code.CONFLICT, f"{directory} already has {', '.join(known)}", hint="use another directory for a new cluster"
         )
     make_key_file(directory / "cluster-key")
     _write(directory / "token", secrets.token_hex(_TOKEN_BYTES) + "\n")

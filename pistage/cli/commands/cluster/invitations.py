@@ -49,7 +49,7 @@ async def list_invitations(client: Client, *, with_ended: bool, fmt: str) -> Non
 async def revoke_invitation(client: Client, *, invitation_id: str, with_agents: bool, fmt: str = "table") -> None:
     answer = await client.revoke_invitation(invitation_id, with_agents=with_agents)
     count = len(answer["revoked"])
-    agents = f"{count} agent{'s' * (count != 1)} revoked" if with_agents else "agents that joined with it stay"
+    agents = f"{count} agent{'s' * (count != 1)} revoked" if with_agents else "agents that joined with it keep working"
     stdio.say(f"{invitation_id}: revoked; {agents}")
     stdio.print_result(answer, fmt=fmt)
 

@@ -229,11 +229,11 @@ def make_key(*, file: Path, replace: bool, fmt: str = "table") -> None:
     stdio.print_result({"file": str(file), "fingerprint": key.fingerprint}, fmt=fmt)
 
 
-# --- offline commands, run on the machine of a stopped master ---
+# --- offline commands, run on the machine of a stopped master --------------------------------------------------------
 
 
 def master_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options of `serve --role master` to a command, which receives the resolved configuration as `settings`."""
+    """Add the options of `serve --role master`. The command receives the resolved configuration as `settings`."""
 
     @functools.wraps(function)
     def resolved(*args: Any, config_file: Path | None, flags: Mapping[str, object], **kwargs: Any) -> Any:

@@ -136,7 +136,7 @@ async def _roll_back(config: Config[ClientConfig], name: str, to: str | None, fo
 
 
 @environment_verb.command(
-    "rm", help="Forget an environment with its rule and history. The next deployment there counts as the first."
+    "rm", help="Delete an environment with its rule and history. The next deployment there counts as the first."
 )
 @click.argument("name")
 @stdio.result_option

@@ -64,7 +64,7 @@ async def run_and_follow(config: Config[ClientConfig], target: str, body: dict[s
         require_detachable(connection, follow)
         if (run := await start_if_of_repository(connection.client, target, body)) is None:
             hint = "write REPOSITORY/PIPELINE, such as shop/prices/Release; see pistage repo ls"
-            raise PistageError(Code.NOT_FOUND, f"{target[:200]!r} names no pipeline of a repository", hint=hint)
+            raise PistageError(Code.NOT_FOUND, f"{target[:200]!r} is not a pipeline of any repository", hint=hint)
         for finding in run.get("warnings") or []:
             stdio.say(findings.line(finding, target), fg="yellow")
         from pistage.cli.foreground import follow_or_detach
@@ -78,7 +78,9 @@ async def start_if_of_repository(client: Client, target: str, body: dict[str, An
     if not (repository := max((name for name in names if target.startswith(f"{name}/")), key=len, default="")):
         return None
     if body.keys() & {"start_node", "only", "mounts", "untrusted"}:
-        raise PistageError(Code.USAGE, "--only, --from, --mount and --untrusted are not for a pipeline of a repository")
+        raise PistageError(
+            Code.USAGE, "--only, --from, --mount and --untrusted cannot be used with a repository's pipeline"
+        )
     with pipeline_files.named(target, is_file=False):
         run = await client.run_pipeline(repository, body | {"pipeline": target.removeprefix(f"{repository}/")})
     if run.get("is_untrusted"):

@@ -44,7 +44,7 @@ def approve_verb(
 ) -> None:
     if what is None:
         if is_rejected or pairs or comment:
-            raise click.UsageError("name the RUN/TASK to decide on; `pistage approve` alone lists what waits")
+            raise click.UsageError("name a RUN/TASK; `pistage approve` alone lists the pending approvals")
         ask(config, lambda client: _list_waiting(client, fmt))
         return
     if is_rejected and pairs:
@@ -64,7 +64,7 @@ async def _list_waiting(client: Client, fmt: str) -> None:
         try:
             lines = list(approvals.change_lines(await client.fetch_changes(one["run_id"], one["task"])))
         except PistageError as error:
-            lines = [f"no list of commits: {error.message}"]
+            lines = [f"cannot list the commits: {error.message}"]
         for line in lines:
             terminal.echo(f"  {terminal.one_line(line)}")
 

@@ -137,7 +137,7 @@ async def cancel_verb(client: Client, what: str, is_now: bool, fmt: str) -> None
         state = next(task["state"] for task in cancelled["tasks"] if task["name"] == name)
         title = f"{title}/{name}"
     if state in OVER and state != "cancelled":
-        stdio.say(f"{title} had already ended: {state}")
+        stdio.say(f"{title} had already finished: {state}")
     else:
         stdio.say(f"{title} is {state if state in OVER else 'being cancelled'}{cleaning(cancelled, name)}")
     if fmt != "table":
@@ -242,7 +242,8 @@ def _described(run: Run, reports: Sequence[Any] = ()) -> Iterator[str]:
     if idle_s := run.get("idle_s"):
         yield f"  waited   {stdio.duration(idle_s)} for approvals, which is not part of the duration"
     if mark := run.get("debugged"):
-        had = f"{', '.join(mark['by'])} had a shell in {mark['run']}, first in {mark['task']} at {mark['at']}"
+        users = ", ".join(map(holds.actor_name, mark["by"]))
+        had = f"{users} opened a debug shell in {mark['run']}, first in task {mark['task']} at {mark['at']}"
         yield terminal.styled(f"  debugged {terminal.one_line(had)}", fg="yellow", bold=True)
     if run.get("queue"):
         yield f"  queue    {_place_of(run)}"

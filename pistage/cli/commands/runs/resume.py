@@ -51,7 +51,7 @@ async def _resume(config: Config[ClientConfig], what: str, step: str | None, *, 
         absent = absent_agent((await connection.client.fetch_why(run["id"], task=task))["tasks"][0])
         run = await connection.client.resume_task(run["id"], task, step=step_id, is_failed=is_failed)
         how = "no agent is running here; to continue" if connection.is_embedded else "to follow it"
-        done = "is left to fail" if is_failed else "is resumed"
+        done = "will fail" if is_failed else "is resumed"
         stdio.say(terminal.one_line(f"{title}/{task} {done}; {how}: pistage watch {shlex.quote(title)}"))
         if not is_failed and run.get("debugged") and (run.get("git") or {}).get("repository"):
             clean = f"for a result that counts, push the fix, or run: pistage retry {shlex.quote(title)}"

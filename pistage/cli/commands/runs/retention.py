@@ -68,7 +68,7 @@ def _history(value: str) -> float:
     A user who writes `30` probably means days. Reading that as seconds would delete almost all runs.
     """
     if value.strip().replace(".", "", 1).isdigit():
-        raise ValueError(f"expected a unit, as in {value.strip()}d; a number of runs is --history-runs")
+        raise ValueError(f"expected a unit, as in {value.strip()}d; for a number of runs, use --history-runs")
     return _age(value)
 
 

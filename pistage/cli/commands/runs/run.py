@@ -121,7 +121,7 @@ def run_verb(
         code = signals.run(_run_tree(tree[0], files, more, replace(follow, report=runs.append)))
         stdio.print_value(runs, fmt=fmt)
         return code
-    assert target is not None, "without one there is a tree"
+    assert target is not None, "without a target, tree_of returns a tree or raises"
     body = pipeline_files.submission(target, parameters={}, start_node=None) | more
     again = _at_once(target, pairs, with_files, start_node, mounts)
     is_now = is_now or is_untrusted or is_fresh or bool(hold_s or only)
@@ -189,7 +189,7 @@ async def _run(
 
 
 async def _start_instead(client: Client, body: dict[str, Any], refusal: PistageError) -> Run:
-    """Start the repository pipeline with the name of an action that was not found. If there is none, raise `refusal`."""
+    """Start the repository pipeline with the name of an action that was not found, or else raise `refusal`."""
     if refusal.code is Code.NOT_FOUND and "/" in body.get("action", ""):
         from pistage.cli.commands.repositories.manual_runs import start_if_of_repository
 

@@ -136,7 +136,7 @@ async def _run(
 
 
 def _report_end(run: Run, *, is_verbose: bool) -> int:
-    """Return the exit code for a finished script run. Print the reason unless the script's own exit code explains it."""
+    """Return the exit code for a finished script run, and print the reason unless the script itself exited."""
     title = f"{run['name']}#{run['number']}"
     last = ((run.get("tasks") or [{}])[-1].get("attempts") or [{}])[-1]
     code, reason = last.get("exit_code"), last.get("reason") or run.get("reason") or run["state"]
@@ -159,7 +159,7 @@ def _code(file: str) -> tuple[str, str]:
         raise PistageError(
             Code.TOO_LARGE,
             f"{display_name(file)} has more than {limits.SCRIPT_BYTES_MAX:,} bytes",
-            hint="a script is one file of code; data goes to its standard input, or into files",
+            hint="keep data out of the script: pass it on standard input, or in files",
         )
     text = decoded(data, file, is_code=True)
     if "\0" in text:

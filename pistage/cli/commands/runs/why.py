@@ -86,7 +86,7 @@ def _state(task: Any) -> str:
         since_s = stdio.elapsed_s({"started_at": waiting["since"]}) or 0.0  # negative during retry backoff
         return (f"queued for {stdio.duration(since_s)}" if since_s >= 0 else "queued") + gives_up
     if task["state"] == "queued":
-        return "queued: the reason is not known yet; ask again"
+        return "queued: the reason is not known yet; try again"
     return ended(task["state"], "", task.get("reason") or "")
 
 
@@ -133,7 +133,7 @@ def _ways(task: Any) -> Iterator[str]:
     elif not waiting["agents"]:
         yield (not waiting["holds"] and waiting.get("brief")) or "no agent has registered"
     if waiting["agents"] and not waiting["is_placeable"]:
-        yield "no existing agent can ever take it"
+        yield "no existing agent can ever run this task"
 
 
 def _history(task: Any) -> Iterator[str]:

@@ -37,7 +37,7 @@ _POLL_S: Final = 1.0
 @click.option("--to", "last", metavar="DATE", help="The last date.")
 @click.option("--only", type=click.Choice(["missing", "failed"]), help="Only times that no run covers, or that failed.")
 @click.option("--parallel", type=click.IntRange(1, BACKFILL_PARALLEL_MAX), help="Runs at the same time. Default: 1.")
-@click.option("--stop-on-failure", is_flag=True, help="Start no further time after one has failed.")
+@click.option("--stop-on-failure", is_flag=True, help="Start no more runs after one has failed.")
 @click.option("--resume", is_flag=True, help="Continue the latest backfill, starting with its failed times.")
 @click.option("--dry-run", is_flag=True, help="Print the times, and start nothing.")
 @click.option("--detach", "-d", is_flag=True, help="Do not follow the progress.")
@@ -106,5 +106,7 @@ async def _follow(client: Client, name: str, found: Backfill) -> Backfill:
             stdio.say(f"{name}: backfill {said}")
         await client.pause(_POLL_S)
         if (found := await _latest(client, name))["id"] != followed:
-            raise PistageError(Code.CONFLICT, "it has ended, and another backfill has begun", hint="see pistage ps")
+            raise PistageError(
+                Code.CONFLICT, "the backfill has finished, and another one has started", hint="see pistage ps"
+            )
     return found

@@ -146,7 +146,7 @@ async def test_receiver(client: Client, *, name: str, fmt: str = "table") -> int
     if not said["is_delivered"]:
         stdio.say(f"{name}: not delivered: {said['reason']}", fg="red")
         return 1
-    stdio.say(f"{name}: delivered, it answered {said['status']}")
+    stdio.say(f"{name}: delivered, HTTP status {said['status']}")
     return 0
 
 

@@ -216,7 +216,7 @@ async def run_schedule(
     "next",
     help="""Show the next run times of a schedule or cron expression, in its time zone and in UTC.
 
-    A cron expression has 5 to 7 fields or begins with @, and needs no server.
+    A cron expression has 5 to 7 fields or starts with @, and needs no server.
     """,
 )
 @click.argument("subject", metavar="NAME|EXPRESSION")

@@ -93,7 +93,7 @@ def test_an_agent_is_given_to_projects_and_why_says_so(verb: Verb) -> None:
 
     verb("project add web")
     assert "give either projects or --shared" in verb("agent assign fake", is_refused=True)
-    assert verb("agent assign fake web default") == "fake: takes only tasks of default,web\n"
+    assert verb("agent assign fake web default") == "fake: runs only tasks of default,web\n"
     assert "default,web" in verb("agent ls")
     until_why_says("fake (own agent): label ssd is missing")
     verb("agent assign fake web")

@@ -101,6 +101,6 @@ async def test_a_command_has_three_exact_streams_and_the_run_shows_the_mark(envi
     words = ["debug", "Waits#1/main", "--", "sh", "-c", r"cat; printf 'a\r\n\033' >&2; exit 9"]
     assert await program.call(words, environ, stdin=data) == (9, data, b"a\r\n\x1b")
     assert (
-        b"debugged cluster had a shell in Waits#1, first in main"
+        b"debugged a user with the cluster token opened a debug shell in Waits#1, first in task main"
         in (await program.call(["show", "Waits#1"], environ))[1]
     )

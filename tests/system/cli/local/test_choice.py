@@ -76,7 +76,7 @@ async def test_it_is_oci_once_the_image_can_be_had_and_stays_so_without_the_regi
 async def test_it_is_the_sandbox_for_a_mount_that_has_the_data_directory(tmp_path: Path) -> None:
     choice = await choose_runtime(None, home=Home(tmp_path / "data"), open_paths=[str(tmp_path)])
     assert choice.runtime == "sandbox"
-    assert f"oci: it cannot mount {tmp_path}, which has its own files" in choice.note
+    assert f"oci: cannot mount {tmp_path}: it contains the runtime's data" in choice.note
 
 
 @pytest.mark.engine

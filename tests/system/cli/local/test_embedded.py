@@ -156,7 +156,7 @@ def test_a_run_that_waits_for_an_approval_says_what_to_type_in_another_terminal(
     assert b"Gated#1/main" in shell("approve").stdout
     shell("approve", "Gated#1", "--with", "to=prod", "--comment", "fine")
     out, err = run.communicate(timeout=240)
-    assert (run.returncode, out, b"approved by cluster: fine" in err) == (0, b"to prod\n", True)
+    assert (run.returncode, out, b"approved by a user with the cluster token: fine" in err) == (0, b"to prod\n", True)
     assert b"with to = prod" in shell.inside("show", "Gated#1").stdout
 
 

@@ -114,7 +114,7 @@ def test_a_test_tells_what_came_of_it_by_its_exit_code_too(
     pistage: Pistage, master: TellingMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert pistage("notice", "test", "ops") == 0
-    assert "ops: delivered, it answered 204" in capsys.readouterr().err
+    assert "ops: delivered, HTTP status 204" in capsys.readouterr().err
     master.tried = {"is_delivered": False, "status": 404, "reason": "it answered 404"}
     assert pistage("notice", "test", "ops") == 1
     assert "ops: not delivered: it answered 404" in capsys.readouterr().err

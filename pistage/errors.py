@@ -111,7 +111,7 @@ class PistageError(Exception):
         hint = problem.get("hint")
         return cls(
             known,
-            str(problem.get("detail", "the master answered with an error it did not explain")),
+            str(problem.get("detail", "the master returned an error without details")),
             hint=str(hint) if hint else None,
             details={key: value for key, value in problem.items() if key not in standard},
         )

@@ -21,13 +21,13 @@ if TYPE_CHECKING:
     from pistage.core.values.nodes import MapNode
 
 _MAPPING_BYTES_MAX: Final = 8 << 20  # same as the size limit of a request
-_PEM_HINT: Final = "a certificate begins with -----BEGIN CERTIFICATE-----"
+_PEM_HINT: Final = "a certificate starts with -----BEGIN CERTIFICATE-----"
 #: Codes of the diagnostics that quote a value starting with a YAML indicator character. In these files such a value is
 #: most likely a password, so the message is replaced.
 _UNQUOTED: Final = frozenset({"alias", "anchor", "tag", "unquoted-template"})
 _NEEDS_QUOTES: Final = (
     "this value starts with a character that has a meaning in YAML",
-    "put it in quotes if it is a text",
+    "put it in quotes if it is a string",
 )
 
 
@@ -41,7 +41,7 @@ def read_text(file: str | Path, *, what: str = "", code: Code = Code.NOT_FOUND) 
 
 
 def read_bytes(file: str | Path, *, what: str = "", code: Code = Code.NOT_FOUND, bytes_max: int = -1) -> bytes:
-    """Read at most `bytes_max` bytes from a file (`-` is standard input). Raise `PistageError` with `code` on failure."""
+    """Read up to `bytes_max` bytes from a file (`-` is stdin). Raise `PistageError` with `code` on failure."""
     try:
         with os.fdopen(os.dup(0), "rb") if str(file) == "-" else Path(file).open("rb") as stream:
             return stream.read(bytes_max)
@@ -93,7 +93,7 @@ def read_mapping(
 
 
 def read_secret(file: str | Path, *, what: str = "") -> str:
-    """Read a token or secret from a file and strip surrounding whitespace. Raise a `usage` error if the file is empty."""
+    """Read a token or secret from a file and strip surrounding whitespace. Raise a `usage` error if it is empty."""
     text = strip_invisible(read_text(file, what=what, code=Code.USAGE))
     if not text:
         raise PistageError(Code.USAGE, f"{display_name(file, what)} is empty", hint="write it into the file")
@@ -103,7 +103,7 @@ def read_secret(file: str | Path, *, what: str = "") -> str:
 def checked_token(token: str, what: str = "the token") -> str:
     """Return `token` if it is valid in an HTTP header. Otherwise raise a `usage` error."""
     if "\n" in token:
-        raise PistageError(Code.USAGE, f"{what} has more than one line", hint="keep the one that is the token")
+        raise PistageError(Code.USAGE, f"{what} has more than one line", hint="remove all lines except the token")
     if control := next((char for char in token if (char < " " and char != "\t") or char == "\x7f"), ""):
         raise PistageError(
             Code.USAGE,
@@ -114,7 +114,7 @@ def checked_token(token: str, what: str = "the token") -> str:
 
 
 def read_token_file(file: str | Path, *, what: str = "the token file") -> str:
-    """Read a token from a file. Raise `PistageError` if the file is empty or the token is not valid in an HTTP header."""
+    """Read a token from a file. Raise `PistageError` if it is empty or not valid in an HTTP header."""
     return checked_token(read_secret(file, what=what), display_name(file, what))
 
 

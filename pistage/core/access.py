@@ -1,4 +1,4 @@
-"""The data model of access control: roles, users, service accounts, API tokens, browser sessions and (strict) projects."""
+"""The data model of access control: roles, users, service accounts, API tokens, sessions and strict projects."""
 
 from __future__ import annotations
 
@@ -116,8 +116,8 @@ def refuse_bad_project_name(name: str) -> None:
     if not _PROJECT_NAME.fullmatch(name):
         raise PistageError(
             Code.INVALID,
-            f"{name[:70]!r} cannot be the name of a project",
-            hint="use up to 50 lower-case letters, digits, _ and -, and begin with a letter or a digit",
+            f"{name[:70]!r} is not a valid project name",
+            hint="use up to 50 lower-case letters, digits, _ and -, and start with a letter or a digit",
         )
 
 
@@ -136,6 +136,6 @@ def refuse_bad_user_name(name: str) -> None:
     if not _USER_NAME.fullmatch(name):
         raise PistageError(
             Code.INVALID,
-            f"{name[:70]!r} cannot be the name of a user",
-            hint="use up to 64 lower-case letters, digits and . _ @ -, and begin with a letter or a digit",
+            f"{name[:70]!r} is not a valid user name",
+            hint="use up to 64 lower-case letters, digits and . _ @ -, and start with a letter or a digit",
         )

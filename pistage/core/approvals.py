@@ -102,25 +102,25 @@ def refusal_of(
     unmet = next((name for name, by in demands.items() if not meets_demand(who, terms, by)), None)
     if unmet is None:
         return None
-    hint = "ask one of them" if has_people else "the cluster has no such person yet: pistage user add NAME"
+    hint = "ask one of them" if has_people else "the cluster has no users yet; add one with pistage user add NAME"
     return PistageError(Code.FORBIDDEN, demand_text(unmet, demands[unmet]), hint=hint)
 
 
 def _refusal_by_definition(who: Approver, terms: ApprovalTerms) -> PistageError | None:
     if not who.is_person:
-        what = "a service account" if who.kind is UserKind.SERVICE else "no user"
-        message, hint = f"only a person decides on an approval, and {who.name} is {what}", "log in: pistage login"
+        others = {CLUSTER: "the cluster token", LOCAL: "local access without a login"}
+        what = "the service account " * (who.kind is UserKind.SERVICE) + others.get(who.name, who.name)
+        message, hint = f"only a logged-in user can approve or reject a task, not {what}", "log in: pistage login"
     elif not who.has(Role.RUNNER):
-        message, hint = f"{who.name} is no runner of the project", "an admin changes that: pistage member add"
+        message = f"{who.name} does not have the runner role in this project"
+        hint = "an admin can grant it with pistage member add"
     elif terms.by and not who.is_among(terms.by):
-        message, hint = f"the approval is for {_one_of(terms.by)} to decide", "ask one of them"
+        message, hint = f"only {_one_of(terms.by)} can approve or reject this task", "ask one of them"
     elif who.is_named_in(terms.starters) and terms.is_of_fork:
-        message, hint = f"{who.name} opened this pull request, so somebody else must decide", "ask another member"
+        message, hint = f"{who.name} opened this pull request, so another user must decide", "ask another member"
     elif who.is_named_in(terms.starters) and not terms.allows_self:
-        message = (
-            f"{who.name} started this run or one that led to it, or had a shell there, so somebody else must decide"
-        )
-        hint = "pistage cancel ends it; `self: true` in `approve` lets those decide who start a run"
+        message = f"{who.name} started or debugged this run or one that led to it, so another user must decide"
+        hint = "stop it with pistage cancel; to let users approve their own runs, set `self: true` in `approve`"
     else:
         return None
     return PistageError(Code.FORBIDDEN, message, hint=hint)
@@ -141,14 +141,20 @@ def needs_second_person(terms: ApprovalTerms, demands: Mapping[str, Sequence[str
 
 def demand_text(secret: str, approved_by: Sequence[str]) -> str:
     """Describe the approval that a secret requires."""
+    return f"the secret {secret!r} requires approval by {_one_of(approved_by)}, excluding users who started the run"
+
+
+def _stored_demand_text(secret: str, approved_by: Sequence[str]) -> str:
+    """Return the wording of `demand_text` that the state machine stores. It must be identical on all masters."""
     return f"the secret {secret!r} demands an approval by {_one_of(approved_by)}, other than who started the run"
 
 
 def waiting_text(terms: ApprovalTerms, demands: Mapping[str, Sequence[str]], *, has_people: bool) -> str:
-    """Describe whose approval a task is waiting for. The result is meant to follow the task's name in a sentence."""
+    """Describe whose approval a task is waiting for. The state machine stores this, so its wording must not change."""
     whom = f" by {_one_of(terms.by) or 'a runner'}"
     whom += "" if terms.allows_self or not terms.starters else f" (not {_one_of(terms.starters)})"
-    parts = [f"waits for an approval{whom if has_people else ''}", *(demand_text(*one) for one in demands.items())]
+    parts = [f"waits for an approval{whom if has_people else ''}"]
+    parts += (_stored_demand_text(*one) for one in demands.items())
     return "; ".join(parts)[: limits.REASON_CHARS_MAX]
 
 

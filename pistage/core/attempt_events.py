@@ -27,9 +27,9 @@ OutputsText = str  # a JSON object, or ""
 
 def _check_ended(result: Result) -> None:
     if not result.state.is_terminal:
-        raise ValueError(f"nothing ends {result.state}")
+        raise ValueError(f"{result.state} is not a terminal state")
     if result.state is State.SUCCEEDED and result.failure is not None:
-        raise ValueError("a success has no class of failure")
+        raise ValueError("a successful result cannot have a failure class")
 
 
 class Accepted(Tagged, tag="accepted"):
@@ -166,9 +166,9 @@ class Finished(Tagged, tag="finished"):
     def __post_init__(self) -> None:
         _check_ended(self.result)
         if self.result.state is State.SKIPPED:
-            raise ValueError("an attempt that was assigned is not skipped")
+            raise ValueError("an assigned attempt cannot be skipped")
         if any(text and not isinstance(json.loads(text), dict) for text in (self.outputs, self.reports)):
-            raise ValueError("outputs are an object")
+            raise ValueError("outputs and reports must be JSON objects")
 
 
 class ArtifactStored(Tagged, tag="artifact_stored", since=2):

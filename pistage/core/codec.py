@@ -58,7 +58,7 @@ def from_json(kind: Any, text: str | bytes) -> Any:
 
 
 def from_json_or_none(kind: Any, text: str | bytes) -> Any:
-    """Decode JSON like `from_json`, but return None if it is invalid, so that one corrupt row does not affect others."""
+    """Decode JSON like `from_json`, but return None if it is invalid, so that a corrupt row affects no others."""
     try:
         return from_json(kind, text)
     except PistageError:
@@ -72,7 +72,7 @@ def _readable(kind: Any) -> Any:
 
 
 def _as_builtin(value: object) -> object:
-    """Convert an instance of a subclass of str, int or float to its base type, since msgspec rejects such subclasses."""
+    """Convert an instance of a subclass of str, int or float to its base type, which msgspec requires."""
     if isinstance(value, str):
         return str.__str__(value)
     if isinstance(value, int | float):

@@ -24,7 +24,7 @@ class DebugMark(Frozen):
 
     @property
     def text(self) -> str:
-        """Return a sentence that describes the mark."""
+        """Describe the mark. The state machine stores this sentence, so its wording must not change."""
         return f"{', '.join(self.by)} had a shell in {self.run}"
 
 

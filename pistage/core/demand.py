@@ -29,16 +29,16 @@ _FEATURES: Final = {
     Feature.VARIABLES: "$PISTAGE_ENV",
     Feature.MATRIX: "matrices, may_fail, retry.on of steps and cleanup_timeout",
     Feature.FILES: "artifacts and caches",
-    Feature.PLUGINS: "settings of plugins",
+    Feature.PLUGINS: "plugin settings",
     Feature.STEP_SHELL: "the keys shell and compat",
     Feature.SECRETS: "secrets",
-    Feature.KEPT_PASSWORDS: "kept passwords of registries",
+    Feature.KEPT_PASSWORDS: "stored registry passwords",
     Feature.INNER_SECRETS: "secrets inside lists and mappings",
-    Feature.FACTS: "runs of commits",
+    Feature.FACTS: "runs with a Git context",
     Feature.MANUAL: "manual runs of a repository",
     Feature.DATES: "logical dates, and the types date and version",
     Feature.DAYS: "logical dates after a change of time zone",
-    Feature.HOLD: "holds of failed steps",
+    Feature.HOLD: "pausing failed steps",
     Feature.CHECKOUT: "checkouts",
     Feature.LFS: "Git LFS",
     Feature.REUSE: "the key reuse",
@@ -47,11 +47,11 @@ _FEATURES: Final = {
 }
 #: For each trait, the reason to show when an agent that does not support the trait cannot take a task.
 REFUSALS: Final[Mapping[str, str]] = {
-    Trait.BINDS: "cannot mount directories of a machine",
+    Trait.BINDS: "cannot mount host directories",
     Trait.NETWORKS: "has no networks between tasks",
     Trait.SHARED_GPUS: "cannot give a GPU to several containers of a task in turn",
-    Trait.LIMITS: "cannot limit processors and memory: it has no control group for that, see `pistage doctor` there",
-    Trait.OTHER_USERS: "has no user but root in containers: its own user has no subordinate ids",
+    Trait.LIMITS: "cannot limit CPU and memory: it has no cgroup for that; run `pistage doctor` on its machine",
+    Trait.OTHER_USERS: "can run containers only as root: its own user has no subordinate ids",
     Trait.USERS: "runs each container as one user, given by number and not root (kubernetes_security)",
     Trait.SAME_PORTS: "runs the services of a task in one network, where each needs ports of its own",
 }
@@ -239,13 +239,13 @@ def mismatches(demand: Demand, info: AgentInfo) -> Iterator[str]:
     yield from mismatches_except_size(demand, info)
     want, whole = demand.whole, info.capacity
     if (want.cpus_milli or 0) > whole.cpus_milli:
-        yield f"has {whole.cpus_milli / 1000:g} CPUs, {(want.cpus_milli or 0) / 1000:g} are asked for"
+        yield f"has {whole.cpus_milli / 1000:g} CPUs, {(want.cpus_milli or 0) / 1000:g} requested"
     if (want.memory_bytes or 0) > whole.memory_bytes:
-        yield f"has {gib(whole.memory_bytes)} GiB of memory, {gib(want.memory_bytes or 0)} are asked for"
+        yield f"has {gib(whole.memory_bytes)} GiB of memory, {gib(want.memory_bytes or 0)} requested"
     if want.gpus > whole.gpus:
-        yield f"has {whole.gpus or 'no'} GPU{'s' * (whole.gpus != 1)}, {want.gpus} asked for"
+        yield f"has {whole.gpus or 'no'} GPU{'s' * (whole.gpus != 1)}, {want.gpus} requested"
     if whole.slots < 1:
-        yield "offers no places"
+        yield "has no task slots"
 
 
 def mismatches_except_size(demand: Demand, info: AgentInfo) -> Iterator[str]:
@@ -256,10 +256,12 @@ def mismatches_except_size(demand: Demand, info: AgentInfo) -> Iterator[str]:
     if demand.languages and not has_engine:
         yield from (f"has no interpreter for {name}" for name in demand.languages if name not in info.languages)
         yield from (
-            f"cannot install what a script in {name} requires" for name in demand.installs if name not in info.installs
+            f"cannot install the requirements of {name} scripts"
+            for name in demand.installs
+            if name not in info.installs
         )
     if demand.lacks_image and has_engine:
-        yield "runs images, and none is named: set 'image', or default_image of the masters (of scripts, 'languages')"
+        yield "needs an image, but none is set: set 'image', or the masters' default_image ('languages' for scripts)"
     if demand.needs_containers and not has_engine:
         yield "has no engine for networks and services"
     if demand.is_untrusted and info.refuses_untrusted:

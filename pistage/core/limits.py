@@ -12,7 +12,7 @@ KIB: Final = 1024
 MIB: Final = 1024 * KIB
 GIB: Final = 1024 * MIB
 
-# --- pipeline files ---
+# --- pipeline files --------------------------------------------------------------------------------------
 DOCUMENT_BYTES_MAX: Final = 1 * MIB  # pipelines are written by hand; anything larger is data
 DOCUMENT_DEPTH_MAX: Final = 64  # parsers are recursive; libyaml crashes on 25 KB of "["
 DOCUMENT_NODES_MAX: Final = 40_000  # enough for the maximum of tasks and steps, at three nodes per step
@@ -125,7 +125,7 @@ TOKEN_S: Final = 90 * 24 * 3_600  # default lifetime of an API token
 TOKEN_S_MAX: Final = 3_650 * 24 * 3_600
 USER_INVITATION_MS: Final = 7 * 24 * 3_600 * 1_000
 
-# --- browser sessions ---
+# --- browser sessions ------------------------------------------------------------------------------------
 LOGIN_IDLE_MS: Final = 12 * 3_600 * 1_000  # idle timeout: survives the breaks of a working day, but not a night
 LOGIN_AGE_MS: Final = 7 * 24 * 3_600 * 1_000  # absolute timeout: a stolen cookie is valid for a week at most
 GROUPS_AGE_MS: Final = LOGIN_AGE_MS  # how long SSO groups stay valid in a strict project: as long as a session can last
@@ -141,7 +141,7 @@ LOGIN_TARGET_CHARS_MAX: Final = 1_000  # address of the page that a login link o
 PASSWORD_CHARS_MIN: Final = 12  # the password is the only authentication factor
 PASSWORD_CHARS_MAX: Final = 256
 
-# --- batch submission of runs ---
+# --- batch submission of runs ----------------------------------------------------------------------------
 BATCH_RUNS_MAX: Final = 1_000  # one entry of the Raft log, which blocks every master for about 20 ms
 BATCH_TASKS_MAX: Final = 20_000  # total for all runs in the batch; each task adds a row and an event
 BATCH_ROWS_BYTES_MAX: Final = 32 * MIB  # runs share one plan in the Raft log, but each has a copy in the state
@@ -200,7 +200,7 @@ APPROVAL_TEXT_CHARS_MAX: Final = 1_000  # length of an approval's message, and o
 APPROVAL_INPUTS_BYTES_MAX: Final = 16 * KIB  # the inputs are in the environment of every step of the task
 APPROVALS_EXPIRED_AT_ONCE: Final = 20  # per Raft command; each expiry may skip thousands of tasks
 
-# --- notifications ---
+# --- notifications ---------------------------------------------------------------------------------------
 NOTICES_OF_DEFINITION_MAX: Final = 10
 RECEIVERS_MAX: Final = 50  # channels per project; all of them are checked whenever a run finishes
 NOTICES_WAITING_MAX: Final = 10_000  # per cluster, held in the leader's memory; above this, the oldest are dropped
@@ -227,7 +227,7 @@ NOTICE_ANSWER_BYTES_MAX: Final = 64 * KIB
 NOTICE_CONNECT_S: Final = 5.0
 NOTICE_TOTAL_S: Final = 15.0
 
-# --- logs ---
+# --- logs ------------------------------------------------------------------------------------------------
 FRAME_BYTES_MAX: Final = 256 * KIB
 FRAME_DELAY_S: Final = 0.02  # how long an agent buffers log output before it sends a frame
 OUTBOX_BYTES_MAX: Final = 64 * MIB  # when full, the agent stops reading from the engine; it never drops logs
@@ -243,7 +243,7 @@ READER_SILENT_S: Final = 180  # a reader that acknowledges nothing for this long
 # Total of the tails of all streams on an agent; above this, each tail is shortened.
 LOG_TAILS_BYTES_MAX: Final = 32 * MIB
 
-# --- artifacts, caches and reports ---
+# --- artifacts, caches and reports -----------------------------------------------------------------------
 BLOCK_BYTES_MAX: Final = 4 * MIB  # each block is one request, so an interrupted transfer repeats at most this much
 BLOCKS_AT_ONCE: Final = 16  # blocks that a master holds in memory for agents, plus as many for other masters
 BLOCK_READERS_MAX: Final = 32  # blocks held in memory for users' downloads

@@ -160,7 +160,7 @@ def problem_of_url(url: str) -> str | None:
     if len(url) > limits.NOTICE_URL_CHARS_MAX:
         return f"has {len(url)} characters; at most {limits.NOTICE_URL_CHARS_MAX} are allowed"
     if _NOT_IN_URL.search(url):
-        return "holds a character that does not belong into a URL"
+        return "contains a character that is not allowed in a URL"
     try:
         parts = urlsplit(url)
         if parts.scheme not in ("http", "https") or not parts.hostname:
@@ -172,13 +172,13 @@ def problem_of_url(url: str) -> str | None:
 
 def _problem_of_place(parts: SplitResult, host: str) -> str | None:
     if "@" in parts.netloc:
-        return "holds a user or a password, which belong into a header"
+        return "contains a user name or password; put credentials in a header instead"
     if parts.port == 0:
         return "has the port 0"
     if parts.fragment:
         return "has a fragment, which is never sent to a server"
     if not _PLACE.fullmatch(parts.netloc) or any(len(label) > 63 for label in host.split(".")):
-        return "has no host in it"
+        return "has no valid host"
     try:
         literal_in(host)
     except ValueError:
@@ -200,17 +200,17 @@ def problem_of_headers(headers: Mapping[str, str]) -> str | None:
     if sum(len(name) + len(value) for name, value in headers.items()) > limits.NOTICE_HEADERS_BYTES_MAX:
         return f"the headers are larger than {limits.NOTICE_HEADERS_BYTES_MAX} bytes"
     if len({name.lower() for name in headers}) < len(headers):
-        return "two headers have one name"
+        return "two headers have the same name"
     problems = (_problem_of_header(name, value) for name, value in headers.items())
     return next((problem for problem in problems if problem is not None), None)
 
 
 def _problem_of_header(name: str, value: str) -> str | None:
     if not _FIELD_NAME.fullmatch(name):
-        return f"{name[:40]!r} is not the name of a header"
+        return f"{name[:40]!r} is not a valid header name"
     if name.lower() in _FIELDS_TAKEN or name.lower().startswith(("x-pistage-", "proxy-")):
         return f"the header {name} cannot be set"
-    return None if _FIELD_VALUE.fullmatch(value) else f"the header {name} holds a character that no header can hold"
+    return None if _FIELD_VALUE.fullmatch(value) else f"the header {name} contains a character that is not allowed"
 
 
 def problem_of_secret(secret: str) -> str | None:
@@ -222,4 +222,4 @@ def problem_of_secret(secret: str) -> str | None:
         return None
     if not limits.MASK_CHARS_MIN <= len(secret) <= limits.NOTICE_SECRET_CHARS_MAX:
         return f"the secret must have {limits.MASK_CHARS_MIN} to {limits.NOTICE_SECRET_CHARS_MAX} characters"
-    return None if secret.isprintable() else "the secret holds a character that cannot be shown on one line"
+    return None if secret.isprintable() else "the secret contains a line break or another unprintable character"

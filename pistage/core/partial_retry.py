@@ -40,7 +40,7 @@ def kept_when_retrying_failed(tasks: Sequence[EndedTask]) -> tuple[str, ...]:
         raise PistageError(
             Code.CONFLICT,
             "no task of the run has failed, so there is nothing to retry",
-            hint="retry it whole, or from a task on with --from TASK",
+            hint="retry the whole run, or start from a task with --from TASK",
         )
     return _without(tasks, failed)
 

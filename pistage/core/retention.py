@@ -110,9 +110,9 @@ def _reason(retention: Retention, run: EndedRun, kept: Kept, now: int) -> str | 
     if retention.age_ms is not None and run.finished_at + retention.age_ms <= now:
         return f"it ended more than {_duration(retention.age_ms)} ago"
     if retention.runs_max is not None and kept.runs > retention.runs_max:
-        return f"of its pipeline the newest {_count(retention.runs_max, 'run')} {_are(retention.runs_max)} kept"
+        return f"only the newest {_count(retention.runs_max, 'run')} of its pipeline {_are(retention.runs_max)} kept"
     if retention.bytes_max is not None and kept.output_bytes > retention.bytes_max and kept.runs > 1:
-        return f"with it the output of its pipeline is more than {_size(retention.bytes_max)}"
+        return f"the logs of its pipeline exceeded {_size(retention.bytes_max)}"
     return None
 
 

@@ -36,7 +36,8 @@ class SharedPlaces:
         """
         own = self._held[project]
         if own >= share_of(most, of_others=self._held.total() - own):
-            raise PistageError(Code.UNAVAILABLE, f"the project has its share of {self._what} here", hint="try again")
+            message = f"the project has reached its share of {self._what} on this master"
+            raise PistageError(Code.UNAVAILABLE, message, hint="try again")
         self._held[project] += 1
         try:
             yield

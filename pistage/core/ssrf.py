@@ -24,12 +24,12 @@ def _ranges(*texts: str) -> tuple[AddressRange, ...]:
 #: with a range that lies within them, never with a wider range such as 0.0.0.0/0.
 _NAMED_ONLY: Final = (
     ("a loopback address", _ranges("127.0.0.0/8", "::1/128")),
-    ("an address of no host", _ranges("0.0.0.0/8", "::/128")),
+    ("an unspecified address", _ranges("0.0.0.0/8", "::/128")),
     ("a link-local address", _ranges("169.254.0.0/16", "fe80::/10")),
     # IPv4: Alibaba, Azure (WireServer, which has a public address), Oracle. IPv6: AWS (instances and EKS pods), Google,
     # Oracle, Akamai, Scaleway and Alibaba.
     (
-        "an address where a cloud hands out credentials",
+        "a cloud metadata address",
         _ranges(
             "100.100.100.200/32",
             "168.63.129.16/32",
@@ -48,7 +48,7 @@ _NAMED_ONLY: Final = (
 )
 _PRIVATE: Final = (
     ("a private address", _ranges("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7", "fec0::/10")),
-    ("a shared address of a provider", _ranges("100.64.0.0/10")),
+    ("a carrier-grade NAT address", _ranges("100.64.0.0/10")),
     (
         "a reserved address",
         _ranges(

@@ -23,9 +23,9 @@ def problem_of_stored(parameters: object) -> str | None:
         for value in level:
             match value:
                 case int() if not -(2**63) <= value < 2**64:
-                    return "a number of more than 64 bits cannot be kept: write it as text"
+                    return "a number of more than 64 bits cannot be stored: write it as a string"
                 case float() if not isfinite(value):
-                    return f"{value} cannot be kept, since JSON has no such number: write it as text"
+                    return f"{value} cannot be stored, since JSON has no such number: write it as a string"
                 case list() | tuple():
                     below.extend(value)
                 case Mapping():
@@ -33,7 +33,7 @@ def problem_of_stored(parameters: object) -> str | None:
         if not below:
             return None
         level = below
-    return f"what is nested deeper than {limits.DOCUMENT_DEPTH_MAX} levels cannot be kept: write it as text"
+    return f"a value nested deeper than {limits.DOCUMENT_DEPTH_MAX} levels cannot be stored: write it as a string"
 
 
 class Webhook(Frozen):

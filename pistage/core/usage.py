@@ -66,7 +66,7 @@ def usage_hint(own: StepLoad, reserved: Resources, most: StepLoad | None) -> str
     if (cpus := (reserved.cpus_milli or 0) / 1000) and own.cpus:
         is_spare = own.cpus < _LITTLE * cpus and cpus - own.cpus >= _SPARE_CPUS_MIN
         if own.cpus >= _NEARLY_ALL * cpus:
-            hints.append(f"it used all of its {cpus:g} CPU: more in resources.cpus may make it faster")
+            hints.append(f"it used all of its {cpus:g} CPU: raising resources.cpus may make it faster")
         elif is_spare and most is not None and own.cpus == most.cpus:
             hints.append(f"it used {own.cpus:.1f} of the {cpus:g} CPU that it reserves: lower resources.cpus")
     return "; ".join(hints)

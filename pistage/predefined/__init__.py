@@ -29,7 +29,7 @@ class Example:
         self.file, self.text = file, text
         self.name = Path(file).stem
         found = _ABOUT.match(text)
-        assert found is not None, "an example does not say what it shows"
+        assert found is not None, "an example has no description"
         self.about = " ".join((found[1] or found[2]).replace("\n# ", " ").split()).partition(". ")[0].rstrip(".")
 
 

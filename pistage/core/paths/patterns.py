@@ -24,11 +24,11 @@ def clean_pattern(text: str, *, may_be_anywhere: bool = False) -> str:
     `may_be_anywhere`, the pattern may also be absolute or start with `~/`, the user's home directory.
     """
     if len(text) > limits.PATTERN_CHARS_MAX or any(char < " " or char == "\x7f" for char in text):
-        raise PathPatternError("is too long or holds a control character", "write a plain path")
+        raise PathPatternError("is too long or contains a control character", "write a plain path")
     if not text.strip():
         raise PathPatternError("is empty", "write a path")
     if text.startswith("!"):
-        raise PathPatternError("begins with '!'", "write what is left out in 'exclude'")
+        raise PathPatternError("starts with '!'", "list the files to omit in 'exclude'")
     parts = [part for part in text.split("/") if part not in {"", "."}]
     if ".." in parts:
         raise PathPatternError("contains '..'", "write the path without '..'")
@@ -39,5 +39,5 @@ def clean_pattern(text: str, *, may_be_anywhere: bool = False) -> str:
     if not may_be_anywhere and is_home:
         raise PathPatternError("is in a home directory", "write it below /workspace, where the steps put the files")
     if (is_absolute and not parts) or parts == ["~"]:
-        raise PathPatternError("is everything that there is", "name the directories in it")
+        raise PathPatternError("matches the whole root or home directory", "name the directories in it")
     return "/" * is_absolute + "/".join(parts) or "."

@@ -26,8 +26,8 @@ def with_mounts(plan: Plan, mounts: Sequence[Mount]) -> Plan:
             if mount.target in taken:
                 raise PistageError(
                     Code.INVALID,
-                    f"the definition already mounts something at {mount.target}",
-                    hint="choose another place",
+                    f"the pipeline file already mounts something at {mount.target}",
+                    hint="choose another mount target",
                 )
         return replace(context, mounts=(*context.mounts, *mounts))
 

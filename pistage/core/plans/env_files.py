@@ -55,7 +55,7 @@ def texts_in(step: Step) -> Iterable[str]:
 
 def _variable(name: str, content: bytes) -> str:
     if not NAME.fullmatch(name):
-        said = f"the file {name!a} in ${ENV} has no name of a variable"
+        said = f"the file {name!a} in ${ENV} is not a valid variable name"
         raise ValueError(f"{said}: start with a letter, followed by letters, digits and '_'")
     label = f"the variable '{name}' in ${ENV}"
     if _RESERVED.match(name):

@@ -53,15 +53,15 @@ def omitted_parameters(step: Step) -> Sequence[Parameter]:
 
 def oversized_arguments(step: Step) -> Iterator[str]:
     """Yield a message for each kernel size limit that the step exceeds even without its parameters."""
-    most = f"bytes; a process takes at most {limits.WORD_BYTES_MAX} in one"
     for name, value in step.env.items():
         if _variable_bytes(name, value) > limits.WORD_BYTES_MAX:
-            yield f"the variable {name} has {bytes_of(value)} {most}"
+            most = max(0, limits.WORD_BYTES_MAX - _variable_bytes(name, ""))
+            yield f"the variable {name} has {bytes_of(value)} bytes; a variable with this name can have at most {most}"
     for word in (*(step.entrypoint or ()), *(step.command or ())):
         if bytes_of(word) > limits.WORD_BYTES_MAX:
-            yield f"a word of the command has {bytes_of(word)} {most}"
+            yield f"an argument of the command has {bytes_of(word)} bytes; Linux allows at most {limits.WORD_BYTES_MAX}"
     if (size := _given_bytes(step)) > limits.ARGUMENTS_BYTES_MAX:
-        yield f"the command and its variables have {size} bytes; a process takes at most {limits.ARGUMENTS_BYTES_MAX}"
+        yield f"the command and its variables have {size} bytes; the limit is {limits.ARGUMENTS_BYTES_MAX}"
 
 
 def bytes_of(text: str) -> int:

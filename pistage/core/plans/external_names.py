@@ -24,7 +24,7 @@ class ReservedNameError(PistageError):
 
     def __init__(self, name: str) -> None:
         message = f"the name {name} is reserved for the external volumes and networks of projects"
-        super().__init__(Code.FORBIDDEN, message, hint=f"choose one that does not begin with {_OF_PROJECTS!r}")
+        super().__init__(Code.FORBIDDEN, message, hint=f"choose one that does not start with {_OF_PROJECTS!r}")
 
 
 def external_name(project: str, name: str) -> str:

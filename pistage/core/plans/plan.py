@@ -117,7 +117,7 @@ class Constraint(Frozen):
 
 
 class RegistryAuth(Frozen):
-    """Registry credentials for pulling an image. They are never logged or shown; `redacted` removes them from a plan."""
+    """Registry credentials for image pulls. They are never logged or shown; `redacted` removes them from a plan."""
 
     username: Hidden[str] = ""
     password: Hidden[str] = ""

@@ -38,14 +38,16 @@ def registry_host(text: str) -> str:
         inner = host.partition("://")[2] or host
         bare = inner.partition("/")[0]
         hint = f"write {bare}" if _HOST.fullmatch(bare) else "write the host as in an image name: ghcr.io"
-        raise PistageError(Code.INVALID, f"{text[:100]!r} is not just the host of a registry", hint=hint)
+        raise PistageError(
+            Code.INVALID, f"{text[:100]!r} must be only a registry host, without a scheme or path", hint=hint
+        )
     found = _HOST.fullmatch(host)
     if found is None or len(host) > _HOST_CHARS_MAX or not 0 < int(found[2] or 1) <= _PORT_MAX:
         hint = "write the host as in an image name: ghcr.io, or registry.example.org:5000"
         raise PistageError(Code.INVALID, f"{text[:100]!r} is not the host of a registry", hint=hint)
     if not _is_host(host):
         hint = f"write a port if it is a machine, {host}:5000; Docker Hub is {DOCKER_HUB}"
-        message = f"no image comes from a registry {host!r}: a host has a dot or a port"
+        message = f"{host!r} cannot be a registry host: it must contain a dot or a port"
         raise PistageError(Code.INVALID, message, hint=hint)
     return host
 
@@ -53,12 +55,12 @@ def registry_host(text: str) -> str:
 def refuse_unless_username(username: str) -> None:
     """Raise an `invalid` error unless `username` is valid for a registry login."""
     if not username:
-        raise PistageError(Code.INVALID, "the name of the user is empty", hint="name it with -u")
+        raise PistageError(Code.INVALID, "the user name is empty", hint="give it with -u")
     if ":" in username or not username.isprintable():
         # HTTP Basic authentication cannot send such a name (RFC 7617 §2). The message does not quote it, because a
         # password may follow the colon.
-        hint = "give the password apart from it"
-        raise PistageError(Code.INVALID, "the name of a user has no colon, and no control characters", hint=hint)
+        hint = "give the password separately"
+        raise PistageError(Code.INVALID, "the user name must not contain a colon or control characters", hint=hint)
 
 
 def registry_of(image: str) -> str:

@@ -26,7 +26,7 @@ class LateText(Frozen):
 
     `given` is the JSON of the parameters that are already known, with numbers in their original spelling. `late` holds
     the parameters that are runtime expressions themselves. Names in `given` that start with `$` control how the result
-    is processed (see `core.definition.planner.runtime_expressions`).
+    is processed (see `core.definition.readers.runtime_expressions`).
     """
 
     template: str

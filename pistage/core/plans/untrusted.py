@@ -27,15 +27,15 @@ GUARDED: Final = {
         "queue": "`confined`",
         "notify": "`confined`",
         "pins": "the planner finds only actions that are open",
-        "priority": "a stranger's run begins with 0",
-        "concurrency": "each stranger has groups of their own",
-        "fingerprints": "no trusted run relies on a stranger's result",
+        "priority": "an untrusted run starts with priority 0",
+        "concurrency": "each external contributor has separate groups",
+        "fingerprints": "no trusted run relies on an untrusted result",
         "volumes": "external ones are read-only",
         "networks": "`allow_untrusted` of agents",
     },
     Task: {
         "constraints": "`allow_untrusted` of agents",
-        "checkout": "strangers have mirrors of their own",
+        "checkout": "untrusted runs use separate mirrors",
         "reuse": "an untrusted run leaves no result, and removes none",
         "deploys": "the leader refuses every deployment of an untrusted run",
     },
@@ -51,7 +51,7 @@ GUARDED: Final = {
         "mounts": "what outlasts the run is read-only",
         "secrets": "the rule of each secret",
     },
-    Step: {"secrets": "the rule of each secret", "cache": "each stranger stores caches of their own"},
+    Step: {"secrets": "the rule of each secret", "cache": "each external contributor has separate caches"},
 }
 _ALLOWED: Final = {kind: {*names.split(), *GUARDED[kind]} for kind, names in OWN.items()}
 

@@ -63,14 +63,14 @@ class CoverageReport:
             more = line + 1 - len(marks)
             self._marks_bytes += more
             if self._marks_bytes > _MARKS_BYTES_MAX:
-                raise ReportError("is about too many lines")
+                raise ReportError("covers too many lines")
             marks.extend(bytes(more))
         marks[line] = max(marks[line], _COVERED if is_covered else _KNOWN)
 
     def mark_block(self, place: bytes, statements: int, *, is_covered: bool) -> None:
         """Record a block of Go code. Profiles of several packages may repeat the same block."""
         if place not in self._blocks and len(self._blocks) >= _BLOCKS_MAX:
-            raise ReportError("is about too many blocks")
+            raise ReportError("covers too many blocks")
         self.marked += 1
         self._blocks[place] = max(self._blocks.get(place, -statements), statements if is_covered else -statements)
 
@@ -103,7 +103,7 @@ class CoverageReader:
         assert self._format is not None, "it was just set"
         self._format.close()
         if self._report.marked == self._marked_before:
-            raise ReportError("is about no line of code")
+            raise ReportError("lists no lines of code")
 
     def _begin(self) -> None:
         begin = self._head.removeprefix(b"\xef\xbb\xbf").lstrip()
@@ -114,7 +114,7 @@ class CoverageReader:
         elif re.match(rb"(?:TN|SF|VER|#)", begin):
             self._format = _Lcov(self._report)
         else:
-            raise ReportError("is empty" if not begin else "is neither XML nor lcov nor a profile of Go")
+            raise ReportError("is empty" if not begin else "is not XML, lcov or a Go coverage profile")
         self._format.feed(self._head)
         self._head = b""
 
@@ -139,9 +139,7 @@ class _Xml:
 
     def _begin(self, name: str, about: Mapping[str, str]) -> None:
         if not self._open and name not in {"coverage", "report"}:
-            raise ReportError(
-                f"is XML, but not of Cobertura, JaCoCo or Clover: it begins with <{beginning_of(name, 40)}>"
-            )
+            raise ReportError(f"is XML, but not Cobertura, JaCoCo or Clover: it starts with <{beginning_of(name, 40)}>")
         self._open.append((name, about))
         match name, [above for above, _ in self._open[:2]]:
             case "line", _:
@@ -197,7 +195,7 @@ class _Lcov(_Lines):
     def close(self) -> None:
         super().close()
         if self._is_in_record:
-            raise ReportError("breaks off: its last file has no end_of_record")
+            raise ReportError("is truncated: its last file has no end_of_record")
 
     def read(self, line: bytes) -> None:
         if line.startswith(b"SF:"):

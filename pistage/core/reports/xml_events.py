@@ -16,7 +16,7 @@ _PIECE_BYTES: Final = 1 << 16
 
 
 class ReportError(ValueError):
-    """A report could not be parsed completely. The message is a predicate that follows the file's name in a sentence."""
+    """A report could not be parsed completely. The message completes a sentence that starts with the file's name."""
 
 
 class XmlEvents:
@@ -58,7 +58,7 @@ class XmlEvents:
             self._parser.Parse(data, is_last)
         except expat.ExpatError as error:
             if is_last and self._depth:
-                raise ReportError(f"breaks off in line {error.lineno}") from None
+                raise ReportError(f"is truncated at line {error.lineno}") from None
             raise ReportError(f"is not valid XML at line {error.lineno}: {expat.ErrorString(error.code)}") from None
         except (LookupError, ValueError) as error:
             if isinstance(error, ReportError):
@@ -68,7 +68,7 @@ class XmlEvents:
     def _open(self, name: str, attributes: Mapping[str, str]) -> None:
         self._depth += 1
         if self._depth > _DEPTH_MAX:
-            raise ReportError(f"has more than {_DEPTH_MAX} elements inside each other")
+            raise ReportError(f"is nested more than {_DEPTH_MAX} elements deep")
         self._begin(_local(name), attributes)
 
     def _close(self, name: str) -> None:

@@ -28,7 +28,7 @@ def checked_url(text: str) -> str:
         raise PistageError(
             Code.INVALID,
             "the address must be https://HOST/PATH or http://HOST/PATH, without a login and without a query",
-            hint="SSH is not spoken; a token or password comes from a file",
+            hint="SSH is not supported; pass a token or password in a file",
         )
     return text.rstrip("/")
 

@@ -44,7 +44,7 @@ def read_advertisement(answer: bytes) -> Advertisement:
             if capability.startswith(_DEFAULT):
                 default_branch = capability.removeprefix(_DEFAULT)
             elif capability == "object-format=sha256":
-                raise PistageError(Code.INVALID, "it names its commits by SHA-256", hint="only SHA-1 is read")
+                raise PistageError(Code.INVALID, "it uses SHA-256 commit ids", hint="only SHA-1 is supported")
     if len(commits) > limits.HEADS_MAX:
         message = f"it has {len(commits):,} branches and tags; at most {limits.HEADS_MAX:,} are followed"
         raise PistageError(Code.TOO_LARGE, message, hint="delete old ones")
@@ -52,7 +52,7 @@ def read_advertisement(answer: bytes) -> Advertisement:
 
 
 def _packets(answer: bytes) -> Iterator[bytes]:
-    """Yield the payloads of the response's pkt-lines. The service name and the ref list each end with a flush packet."""
+    """Yield the payload of each pkt-line. The service name and the ref list each end with a flush packet."""
     at = flushes = 0
     while flushes < 2:
         length = int(answer[at : at + 4], 16) if _LENGTH.match(answer, at) else -1
@@ -63,4 +63,4 @@ def _packets(answer: bytes) -> Iterator[bytes]:
             at += length
         else:
             hint = "give the address that `git clone` takes, of a server that speaks Git's smart HTTP"
-            raise PistageError(Code.INVALID, "its answer is not a complete list of branches", hint=hint)
+            raise PistageError(Code.INVALID, "its response is not a complete list of branches", hint=hint)

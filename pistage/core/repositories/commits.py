@@ -70,9 +70,9 @@ def unreadable(reason: str) -> bytes:
 def refuse_unless_few(sizes: Mapping[str, int]) -> None:
     """Raise a `too_large` error if a commit has too many or too large pipeline files. `sizes` is keyed by path."""
     if len(sizes) > limits.COMMIT_FILES_MAX:
-        message = f"{DIRECTORY}/ has {len(sizes)} definitions; at most {limits.COMMIT_FILES_MAX} are read"
-        raise PistageError(Code.TOO_LARGE, message, hint="join some, or use a matrix")
+        message = f"{DIRECTORY}/ has {len(sizes)} pipeline files; at most {limits.COMMIT_FILES_MAX} are read"
+        raise PistageError(Code.TOO_LARGE, message, hint="merge some of them, or use a matrix")
     if (total := sum(sizes.values())) > limits.COMMIT_FILES_BYTES_MAX:
         largest, most = max(sizes, key=sizes.__getitem__), limits.COMMIT_FILES_BYTES_MAX // limits.MIB
-        message = f"the definitions in {DIRECTORY}/ have {total:,} bytes; at most {most} MiB are read"
+        message = f"the pipeline files in {DIRECTORY}/ have {total:,} bytes; at most {most} MiB are read"
         raise PistageError(Code.TOO_LARGE, message, hint=f"the largest is {largest[:200]!r}; keep data elsewhere")

@@ -208,12 +208,12 @@ def state_and_description(run: RunStanding) -> tuple[StatusState, str]:
 def _standing(run: RunStanding) -> tuple[StatusState, str]:
     if not run.state.is_terminal:
         if run.waits_for_approval:
-            return StatusState.PENDING, f"#{run.number} waits for an approval"
+            return StatusState.PENDING, f"#{run.number} is waiting for approval"
         is_running = run.state is State.RUNNING
         return (
-            (StatusState.RUNNING, f"#{run.number} runs")
+            (StatusState.RUNNING, f"#{run.number} is running")
             if is_running
-            else (StatusState.PENDING, f"#{run.number} waits")
+            else (StatusState.PENDING, f"#{run.number} is queued")
         )
     if run.state is State.SUCCEEDED:
         how = "had nothing to do" if run.seconds is None else f"succeeded in {_duration(run.seconds)}"

@@ -86,7 +86,7 @@ class CommitFiles:
             near = [line for span in spans for line in lines[span]] if root else lines
             if term != (root,):
                 if not self._may_match(len(near) * len(term)):
-                    hint = "begin the patterns with a directory"
+                    hint = "start each pattern with a directory"
                     raise PistageError(Code.TOO_LARGE, "the run's reuse.paths take too long to match", hint=hint)
                 passes = expression_of_list(term).fullmatch
                 names = [path for span in spans for path in paths[span]] if root else paths

@@ -74,16 +74,16 @@ NOT_KEYED: Final[Mapping[type, Mapping[str, str]]] = {
         "late": "the resolved task has the values",
         "matrix": "a job has only its own values",
         "gang": "it only places tasks",
-        "queue_timeout_s": "it ends before the task begins",
-        "hold_s": "a task that was held leaves no result",
+        "queue_timeout_s": "it only applies before the task starts",
+        "hold_s": "a task that was paused stores no result",
     },
     Reuse: {"is_fresh": "a fresh result replaces the earlier one"},
-    Parameter: {"origin": "it is only for people"},
+    Parameter: {"origin": "it is only for display"},
 }
 
 
 class TaskInputs(Frozen):
-    """All inputs that a task's result depends on. The mappings hold digests or versions that change with the content."""
+    """All inputs that a task's result depends on. Each value in the mappings changes whenever its input does."""
 
     scope: tuple[str, ...]  # the scope in which results are shared; see `cache_owners`
     task: Task  # with runtime expressions resolved; for a matrix job, with the job's name

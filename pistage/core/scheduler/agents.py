@@ -151,7 +151,7 @@ class AgentLoad(Mutable, kw_only=False):
         if self.kept_for is not None and self.kept_for != task:
             yield "reserved for a task that has waited longer"
         if used.slots >= whole.slots:
-            yield f"0 of {whole.slots} places free"
+            yield f"0 of {whole.slots} slots free"
         if want.cpus_milli and used.cpus_milli + want.cpus_milli > whole.cpus_milli:
             yield f"{(whole.cpus_milli - used.cpus_milli) / 1000:.1f} of {want.cpus_milli / 1000:.1f} CPUs free"
         if want.memory_bytes and used.memory_bytes + want.memory_bytes > whole.memory_bytes:

@@ -75,7 +75,7 @@ def decide(view: View, now: int, *, most: int = PLACED_AT_ONCE_MAX) -> Decision:
     ranked_max = view.fleet.ranked + _RANKED_AT_ONCE_MAX
     while len(placements) < most and view.fleet.ranked < ranked_max and (line := turns.next()) is not None:
         entry = view.entry(line.first[1:])
-        assert entry is not None, "who stands in a line waits"
+        assert entry is not None, "a task in a waiting line is queued"
         agent = line.shape.best(view.fleet, line.band.queue.placing, entry.task.tried_on)
         # An agent that handed the task back is worse than one where it failed.
         if agent is not None and agent.info.id == entry.task.returned_by:

@@ -68,7 +68,7 @@ class Explanation(Frozen):
                 "not connected)"
             )
         if not all(one.reasons for one in self.agents):
-            return "its turn comes" if self.turn is None else _position_text(self.turn)
+            return "waiting for its turn" if self.turn is None else _position_text(self.turn)
         alike: dict[str, list[str]] = {}
         for one in self.agents:
             alike.setdefault(", ".join(one.reasons), []).append(one.agent)
@@ -79,7 +79,7 @@ class Explanation(Frozen):
 
 def _position_text(turn: QueuePosition) -> str:
     behind = f", behind tasks of {turn.behind}" if turn.behind is not None else ""
-    return f"place {turn.place} of {turn.count} in the queue{behind}"
+    return f"position {turn.place} of {turn.count} in the queue{behind}"
 
 
 class Explainer:
@@ -134,7 +134,7 @@ class Explainer:
         if shape.pin is None and agent.info.id in shape.refused_by:
             return ["has refused this task"]
         if shape.pin is None and agent.is_spent:
-            return ["has had its one task"]
+            return ["is a single-task agent that already has its task"]
         return list(agent.obstacles(shape.demand.resources, task))
 
     def _holds(self, entry: QueuedTask) -> list[str]:
@@ -270,8 +270,8 @@ def other_agents(project: ProjectLoad, count: int, *, is_all: bool) -> str:
     if not project.uses_shared_agents:
         remedy = f"a cluster administrator can change that: `pistage project set {name} --shared-agents`"
         return f"project {project.name} uses only its own agents ({remedy})"
-    return f"{count} more {'agent is' if count == 1 else 'agents are'} given to other projects"
+    return f"{count} more {'agent is' if count == 1 else 'agents are'} assigned to other projects"
 
 
 def _remedy(project: ProjectLoad, option: str) -> str:
-    return f"a cluster administrator changes the quota: `pistage project set {shlex.quote(project.name)} {option}`"
+    return f"a cluster administrator can raise the quota: `pistage project set {shlex.quote(project.name)} {option}`"

@@ -161,7 +161,7 @@ class Fleet:
 
 
 class Moves:
-    """A bounded log of the agents whose rank may have improved. A reader that falls behind must rank all agents again."""
+    """A bounded log of the agents whose rank may have improved. Readers that fall behind rank all agents again."""
 
     def __init__(self) -> None:
         self._agents: list[str] = []

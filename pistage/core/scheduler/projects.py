@@ -25,7 +25,7 @@ class ProjectLoad(Mutable, kw_only=False, eq=False):
         return self.is_full_for(is_untrusted=True)
 
     def is_full_for(self, *, is_untrusted: bool) -> bool:
-        """Return whether the storage quota blocks a new run. Data of untrusted runs only blocks other untrusted runs."""
+        """Return whether the storage quota blocks a new run. Untrusted runs' data only blocks untrusted runs."""
         counted = self.stored_bytes - (0 if is_untrusted else self.untrusted_bytes)
         return self.quota.stored_bytes is not None and counted >= self.quota.stored_bytes
 

@@ -54,7 +54,7 @@ class Band(Mutable, kw_only=False):
     project: ProjectLoad = field(default_factory=ProjectLoad)
 
     def level(self, now: int) -> int:
-        """Return the band's effective priority: its base priority plus one point per `AGEING_MS` without a placement."""
+        """Return the effective priority: the base priority plus one point per `AGEING_MS` without a placement."""
         of_queue = 0 if self.is_untrusted else self.queue.priority
         return of_queue + self.priority + max(0, now - self.served_at) // AGEING_MS
 

@@ -116,7 +116,7 @@ class View:
             refused_by=task.refused_by,
         )
 
-    # --- state changes and placements ---
+    # --- state changes and placements -----------------------------------------------------------------------------
 
     def take(self, change: ch.Change, now: int) -> None:  # noqa: PLR0912 - one arm a change
         """Apply a state change. Changes must arrive in the order of the Raft log, exactly once each."""

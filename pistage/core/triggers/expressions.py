@@ -26,7 +26,7 @@ Path = tuple[str | int, ...]
 
 
 class ExpressionError(Exception):
-    """An invalid payload expression. `message` is a predicate that follows the expression, and `hint` suggests a fix."""
+    """An invalid payload expression. `message` completes the sentence "The expression …"; `hint` suggests a fix."""
 
     def __init__(self, message: str, hint: str = _SAMPLE) -> None:
         super().__init__(message)
@@ -51,7 +51,7 @@ class Found(Frozen, kw_only=False):
 def parse_expression(text: str) -> PathExpression:
     """Parse a payload expression. Raise `ExpressionError` if it is invalid."""
     if len(text) > limits.EXPRESSION_CHARS_MAX:
-        raise ExpressionError(f"has {len(text)} characters; at most {limits.EXPRESSION_CHARS_MAX} are taken")
+        raise ExpressionError(f"has {len(text)} characters; at most {limits.EXPRESSION_CHARS_MAX} are allowed")
     path, mark, literal = text.partition("??")
     parts = _path(path.strip())
     return PathExpression(parts, True, _literal(literal.strip())) if mark else PathExpression(parts)
@@ -77,7 +77,7 @@ def find(expression: PathExpression, payload: object) -> Found:
 
 def _path(text: str) -> tuple[str | int, ...]:
     if not text:
-        raise ExpressionError("names nothing of the payload")
+        raise ExpressionError("has no path into the payload")
     parts: list[str | int] = []
     position = 0
     while True:
@@ -110,7 +110,7 @@ def _literal(text: str) -> Scalar:
     if value is None or isinstance(value, str | int) or (isinstance(value, float) and isfinite(value)):
         return value
     raise ExpressionError(
-        "has no literal behind '??'", 'a literal is a JSON text, number, boolean or null: ?? "main", ?? 0, ?? null'
+        "has no literal after '??'", 'a literal is a JSON string, number, boolean or null: ?? "main", ?? 0, ?? null'
     )
 
 

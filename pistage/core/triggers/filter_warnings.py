@@ -14,7 +14,7 @@ from pistage.errors import closest_match
 _EVENTS: Final = ("push", "pull_request", "pull_request_review", "issue_comment", "release", "workflow_run")
 _FORK: Final = "pull_request.head.repo.fork"
 _OF_REQUESTS: Final = re.compile(r"pull_request|merge_request|object_attributes")
-_ONE_BY_ONE: Final = "give each value by itself"
+_ONE_BY_ONE: Final = "give each value separately"
 
 
 def odd_filters(webhook: Webhook) -> Iterator[Finding]:
@@ -27,7 +27,7 @@ def odd_filters(webhook: Webhook) -> Iterator[Finding]:
         yield from _of_values("untrusted", webhook.untrusted)
     elif not webhook.untrusted and any(map(_OF_REQUESTS.match, (*webhook.events, *webhook.inputs.values()))):
         hint = f"unless only members can open one, add --untrusted {_FORK}=true"
-        yield _finding("untrusted", "the runs of all pull requests are trusted, also those of forks", hint)
+        yield _finding("untrusted", "the runs of all pull requests are trusted, including those from forks", hint)
     yield from _of_values("when", webhook.when)
     for event in webhook.events:
         if event not in _EVENTS and (near := closest_match(event, _EVENTS)):

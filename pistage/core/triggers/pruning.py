@@ -44,7 +44,7 @@ def prune(payload: bytes, paths: Iterable[Path]) -> bytes:
     pruner = _Pruner(payload)
     kept = pruner.value(tree)
     if pruner.next():
-        raise ValueError("something follows")
+        raise ValueError("unexpected data after the value")
     return kept
 
 
@@ -119,11 +119,11 @@ class _Pruner:
             self._take(_BETWEEN)
             bracket = self._text[self._at : self._at + 1]
             if not bracket or bracket == b'"':
-                raise ValueError("it ends too soon")
+                raise ValueError("unexpected end of data")
             depth += 1 if bracket in b"{[" else -1
             self._at += 1
             if depth > _DEPTH_MAX:
-                raise ValueError("it is nested too deep")
+                raise ValueError("nested too deeply")
 
     def _separate(self, closer: bytes) -> None:
         if (char := self.next()) == b",":
@@ -134,6 +134,6 @@ class _Pruner:
     def _take(self, pattern: re.Pattern[bytes]) -> re.Match[bytes]:
         found = pattern.match(self._text, self._at)
         if found is None:
-            raise ValueError("something else is expected")
+            raise ValueError("unexpected character")
         self._at = found.end()
         return found

@@ -60,12 +60,12 @@ def parse_webhook(
             _check_expression(report, ("inputs", name), text)
             if name in parameters:
                 message = f"the input '{shortened(name)}' is both in 'inputs' and in 'with'"
-                report.error(_at("inputs", name), "same-name", message, "take it out of one of them")
+                report.error(_at("inputs", name), "same-name", message, "remove it from one of them")
         wanted = {path: _condition_values(report, "when", path, said) for path, said in when.items()}
         of_strangers = {path: _condition_values(report, "untrusted", path, said) for path, said in strangers.items()}
         patterns = [_pattern(report, pattern) for pattern in changes[: limits.WEBHOOK_EVENTS_MAX + 1]]
         if len(patterns) > limits.WEBHOOK_EVENTS_MAX:
-            report.error(_at("changes"), "too-many", f"'changes' is at most {limits.WEBHOOK_EVENTS_MAX} patterns")
+            report.error(_at("changes"), "too-many", f"'changes' can have at most {limits.WEBHOOK_EVENTS_MAX} patterns")
         window_ms = WINDOW_DEFAULT_MS if window_s is None else round(window_s * 1000)
         if not _WINDOW_MIN_MS <= window_ms <= _WINDOW_MAX_MS:
             span = f"{_WINDOW_MIN_MS // 1000} to {_WINDOW_MAX_MS // 1000} s"
@@ -175,7 +175,9 @@ def inputs_from(webhook: Webhook, payload: Mapping[str, Any]) -> dict[str, Any]:
             report.error(_at("inputs", name), "missing-in-payload", message, f"give a default: {text} ?? null")
         elif not _is_plain(found.value):
             message = f"{shortened(text, 80)}, which {label} needs, is {describe_value(found.value)}"
-            report.error(_at("inputs", name), "no-value", message, "name a single value in it, or a list of such")
+            report.error(
+                _at("inputs", name), "no-value", message, "select a single value in it, or a list of single values"
+            )
         elif found.value is not None:
             values[name] = found.value
     if lint_report.errors:
@@ -193,9 +195,9 @@ def _check_size(
     for label, said in {"inputs": inputs, "with": parameters, **conditions}.items():
         count = len(said)
         if count > limits.INPUTS_MAX:
-            report.error(_at(label), "too-many", f"'{label}' has {count} names; at most {limits.INPUTS_MAX} are taken")
+            report.error(_at(label), "too-many", f"'{label}' has {count} names; the limit is {limits.INPUTS_MAX}")
     if len(events) > limits.WEBHOOK_EVENTS_MAX or any(not 0 < len(event) <= 100 for event in events):
-        message = f"'events' is at most {limits.WEBHOOK_EVENTS_MAX} names of 1 to 100 characters"
+        message = f"'events' can have at most {limits.WEBHOOK_EVENTS_MAX} names of 1 to 100 characters"
         report.error(_at("events"), "bad-events", message)
     if (problem := problem_of_stored([parameters, conditions])) is not None:
         report.error(SourcePosition(), "bad-number", f"in 'with' or 'when', {problem}", "put it in quotes")
@@ -217,7 +219,7 @@ def _check_expression(report: DocumentReport, at: tuple[str, ...], text: str) ->
 def _pattern(report: DocumentReport, text: str) -> str:
     if text.startswith("!"):  # elsewhere this excludes files; here it would be a literal name that never matches
         message = f"the pattern '{shortened(text)}' excludes files"
-        report.error(_at("changes"), "bad-pattern", message, "name only files that are, for example web/**")
+        report.error(_at("changes"), "bad-pattern", message, "list only files to include, such as web/**")
         return ""
     try:
         return clean_pattern(text)

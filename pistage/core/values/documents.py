@@ -26,8 +26,8 @@ def read_tree(text: str) -> YamlText:
         text = "\n" * text.count("\n", 0, fenced.start(1)) + fenced[1]
     if (found := _CONTROL.search(text)) is not None:
         line, column = position_after(text[: found.start()])
-        message = f"the document holds the control character U+{ord(found[0]):04X}"
-        hint = "take it out, or write it as an escape inside double quotes"
+        message = f"the document contains the control character U+{ord(found[0]):04X}"
+        hint = "remove it, or write it as an escape inside double quotes"
         raise UnreadableError("bad-character", message, hint, SourcePosition(line=line, column=column))
     if not looks_like_json(text):
         return read_yaml(text)

@@ -27,7 +27,7 @@ _START: Final = re.compile(_GAP.pattern + r"""\{(?>(?:[ \t\n\r]|//[^\n]*+)*)["}]
 _WORD: Final = re.compile(r"-?[A-Za-z0-9_.+-]+")
 _NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?")
 _WORDS: Final = {"true": ScalarKind.BOOLEAN, "false": ScalarKind.BOOLEAN, "null": ScalarKind.NULL}
-_HINT: Final = "texts and keys stand in double quotes, and a ',' between two values"
+_HINT: Final = "put strings and keys in double quotes, and a ',' between two values"
 
 
 def looks_like_json(text: str) -> bool:
@@ -120,7 +120,7 @@ class _Reader:
             text, self._at = scanstring(self._text, begun + 1, True)
         except JSONDecodeError as error:
             self._at = error.pos
-            raise self._wrong("a text in double quotes that ends on its line", path) from None
+            raise self._wrong("a double-quoted string that ends on the same line", path) from None
         if not text.isascii() or "\0" in text:
             self._bounds.characters(text, self._place(path, begun))
         return str(text)
@@ -132,7 +132,7 @@ class _Reader:
         return self._text[self._at : self._at + 1]
 
     def _place(self, path: Path, at: int | None = None) -> SourcePosition:
-        """Return the 1-based line and column of an offset. Counting resumes from the last call, to keep parsing linear."""
+        """Return the 1-based line and column of an offset. Counting resumes from the last call, for speed."""
         at = self._at if at is None else at
         if at < self._seen:
             self._seen, self._line, self._line_start = 0, 1, 0
@@ -148,9 +148,12 @@ class _Reader:
         code, hint = "bad-json", _HINT
         if char in OFFICE_QUOTES:
             code = "office-quotes"  # not "bad-json", because the YAML fallback would accept these quotes as text
-            came, hint = f"{char} (U+{ord(char):04X}), a quote of an office program", 'write " in its place'
+            came, hint = f"{char} (U+{ord(char):04X}), a typographic quote", 'replace it with "'
         elif char == "\\":
-            came, hint = "a '\\' that begins no escape", "write '\\\\' for each '\\', as in a path of Windows"
+            came, hint = (
+                "a '\\' that starts no valid escape",
+                "write '\\\\' for each '\\', for example in a Windows path",
+            )
         elif char and not char.isprintable():
             came = "the end of the line" if char == "\n" else describe_character(char)
         else:

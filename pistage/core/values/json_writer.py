@@ -46,7 +46,7 @@ def has_exact_json(value: Any) -> bool:
 
 
 def to_request(parameters: Mapping[str, Any]) -> Mapping[str, Any] | str:
-    """Prepare parameters for an API request: as an object if JSON preserves their spelling, and otherwise as a string."""
+    """Return parameters for an API request: an object if JSON preserves their spelling, and otherwise a string."""
     return parameters if has_exact_json(parameters) else dumps(parameters)
 
 

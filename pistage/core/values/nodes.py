@@ -187,8 +187,8 @@ class DocumentBounds(Mutable, kw_only=False):
         if self.count > limits.DOCUMENT_NODES_MAX:
             raise UnreadableError(
                 "too-many-nodes",
-                f"the document holds more than {limits.DOCUMENT_NODES_MAX} keys and values",
-                "take it apart into actions",
+                f"the document has more than {limits.DOCUMENT_NODES_MAX} keys and values",
+                "split it into actions",
                 SourcePosition(line=line, column=column),
             )
 
@@ -196,30 +196,32 @@ class DocumentBounds(Mutable, kw_only=False):
         """Raise `UnreadableError` if a mapping or list at nesting level `depth` is too deep."""
         if depth >= limits.DOCUMENT_DEPTH_MAX:
             message = f"the document is nested deeper than {limits.DOCUMENT_DEPTH_MAX} levels"
-            raise UnreadableError("too-deep", message, "take it apart into actions", place)
+            raise UnreadableError("too-deep", message, "split it into actions", place)
 
     def key(self, key: ScalarNode, keys: dict[str, ScalarNode]) -> None:
         """Reject a duplicate, empty or unsupported key. Otherwise add it to the `keys` of its mapping."""
         if key.text in keys:
-            message = f"the key '{shortened(key.text)}' is there twice: first on line {keys[key.text].line}"
+            message = f"the key '{shortened(key.text)}' appears twice: first on line {keys[key.text].line}"
             self.refuse(UnreadableError("repeated-key", message, "keep one of them", key))
         if key.text == "<<" and not self.may_merge:
-            raise UnreadableError("merge-key", "merge keys ('<<') are for YAML", "write the keys out", key)
+            raise UnreadableError("merge-key", "merge keys ('<<') are only allowed in YAML", "write the keys out", key)
         if not key.text:
             raise UnreadableError("bad-key", "a key is empty", "write a key before the ':'", key)
         keys[key.text] = key
 
     def no_key(self, place: SourcePosition) -> UnreadableError:
         """Build the error for a mapping or list that is used as a key."""
-        message, hint = "a key must be a text, not a mapping or a list", "quote the key if it is meant as text"
+        message, hint = "a key must be a string, not a mapping or a list", "quote the key if it is meant as a string"
         return UnreadableError("bad-key", message, hint, place)
 
     def characters(self, text: str, at: SourcePosition) -> None:
         """Reject NUL and surrogate characters, which escapes can produce but no command or file can contain."""
         found = _FORBIDDEN.search(text)
         if found:
-            message = f"a text holds the character U+{ord(found[0]):04X}, which no command or file can hold"
-            raise UnreadableError("bad-character", message, "take the escape out", at)
+            message = (
+                f"a string contains the character U+{ord(found[0]):04X}, which is not allowed in commands or files"
+            )
+            raise UnreadableError("bad-character", message, "remove the escape", at)
 
 
 _FORBIDDEN = re.compile("[\x00\ud800-\udfff]")

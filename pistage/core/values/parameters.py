@@ -100,7 +100,7 @@ def _mapping(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     made: dict[str, Any] = {}
     for key, value in pairs:
         if key in made:
-            raise ValueError(f"the key '{shortened(key)}' is there twice")
+            raise ValueError(f"the key '{shortened(key)}' appears twice")
         made[key] = value
     return made
 

@@ -133,15 +133,15 @@ def _decoded(data: bytes) -> str:
         before = data[len(mark) :][: error.start].decode(encoding, "replace")
     line, column = position_after(with_newlines(before))
     if encoding != "utf-8":
-        raise NoTextError("is not UTF-8, and as UTF-16 it is broken off or damaged", _SAVE, line, column)
-    raise NoTextError("is not UTF-8: what stands there is in another encoding, or is no text", _SAVE, line, column)
+        raise NoTextError("is not UTF-8, and as UTF-16 it is truncated or damaged", _SAVE, line, column)
+    raise NoTextError("is not UTF-8: the bytes here are binary or in another encoding", _SAVE, line, column)
 
 
 _SAVE: Final = "save it as UTF-8"
 
 
 def _unmarked(data: bytes) -> str:
-    """Guess the encoding of data with zero bytes but no byte-order mark. In UTF-16, every other byte of ASCII is zero."""
+    """Guess the encoding of data without a byte-order mark. In UTF-16, every other byte of ASCII is zero."""
     start = data[:4096]
     for first, encoding in ((1, "utf-16-le"), (0, "utf-16-be")):
         zeros, others = start[first::2].count(0), start[1 - first :: 2].count(0)

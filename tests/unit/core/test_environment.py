@@ -30,7 +30,7 @@ def test_the_longest_parameters_are_omitted_if_not_all_fit() -> None:
     [
         ("run: 'cat $PISTAGE_PARAM_NOTE'", "the parameter 'note' has 140000 bytes: too long for PISTAGE_PARAM_NOTE"),
         ("run: x\nenv: {BIG: '{{ .note }}'}", "the variable BIG has 140000 bytes"),
-        ("command: [echo, '{{ .note }}']", "a word of the command has 140000 bytes"),
+        ("command: [echo, '{{ .note }}']", "an argument of the command has 140000 bytes"),
     ],
 )
 def test_a_step_whose_process_could_not_start_is_refused(body: str, told: str) -> None:

@@ -44,7 +44,7 @@ def test_the_newest_runs_are_kept_up_to_the_limit() -> None:
     runs = [a_run(number, days_ago=10 - number) for number in range(1, 6)]
     decision = decided(Retention(runs_max=2), *runs)
     assert [drop.run_id for drop in decision.drops] == ["r1", "r2", "r3"]
-    assert {drop.reason for drop in decision.drops} == {"of its pipeline the newest 2 runs are kept"}
+    assert {drop.reason for drop in decision.drops} == {"only the newest 2 runs of its pipeline are kept"}
     assert decision.kept == Kept(runs=2, output_bytes=20) and decision.is_all
 
 
@@ -53,7 +53,7 @@ def test_the_newest_output_is_kept_up_to_the_size_limit() -> None:
     runs = [a_run(number, output_bytes=size, days_ago=10 - number) for number, size in enumerate(sizes, 1)]
     decision = decided(Retention(bytes_max=4 * limits.MIB), *runs)
     assert [drop.run_id for drop in decision.drops] == ["r1", "r2"]  # what is older than too much goes, however small
-    assert decision.drops[1].reason == "with it the output of its pipeline is more than 4 MiB"
+    assert decision.drops[1].reason == "the logs of its pipeline exceeded 4 MiB"
 
 
 def test_the_newest_run_is_not_dropped_for_its_size_but_for_its_age() -> None:

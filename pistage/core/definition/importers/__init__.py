@@ -4,5 +4,5 @@
 import`, and `lint` reports the remarks of that conversion. For other tools (`woodpecker`, `dagu`), `porting` lists all
 the changes that a file needs. `interpolation` finds syntax that other tools expand in values, also in pipeline files.
 Single keys of other tools in a pipeline file are explained by `pistage.core.definition.document.unknown_keys`. See
-docs/guides/migrating.md.
+docs/guides/migration.md.
 """

@@ -259,7 +259,7 @@ def draft_by(converter: Converter, root: MapNode, conversion: Conversion) -> Dra
         conversion.remarks, conversion.work = [], 0
         conversion.todo(draft, root, "the file is too large to be converted: split it up")
     if not draft.get("tasks") and "todo" not in draft:
-        conversion.todo(draft, root, "no job is left that can run on Linux: delete this file, or write its tasks")
+        conversion.todo(draft, root, "none of the jobs can run on Linux: delete this file, or write its tasks")
     return draft
 
 

@@ -54,7 +54,7 @@ def converted_crontab(text: str, machine: CronMachine) -> Iterator[tuple[Draft, 
             else ("", "", entry and entry[2])
         )
         if entry is None or not command:
-            conversion.todo(draft, at, f"this is no line of a crontab: {shortened(line)}")
+            conversion.todo(draft, at, f"this is not a valid crontab line: {shortened(line)}")
         else:
             draft |= {"name": _name_of(command) or draft["name"], "retry": 0, "timeout": "7d", "checkout": False}
             draft["agent"] = [f"host={machine.host}", "runtime=host"]

@@ -31,15 +31,14 @@ def ported_dag(root: MapNode, report: DocumentReport) -> Node:
 
 
 def _steps(key: ForeignKey) -> Entries:
-    hint = (
-        "name an 'image' with its programs, and mount its files by 'volumes'; or give it to an agent with runtime: host"
-    )
-    key.report.warn(key.at, "no-image", "steps use the programs and files of the machine there, and here none", hint)
+    hint = "set an 'image' that has the programs and mount the files with 'volumes', or use an agent with runtime: host"
+    message = "in Dagu, steps use the host's programs and files; in Pistage they are isolated from the host"
+    key.report.warn(key.at, "no-image", message, hint)
     written = key.value.entries.values() if isinstance(key.value, MapNode) else items_of(key.value)
     steps = list_node(key.value, [ported_step(one, _STEP, key.report) for one in written])
     hint = "write tasks: {main: […]}, with the steps in it"
     if any(isinstance(one, MapNode) and one.entries.keys() & {"depends", "output"} for one in written):
-        hint = "write tasks: {NAME: {needs: …, run: …}}, with a task for each step; tasks share files by 'volumes'"
+        hint = "write tasks: {NAME: {needs: …, run: …}}, with a task for each step; tasks share files through 'volumes'"
     return key.is_called("tasks", hint, map_node(key.value, {"main": steps}))
 
 
@@ -47,14 +46,14 @@ def _command(key: ForeignKey) -> Entries:
     if "script" in key.owner.entries:
         return key.is_called("language", "write the language of the script: python, node, sh or bash")
     return key.is_called(
-        "run", "write run: …; no shell reads 'command', and no variable is put in", lines_of(key.value)
+        "run", "write run: …; 'command' runs without a shell, so variables are not expanded", lines_of(key.value)
     )
 
 
 def _script(key: ForeignKey) -> Entries:
     if "command" in key.owner.entries or key.text.startswith("#!"):
         return {}
-    return key.is_called("run", "write run: … for the commands of a shell", lines_of(key.value))
+    return key.is_called("run", "write run: … for shell commands", lines_of(key.value))
 
 
 def _env(key: ForeignKey) -> Entries:
@@ -71,13 +70,15 @@ def _params(key: ForeignKey) -> Entries:
     names = [name for item in items_of(key.value) if isinstance(item, MapNode) for name in item.entries]
     names += [name for text in texts_of(key.value) for name in re.findall(r"(?:^|\s)([A-Za-z_]\w*)=", text)]
     env = ", ".join(f"{name}: '{{{{ .{name} }}}}'" for name in names or ["NAME"])
-    return key.is_called("with", f"write with: {{NAME: value}} and env: {{{env}}}; there is no $1, each has a name")
+    return key.is_called(
+        "with", f"write with: {{NAME: value}} and env: {{{env}}}; parameters are named, so there is no $1"
+    )
 
 
 def _output(key: ForeignKey) -> Entries:
     name = shortened(key.text)
     hint = (
-        f'write outputs: [{name}], and print into "$PISTAGE_OUTPUTS/{name}"; a group that needs this one gets it by'
+        f'write outputs: [{name}], and print into "$PISTAGE_OUTPUTS/{name}"; a task that needs this one reads it with'
         f" env: {{{name}: '{{{{ .needs.TASK.outputs.{name} }}}}'}}"
     )
     return key.is_called("outputs", hint)
@@ -90,10 +91,10 @@ def _retry(key: ForeignKey) -> Entries:
 
 
 _PRECONDITIONS: Final = gone(
-    "'when' compares parameters and outputs and runs nothing: let a task before it write the value as an output"
+    "'when' cannot run commands, only compare parameters and outputs: write the value as an output of an earlier task"
 )
-_TO_FILE: Final = gone("remove it, or let the script write the file; pistage logs has what steps print")
-_HANDLERS: Final = gone("write a task for each that needs all others, with when: failure, success or always")
+_TO_FILE: Final = gone("remove it, or let the script write the file; pistage logs shows what steps print")
+_HANDLERS: Final = gone("write each handler as a task that needs all others, with when: failure, success or always")
 _BOTH: Final[Mapping[str, Rule]] = {"env": _env, "precondition": _PRECONDITIONS, "preconditions": _PRECONDITIONS}
 _TOP: Final[Mapping[str, Rule]] = {
     **_BOTH,
@@ -102,7 +103,7 @@ _TOP: Final[Mapping[str, Rule]] = {
     "handlerOn": _HANDLERS,
     "handler_on": _HANDLERS,
 }
-_SUB_DAG: Final = gone("register that DAG by pistage action put, and write dep: NAME; its 'params' are 'with'")
+_SUB_DAG: Final = gone("register that DAG with pistage action put, and write dep: NAME; its 'params' are 'with'")
 _STEP: Final[Mapping[str, Rule]] = {
     **_BOTH,
     "command": _command,

@@ -14,7 +14,7 @@ from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.keys.levels import DEFINITION, LEAF
 from pistage.core.values.nodes import ListNode, MapNode, ScalarNode, shortened
 
-# --- files that are not YAML, or not a mapping ---
+# --- files that are not YAML, or not a mapping ---------------------------------------------------------------
 
 _CRON_LINE: Final = (
     r"(?:[\d*][\d*/,-]*[ \t]+){3}(?:[\w*][\w*/,-]*[ \t]+){2}[\w/.~]|@(?:reboot|hourly|daily|weekly)[ \t]"
@@ -178,10 +178,10 @@ _OF_COMPOSE: Final = frozenset({"services", "volumes", "networks", "version", "n
 
 
 def note_resource(root: MapNode, report: DocumentReport) -> bool:
-    """Report an error and return True if the file is a Compose file or a Kubernetes resource, such as an Argo workflow."""
+    """Report an error and return True for a Compose file or a Kubernetes resource, such as an Argo workflow."""
     services = root.get("services")
     if isinstance(services, MapNode) and root.entries.keys() <= _OF_COMPOSE:
-        hint = "a service runs beside steps, while they run: add 'run: …' with what is to be done"
+        hint = "services only run while a task's steps do: add 'run: …' with the commands to run"
         report.error(root.keys["services"], "no-dialect", "this is a Compose file, not a pipeline file", hint)
         return True
     if not {"apiVersion", "kind"} <= root.entries.keys():

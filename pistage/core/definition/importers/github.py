@@ -34,10 +34,10 @@ from pistage.core.values.nodes import MapNode, Node, ScalarNode, below, shortene
 from pistage.core.values.scalars import ScalarKind
 
 _HINTS: Final = {
-    "pull_request_target": "write pull_request: true; the run is then of the pull request's own commit",
+    "pull_request_target": "write pull_request: true; the run then uses the pull request's own commit",
     "release": "write tag: true; a tag starts the run, whether or not it has a release",
     "create": "write tag: true",
-    "workflow_call": "other files use this one by dep: ./FILE; its inputs belong in 'inputs'",
+    "workflow_call": "other files call this one with dep: ./FILE; its inputs belong in 'inputs'",
     "workflow_run": "write both workflows as tasks of one file, with 'needs'",
 }
 _FILTERS: Final = ("branches", "branches-ignore", "paths", "paths-ignore")
@@ -83,7 +83,7 @@ def ported_workflow(root: MapNode, report: DocumentReport) -> Node:
 
 
 def as_template(text: str) -> str | None:
-    """Replace the GitHub expressions in `text` with Pistage templates. Return None if any expression has no equivalent."""
+    """Replace the GitHub expressions in `text` with Pistage templates. Return None if any has no equivalent."""
     parts = EXPRESSION.split(text)
     here = [translated(source).text for source in parts[1::2]]
     parts[1::2] = [f"{{{{ {expression} }}}}" for expression in here]
@@ -122,7 +122,7 @@ def _set_events(node: Node, root: MapNode, scope: ExpressionScope, contexts: Wor
     draft["on"] = on
     if any(one != paths[0] for one in paths):
         if any("secrets." in one.text for one in below(root) if isinstance(one, ScalarNode)):
-            raise NotConvertedError("'paths' is for all events of a file: write one list, or a file for each event")
+            raise NotConvertedError("'paths' applies to all events of a file: write one list, or a file for each event")
         conversion.change(node, "'paths' differs between the events, so the file runs whatever has changed")
     elif paths and paths[0]:
         on["paths"] = paths[0]
@@ -133,7 +133,7 @@ def _set_events(node: Node, root: MapNode, scope: ExpressionScope, contexts: Wor
 def _patterns(filters: MapNode, key: str) -> list[str]:
     patterns = [*as_texts(filters.get(key)), *(f"!{one}" for one in as_texts(filters.get(f"{key}-ignore")))]
     if odd := [one for one in patterns if re.search(r"[?+]|^!(?:.*/)?\.?\*$" if key == "paths" else "[?+]", one)]:
-        raise NotConvertedError(f"the pattern '{shortened(odd[0])}' would match other names here: write it anew")
+        raise NotConvertedError(f"the pattern '{shortened(odd[0])}' would match other names here: rewrite it")
     return patterns
 
 
@@ -189,7 +189,7 @@ def _set_concurrency(node: Node, scope: ExpressionScope) -> None:
     overflow = "cancel-old" if isinstance(cancels, KnownTerm) and cancels.texts[0] == "true" else "queue"
     if overflow == "queue" or ".git." not in group:
         scope.conversion.change(
-            node, "'concurrency': runs that are not cancelled by one of their ref wait, and all run"
+            node, "'concurrency': runs that no newer run of their ref cancels are queued, and none is dropped"
         )
     if not isinstance(cancels, KnownTerm):
         overflow = f"{{{{ 'cancel-old' if {scope.planned(cancels).truth} else 'queue' }}}}"

@@ -126,7 +126,7 @@ def inputs_of(with_: MapNode) -> dict[str, str]:
 
 
 def script_for(step: ActionStep) -> str:
-    """Convert an action and return the script that replaces it, or "". The script may still contain GitHub expressions."""
+    """Convert an action and return the script that replaces it, or "". The script may contain GitHub expressions."""
     script = ACTIONS[step.name](step) or ""
     if step.given:
         raise NotConvertedError(f"its input '{shortened(next(iter(step.given)))}' is not converted")
@@ -138,7 +138,7 @@ def _checkout(step: ActionStep) -> None:
     step.ignore("persist-credentials clean show-progress set-safe-directory filter")
     if not re.fullmatch(_SAME_COMMIT, step.source("ref")) or step.source("path") not in {"", "."}:
         raise NotConvertedError(
-            "a task begins with its own commit in /workspace: for another, write dep: Clone Repository"
+            "a task starts with the run's commit in /workspace: for another checkout, write dep: Clone Repository"
         )
     if step.job.contexts.has_own_script:
         step.say("the files are there before the first step")
@@ -161,7 +161,7 @@ def _take_image(step: ActionStep, language: str, versions: Mapping[int, str]) ->
 
 
 def _set_up(step: ActionStep, language: str, *files: str) -> str:
-    """Convert a `setup-*` action. `files` are searched for the version if the step names neither a version nor a file."""
+    """Convert a `setup-*` action. The version is read from `files` if the step names no version or file."""
     step.ignore("check-latest allow-prereleases cache-dependency-path token package-manager-cache")
     versions, file = step.scope.texts(step.source(f"{language}-version")), step.text(f"{language}-version-file")
     read = step.job.conversion.read
@@ -279,7 +279,7 @@ def _cache(step: ActionStep) -> None:
         step.job.cache = {"paths": made, "key": name} | ({"files": files} if files else {})
     else:
         step.job.conversion.drop(
-            step.at, f"{step.name} of {shortened(paths)}: the steps run as after a miss; see 'cache'"
+            step.at, f"{step.name} of {shortened(paths)}: the steps run as on a cache miss; see 'cache'"
         )
 
 
@@ -297,7 +297,7 @@ def _upload(step: ActionStep) -> None:
     is_sure = step.is_certain and len(step.scope.jobs) == len(step.job.scope.jobs)
     is_required, days = step.text("if-no-files-found") == "error", step.text("retention-days")
     if not is_sure and is_required:
-        raise NotConvertedError("an artifact has no condition: upload it from a task of its own")
+        raise NotConvertedError("an artifact cannot have a condition: upload it from a separate task")
     if not is_sure:
         step.say(f"'{name}' is uploaded whenever its files exist, whatever the condition")
     hidden = [] if step.text("include-hidden-files") == "true" else ["**/.*"]  # hidden files often hold credentials

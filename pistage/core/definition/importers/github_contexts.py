@@ -156,7 +156,7 @@ def _why_not(name: str) -> str:
         return _NO_TOKEN
     hints = {
         "vars": "write its value out",
-        "env": "nothing in this file sets it before this place",
+        "env": "nothing earlier in this file sets it",
         "steps": "only outputs of earlier scripts are converted",
         "needs": "only declared outputs of a job without a matrix are converted; for a result write when: failure",
     }
@@ -195,7 +195,7 @@ def _in_script(term: Term, scope: ExpressionScope, quoting: str, before: str, af
         if not (is_open and is_plain) or "'" in "".join(texts.values()):
             raise VariesError(texts)
     elif not is_open:
-        raise NotConvertedError("an expression stands where the shell reads no variable: pass its value through 'env'")
+        raise NotConvertedError("the shell expands no variables where this expression is: pass its value through 'env'")
     elif quoting in {"", "("} and not after.strip() and re.search(r"(?:^|[;&|(]|(?<!\\)\n)[ \t]*\Z", before):
         raise NotConvertedError("an expression is run as a command: pass it through 'env', and run that with eval")
     return f"'\"{scope.word(term)}\"'" if quoting == "'" else scope.word(term)

@@ -302,7 +302,7 @@ class ExpressionScope(Frozen):
         if isinstance(term, RunningTerm):
             if term.word is None:
                 raise NotConvertedError(
-                    "a test of values of earlier steps is converted only in 'if': let the script test"
+                    "a test of values of earlier steps is converted only in 'if': move the test into the script"
                 )
             self._bind_secret(term)
             return term.word

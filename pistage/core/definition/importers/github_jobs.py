@@ -42,7 +42,7 @@ _OF_SERVICE: Final = {"--user": "user", "--shm-size": "shm_size"}
 
 
 class WorkflowJobs(Mutable):
-    """Converts the jobs of one GitHub Actions workflow. `contexts` and `defaults` come from the workflow's top level."""
+    """Converts the jobs of one GitHub Actions workflow. `contexts` and `defaults` come from its top level."""
 
     conversion: Conversion
     contexts: WorkflowContexts
@@ -61,7 +61,7 @@ class WorkflowJobs(Mutable):
         try:
             order = list(TopologicalSorter(needs).static_order())
         except CycleError:
-            raise NotConvertedError("the jobs need each other in a circle") from None
+            raise NotConvertedError("the jobs have a circular dependency") from None
         for name in order:
             self._earlier[name] = {one: None for need in needs[name] for one in (*self._earlier[need], need)}
             self.conversion.spend(sum(len(self._earlier[need]) + 1 for need in needs[name]))
@@ -177,7 +177,7 @@ def set_variables(node: Node, scope: ExpressionScope, contexts: WorkflowContexts
     for name, text in env.items():
         with scope.conversion.attempt(scope.step, node, f"env.{name}"):
             if replace(scope, look_up=replace(contexts, env=outer).look_up).set_variable(name, text):
-                raise NotConvertedError("only a script can put this value together: export it there")
+                raise NotConvertedError("only a script can build this value: export it there")
 
 
 def defaults_in(node: Node) -> dict[str, str]:
@@ -231,7 +231,7 @@ def _allow_failures(job: JobDraft, node: Node) -> None:
     if len(allowed) == len(job.scope.jobs):
         job.task["may_fail"] = True
     elif len({tuple(row.values()) for row in job.scope.rows.rows}) < len(job.scope.jobs):
-        raise NotConvertedError("matrix jobs with the same values differ in it")
+        raise NotConvertedError("it differs between matrix jobs that have the same values")
     else:
         job.task["matrix"] = job.scope.rows.written(allowed)
 

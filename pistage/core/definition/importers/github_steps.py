@@ -108,7 +108,7 @@ def condition_in(node: Node | None, scope: ExpressionScope) -> tuple[str, Term]:
     source = as_text(node)
     parts = parts_of(source) if "${{" in source else [tree_of(source.strip() or "true")]
     if len(parts) != 1 or isinstance(tree := parts[0], str):
-        raise NotConvertedError("the condition has text outside of ${{ }}, so it is always true: write 'when' anew")
+        raise NotConvertedError("the condition has text outside of ${{ }}, so it is always true: rewrite it as 'when'")
     term = scope.evaluate(tree)
     if node is None or not _OF_STATES.search(re.sub("'[^']*'", "", source)):
         return "success", term
@@ -241,7 +241,7 @@ def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[
     # A value passed on through $GITHUB_ENV overrides the `env` of the step that wrote it, and no other `env`.
     writes = re.findall(r"\b(\w{1,99})(?:=|<<)", source) if "GITHUB_ENV" in source else ()
     if twice := [name for name in writes if name in env and name.lower() in job.contexts.env]:
-        raise NotConvertedError(f"the job, this step and $GITHUB_ENV all set {twice[0]}: rename that of the step")
+        raise NotConvertedError(f"the job, this step and $GITHUB_ENV all set {twice[0]}: rename the step's variable")
     if name := as_text(node.get("id")):
         scope.step.setdefault("env", {})["GITHUB_ACTION"] = name
     directory = as_text(node.get("working-directory")) or job.defaults.get("working-directory", "")
@@ -270,7 +270,7 @@ def _check(script: str, variables: set[str]) -> None:
 
 
 def _note_script(job: JobDraft, step: Draft, script: str, *, is_own: bool) -> None:
-    """Record a converted script, attach the pending cache to its step, and flag earlier artifacts that it could modify."""
+    """Record a converted script, attach the pending cache to its step, and flag the artifacts that it may modify."""
     job.scripts.append(script)
     if not is_own:
         return

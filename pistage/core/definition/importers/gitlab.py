@@ -42,7 +42,7 @@ _PULL_POLICIES: Final = {"always": "always", "if-not-present": "missing", "never
 _OF_ALL_JOBS: Final = ("image", "services", "cache", "before_script", "after_script")
 _HINTS: Final = {
     "trigger": "convert that pipeline, and write dep: ./FILE",
-    "release": "write a step that makes the release by the Git provider's API",
+    "release": "write a step that creates the release through the Git provider's API",
     "secrets": "write secrets: {VARIABLE: name}, and store it with pistage secret set",
     "id_tokens": "write 'id_tokens', and let its audience trust Pistage",
     "resource_group": "write 'deploys', or 'concurrency' for the pipeline",
@@ -147,7 +147,7 @@ def _convert(job: _Job, stages: list[str], *, has_merges: bool) -> None:
     task, node, conversion = job.task, job.node, job.variables.conversion
     if (stage := as_text(node.get("stage")) or "test") not in stages or job.name == "pages":
         raise NotConvertedError(
-            "there are no Pages here" if job.name == "pages" else f"no stage is '{shortened(stage)}'"
+            "there are no Pages here" if job.name == "pages" else f"there is no stage '{shortened(stage)}'"
         )
     conversion.spend(len(job.variables.written) + len(stages))
     inherited = {name: text for name, text in job.variables.written.items() if _inherits(node, "variables", name)}
@@ -191,7 +191,7 @@ def _set_rule(job: _Job, rule: JobRule) -> None:
         raise NotConvertedError(f"'when: {shortened(when)}' is not converted")
     allowed = job.node.get("allow_failure")
     if isinstance(allowed, MapNode):
-        raise NotConvertedError("'may_fail' knows no exit codes: let the script test them")
+        raise NotConvertedError("'may_fail' does not support exit codes: test them in the script")
     default = when == "manual" and not job.node.get("rules")
     may_fail = rule.allow_failure == "true" if rule.allow_failure else as_boolean(allowed, default=default)
     job.is_optional = when == "manual" and may_fail
@@ -238,7 +238,7 @@ def _set_variables(job: _Job) -> None:
         elif name == "GIT_SUBMODULE_STRATEGY":
             checkout["submodules"] = value != "none"
         elif name in {"GIT_CHECKOUT", "GIT_CLONE_PATH", "GIT_SUBMODULE_PATHS", "GIT_SUBMODULE_UPDATE_FLAGS"}:
-            raise NotConvertedError(f"{name} changes no checkout here: see 'checkout'")
+            raise NotConvertedError(f"{name} has no effect on the checkout here: see 'checkout'")
         elif value is not None:
             job.task.setdefault("env", {})[name] = escaped(value)
         else:
@@ -382,7 +382,7 @@ def _set_retry(job: _Job, node: Node) -> None:
 def _check_tags(job: _Job, node: Node) -> None:
     if not all(map(_ANY_RUNNER.fullmatch, as_texts(node))):
         raise NotConvertedError("if the job needs a certain machine, write 'agent' with its labels")
-    job.variables.conversion.drop(node, "'tags': they ask for any Linux runner")
+    job.variables.conversion.drop(node, "'tags': they match any Linux runner")
 
 
 def _duration(text: str) -> str:

@@ -75,7 +75,7 @@ def _extended(job: Node, root: MapNode, conversion: Conversion, level: int) -> N
     made = as_mapping(None)
     for name in as_texts(job.get("extends")):
         if level >= _LEVELS_MAX or not isinstance(base := root.get(name), MapNode):
-            raise NotConvertedError(f"it extends '{shortened(name)}', which is not there or extends itself")
+            raise NotConvertedError(f"it extends '{shortened(name)}', which does not exist or extends itself")
         conversion.spend(10)
         made = _merged(made, as_mapping(_extended(base, root, conversion, level + 1)), conversion)
     return _merged(made, job.without("extends"), conversion)
@@ -85,7 +85,7 @@ def _referred(node: Node, root: MapNode, conversion: Conversion, depth: int) -> 
     """Resolve the `!reference` tags in `node`. Nested lists are flattened, as GitLab does for scripts and rules."""
     conversion.spend(3)
     if depth > _DEPTH_MAX:
-        raise NotConvertedError("its references go in a circle")
+        raise NotConvertedError("its references are circular")
     if isinstance(node, MapNode):
         entries = {name: _referred(item, root, conversion, depth + 1) for name, item in node.entries.items()}
         return replace(node, entries=entries)
@@ -99,5 +99,5 @@ def _referred(node: Node, root: MapNode, conversion: Conversion, depth: int) -> 
     for key in node.rows:
         found = found.get(key) if isinstance(found, MapNode) else None
     if found is None:
-        raise NotConvertedError(f"the tag or reference [{shortened(', '.join(node.rows))}] names nothing")
+        raise NotConvertedError(f"the tag or reference [{shortened(', '.join(node.rows))}] cannot be resolved")
     return _referred(found, root, conversion, depth + 1)

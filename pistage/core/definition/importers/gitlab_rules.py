@@ -167,7 +167,7 @@ class JobVariables(Frozen):
             raise IndexError
         if token[1:] in self.written and token[1:] not in self.matrix:
             if "$" in self.written[token[1:]]:
-                raise NotConvertedError(f"{shortened(token)} is made of other variables: write the condition anew")
+                raise NotConvertedError(f"{shortened(token)} refers to other variables: rewrite the condition")
             return literal(self.written[token[1:]])
         return self._expression(token[1:])
 
@@ -234,7 +234,7 @@ def refs_rule_of(job: MapNode, variables: JobVariables, *, has_workflow: bool) -
 
 def _ref(name: str) -> str:
     if "@" in name:
-        raise NotConvertedError(f"'{shortened(name)}' names a project: write 'when' anew")
+        raise NotConvertedError(f"'{shortened(name)}' names a project: rewrite it as 'when'")
     ref = ".git.branch ~ .git.tag"
     return _REFS.get(name) or (
         matching(ref, name) if name.startswith("/") else f"{literal(name)} in [.git.branch, .git.tag]"

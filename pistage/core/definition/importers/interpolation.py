@@ -64,10 +64,10 @@ _RAW: Final = re.compile(r"\{%-?\s*raw\s*-?%\}.*?(?:\{%-?\s*endraw\s*-?%\}|\Z)",
 #: Syntax that one specific tool expands in any string: a pattern, its description, and a hint.
 _SIGNS: Final = (
     (r"\$\[\[ *inputs\.[^\]]{1,100}\]\]", "an input of GitLab", "write {{ .name }}, and declare it in 'inputs'"),
-    (r"<< ?(?:pipeline|parameters)\.[\w.-]{1,100} ?>>", "a value of CircleCI", "make it a parameter: {{ .name }}"),
+    (r"<< ?(?:pipeline|parameters)\.[\w.-]{1,100} ?>>", "a CircleCI parameter", "make it a parameter: {{ .name }}"),
     (
         r"\$\((?:Build|System|Agent|params|context)\.[\w.-]{1,100}\)",
-        "a value of Azure or Tekton",
+        "an Azure or Tekton variable",
         "make it a parameter: {{ .name }}",
     ),
     (
@@ -183,7 +183,7 @@ def _expressions(text: str, place: _Place) -> Iterator[tuple[str, str]]:
         elif here.text is not None:
             yield message, "; ".join((_how_to_write(here.text, place), *here.notes))
         elif here.notes or place.tool is not None:
-            yield message, "; ".join(here.notes) or "write it anew as a template, {{ … }}, or let the script make it"
+            yield message, "; ".join(here.notes) or "rewrite it as a template, {{ … }}, or compute it in the script"
         elif place.section != "script":  # in `script`, braces belong to the script's own language
             yield message, "remove the '$'; if it is meant, write {{ '$' }} for it"
         elif re.fullmatch(r"\.?\w+", source):
@@ -193,7 +193,7 @@ def _expressions(text: str, place: _Place) -> Iterator[tuple[str, str]]:
 def _for_secret(place: _Place, name: str) -> str:
     kept = name.lower().replace("_", "-")
     how = f"{{from_secret: {kept}}}" if place.section == "settings" else f"secrets: {{{place.key}: {kept}}}"
-    return f"write {how} in its place, and keep it by pistage secret set {kept}"
+    return f"write {how} instead, and store it with pistage secret set {kept}"
 
 
 def _how_to_write(expression: str, place: _Place) -> str:
@@ -235,7 +235,7 @@ def _references(text: str, place: _Place) -> Iterator[tuple[str, str]]:
     for written, in_braces, bare in dict.fromkeys((one[0], one[1], one[2]) for one in _REFERENCE.finditer(text)):
         name = in_braces or bare
         if hint_for_variable(name) is None and (in_braces or place.tool is not OtherTool.WOODPECKER):
-            hint = f"write the value out, or make it a parameter: {{{{ .{name} }}}}; or let the script put it together"
+            hint = f"write the value out, or make it a parameter: {{{{ .{name} }}}}; or build it in the script"
             hint = f"write {{{{ .matrix.{name} }}}}" if name in place.matrix else hint
             meant = ". If it is meant so, write {{ '$' }} for its '$'" if place.tool is None else ""
             yield f"'{shortened(written, 40)}' stays in the string: no shell reads '{place.section}'", hint + meant
@@ -250,7 +250,7 @@ def _signs(text: str, place: _Place) -> Iterator[tuple[str, str]]:
     if place.tool is OtherTool.DAGU and place.use is _Use.LITERAL and "`" in text:
         yield f"no command is run for a value of '{place.section}'", "run it in the script: NAME=$(…)"
     if place.tool is not None and place.use is not _Use.NAME and is_template(EXPRESSION.sub("", text)):
-        yield "'{{' and '{%' begin a template here", "write {% raw %}…{% endraw %} around the braces"
+        yield "'{{' and '{%' start a template here", "write {% raw %}…{% endraw %} around the braces"
 
 
 def _guesses(text: str, place: _Place) -> Iterator[tuple[str, str]]:

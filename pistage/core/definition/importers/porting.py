@@ -44,7 +44,7 @@ def draft_of(root: MapNode, tool: OtherTool, report: DocumentReport) -> MapNode:
     draft = _with_texts_of_here(_PORTS.get(tool, _ported_work)(root, report))
     assert isinstance(draft, MapNode), "a mapping stays one"
     if draft.get("name") is None:
-        report.error(root, "no-name", "there is no 'name'", "begin with 'name: …'")
+        report.error(root, "no-name", "there is no 'name'", "start with 'name: …'")
         return with_entries(draft, {"name": text_node(root, "draft")})
     return draft
 

@@ -1,4 +1,4 @@
-"""Building blocks for porting rules. A rule reports how a key of another tool must change, and returns its replacement."""
+"""Building blocks for porting rules, which report how another tool's key must change and return its replacement."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class ForeignKey(Frozen, kw_only=False):
 
     def is_condition(self, condition: str | None, notes: Iterable[str] = ()) -> Entries:
         """Report that the key corresponds to `when`. `condition` is None if the user must rewrite it by hand."""
-        hint = f"write when: {quoted(condition)}" if condition else f"write it anew, for example {ON_MAIN}"
+        hint = f"write when: {quoted(condition)}" if condition else f"rewrite it, for example {ON_MAIN}"
         why = "has another form here" if self.at.text == "when" else "is called 'when' here"
         self.changes("; ".join((hint, *notes)), why)
         return {"when": text_node(self.value, condition)} if condition else {}
@@ -169,8 +169,8 @@ def is_branch(name: str) -> str | None:
 
 def ask_for_events(at: SourcePosition, events: str, report: DocumentReport) -> None:
     """Report that the file needs `on`, because the other tool triggers it on `events` implicitly."""
-    hint = f"write on: {{{events}}}, and {IN_REPOSITORY}. Each task then begins with the files of the commit"
-    report.error(at, "no-event", "pushes start this file there, and here only those that 'on' names", hint)
+    hint = f"write on: {{{events}}}, and {IN_REPOSITORY}. Each task then starts with the files of the commit"
+    report.error(at, "no-event", "the other tool runs this file on every push; Pistage needs 'on'", hint)
 
 
 def workdir(key: ForeignKey) -> Entries:

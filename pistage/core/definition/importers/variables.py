@@ -63,7 +63,7 @@ _OTHERS: Final = (
     ),
     ("GITHUB_ENV", 'write a file for each variable: echo 1.2 >"$PISTAGE_ENV/VERSION"'),
     ("GITHUB_PATH", 'write echo "/the/directory:$PATH" >"$PISTAGE_ENV/PATH"'),
-    ("GITHUB_STEP_SUMMARY", "print it, or keep it as one of the 'artifacts' of the task"),
+    ("GITHUB_STEP_SUMMARY", "print it, or upload it as one of the 'artifacts' of the task"),
     (
         "CI_JOB_TOKEN CI_BUILD_TOKEN CI_REGISTRY_PASSWORD CI_DEPLOY_PASSWORD CI_NETRC_PASSWORD",
         "there is no token for the Git provider: store one with pistage secret set, and name it in 'secrets'",
@@ -90,12 +90,12 @@ def hint_for_variable(name: str, *, is_literal: bool = False) -> str | None:
     """
     if expression := _FACT_OF.get(name):
         if is_literal:
-            return f"write {{{{ {expression} }}}}, which a file in .pistage/ has"
+            return f"write {{{{ {expression} }}}}, which is set for files in .pistage/"
         variable = variable_for(expression)
         how = f"${variable}" if variable else f'env: {{{name}: "{{{{ {expression} }}}}"}}'
-        return f"write {how}, which a file in .pistage/ has"
+        return f"write {how}, which is set for files in .pistage/"
     if value := _VALUE_OF.get(name):
-        return f"let the script put it together, of {value}" if is_literal and "$" in value else f"write {value}"
+        return f"build the value in the script, from {value}" if is_literal and "$" in value else f"write {value}"
     if name in _HINT_OF:
         return _HINT_OF[name]
     how = "write the value out" if is_literal else "set it in 'env'"

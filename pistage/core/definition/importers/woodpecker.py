@@ -1,4 +1,4 @@
-"""Porting hints for Woodpecker and Drone: the changes that turn a workflow into a pipeline file, as reported by `lint`."""
+"""Porting hints for Woodpecker and Drone: the changes that `lint` reports to make a workflow a pipeline file."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def ported_workflow(root: MapNode, report: DocumentReport) -> Node:
 def _steps(key: ForeignKey) -> Entries:
     if "true" in (text_at(key.owner, "skip_clone"), text_at(key.owner, "clone", "disable")):
         hint = "write checkout: false and workspace: shared"
-        key.report.error(key.at, "own-workspace", "steps share their files there, and begin with none", hint)
+        key.report.error(key.at, "own-workspace", "the original steps share a workspace that starts empty", hint)
     ask_for_events(key.at, "push: true, tag: true, pull_request: true", key.report)
     is_named = isinstance(key.value, MapNode)
     written = key.value.entries.values() if isinstance(key.value, MapNode) else items_of(key.value)
@@ -70,7 +70,7 @@ def _step(node: Node, report: DocumentReport) -> Node:
     # In older files, a plugin's settings are on the same level as its image.
     own = [key for key in node.entries if key not in {*_STEP, *STEP.keys, "privileged"} and not re.match(NOTE, key)]
     hint = f"move {shortened(', '.join(own), 200)} into 'settings'" if own else "write settings: {}"
-    report.error(node, "no-run", "a step runs its image alone only if it has 'settings'", hint)
+    report.error(node, "no-run", "a step without commands needs 'settings' to run as a plugin", hint)
     return ported_step(node.without(*own), _STEP, report)
 
 
@@ -79,7 +79,7 @@ def _environment(key: ForeignKey) -> Entries:
         return key.is_called("env", "write env: {NAME: value}")
     secret = {name: kept for name, one in key.value.entries.items() if (kept := text_at(one, "from_secret"))}
     for name, kept in secret.items():
-        hint = f"write secrets: {{{shortened(name)}: {shortened(kept)}}}, and keep it by pistage secret set"
+        hint = f"write secrets: {{{shortened(name)}: {shortened(kept)}}}, and store it with pistage secret set"
         key.report.error(key.value.keys[name], "secret-value", "a secret belongs in 'secrets' here", hint)
     return key.is_called("env", "write env: {NAME: value}", key.value.without(*secret))
 
@@ -89,7 +89,7 @@ def _secrets(key: ForeignKey) -> Entries:
         (text_at(one) or text_at(one, "target"), text_at(one) or text_at(one, "source")) for one in items_of(key.value)
     )
     said = ", ".join(f"{variable.upper()}: {name}" for variable, name in pairs)
-    return key.changes(f"write secrets: {{{said}}}, and keep them by pistage secret set", "is a mapping here")
+    return key.changes(f"write secrets: {{{said}}}, and store them with pistage secret set", "is a mapping here")
 
 
 def _when(key: ForeignKey) -> Entries:
@@ -99,7 +99,7 @@ def _when(key: ForeignKey) -> Entries:
     is_of_file = work_key_of(key.owner) is not None
     filters = {name for way in ways for name in way.entries}
     notes = ["'when' is either a condition or one of failure and always"] if "status" in filters else []
-    notes += ["better name events and branches in 'on', so that others make no run"] if is_of_file else []
+    notes += ["prefer listing events and branches in 'on', so that others start no run"] if is_of_file else []
     notes += [f"for 'path' {BY_PATHS}"] if "path" in filters else []
     notes += ["for 'cron' write schedule: '30 2 * * *'"] if "cron" in filters else []
     return key.is_condition(any_of(map(_way, ways)), notes)
@@ -142,7 +142,9 @@ def _services(key: ForeignKey) -> Entries:
 
 
 def _order(key: ForeignKey) -> Entries:
-    hint = f"remove it, and put the step below {listed(texts_of(key.value))}: tasks, which have 'needs', share no files"
+    hint = (
+        f"remove it, and put the step below {listed(texts_of(key.value))}: separate tasks with 'needs' share no files"
+    )
     return key.changes(hint, "is not needed: the steps of a task run in order")
 
 
@@ -155,12 +157,12 @@ _TOP: Final[Mapping[str, Rule]] = {
     "matrix": _matrix,
     "services": _services,
     "environment": _environment,
-    "variables": lambda key: key.is_called("x-variables", "keys that begin with x- are notes, and may have anchors"),
+    "variables": lambda key: key.is_called("x-variables", "keys that start with x- are notes, and may have anchors"),
     "clone": gone("write for example checkout: {depth: 0, submodules: true, lfs: true}"),
     "skip_clone": _TAKE_OUT,
     "workspace": gone("remove it: the steps of a task share the checkout in /workspace"),
     "volumes": gone("write volumes: ['name:/path'] in the steps that mount it"),
-    "depends_on": gone("make both files tasks of one, with 'needs'"),
+    "depends_on": gone("merge both files into one, as tasks with 'needs'"),
     "labels": gone("remove it, or choose a machine by its labels: agent: gpu=true"),
 }
 _STEP: Final[Mapping[str, Rule]] = {

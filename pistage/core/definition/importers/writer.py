@@ -1,4 +1,4 @@
-"""Writes an imported pipeline as readable YAML: keys in a fixed order, short collections inline, and scripts as blocks."""
+"""Writes an imported pipeline as readable YAML: a fixed key order, short collections inline, and scripts as blocks."""
 
 from __future__ import annotations
 

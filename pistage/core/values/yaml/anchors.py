@@ -39,7 +39,7 @@ class Anchors:
         """Define or redefine the anchor `name`. Raise `UnreadableError` if it has no value."""
         # Such as an unquoted password that starts with &.
         if isinstance(node, ScalarNode) and is_null(node) and not node.text:
-            raise UnreadableError("anchor", "this anchor ('&') has no value", "put it in quotes if it is a text", node)
+            raise UnreadableError("anchor", "this anchor ('&') has no value", "quote it if it is a string", node)
         self._nodes[name] = node
 
     def node(self, name: str, place: SourcePosition, depth: int) -> Node:
@@ -49,10 +49,8 @@ class Anchors:
         """
         node = self._nodes.get(name)
         if node is None:
-            message = f"nothing above is called '&{shortened(name)}'"
-            hint = (
-                f"put '*{shortened(name)}' in quotes if it is a text, or write &NAME before the value that it repeats"
-            )
+            message = f"the anchor '&{shortened(name)}' is not defined above"
+            hint = f"put '*{shortened(name)}' in quotes if it is a string, or write &NAME before the value to repeat"
             raise UnreadableError("alias", message, hint, place)
         self._count(node, place, depth)
         return node
@@ -63,8 +61,8 @@ class Anchors:
             case ScalarNode():
                 self._chars += len(node.text)
                 if self._chars > limits.DOCUMENT_BYTES_MAX:
-                    message = f"its aliases stand for more than {limits.DOCUMENT_BYTES_MAX} bytes"
-                    raise UnreadableError("too-large", message, "take it apart into actions", place)
+                    message = f"its aliases expand to more than {limits.DOCUMENT_BYTES_MAX} bytes"
+                    raise UnreadableError("too-large", message, "split it into actions", place)
             case ListNode():
                 self._bounds.depth(depth, place)
                 for item in node.items:

@@ -64,7 +64,7 @@ class FlowReader(ScalarReader):
         if tag is None:
             raise fault
         if tag[0].rstrip() == "!reference":
-            fault.hint = "write out what it names, or give that an anchor and write *NAME"
+            fault.hint = "copy the referenced value here, or give it an anchor and write *NAME"
         self.bounds.refuse(fault)
         self.at = tag.end()
         listed = self.flow(path, depth)
@@ -76,7 +76,7 @@ class FlowReader(ScalarReader):
         """Raise `UnreadableError` if a second anchor follows on this line."""
         at = skip_blanks(self.row, behind_first)
         if self.row.startswith("&", at) and ANCHOR.match(self.row, at):
-            raise self.fault("a value has one anchor at most", "take this one out, or quote the text", path, at=at)
+            raise self.fault("a value can have only one anchor", "remove this one, or quote the value", path, at=at)
 
     def _item(self, path: Path, depth: int) -> Node:
         """Parse an item of a flow list. An item `key: value` is a mapping without braces."""
@@ -117,7 +117,7 @@ class FlowReader(ScalarReader):
             entries[key.text] = self._node(below, depth)[0]
 
     def _node(self, path: Path, depth: int) -> tuple[Node, bool]:
-        """Parse a value, and also return whether it ended with a quote or bracket, after which any `:` makes it a key."""
+        """Parse a value. Also return whether a quote or bracket ended it, after which any `:` makes it a key."""
         row, at = self.row, self.at
         char = row[at : at + 1]
         if char in ("[", "{"):
@@ -132,7 +132,7 @@ class FlowReader(ScalarReader):
             text = self.quoted(path)
             return ScalarNode(text=text, line=line, column=column, path=path), True
         if char in (",", "]", "}", ""):
-            raise self.fault("a value is expected here", "write one, or close what is open", path)
+            raise self.fault("a value is expected here", "write a value, or close the open bracket", path)
         if char in _NOT_PLAIN or (char == "-" and row[at + 1 : at + 2] in _BEHIND):
             raise self.refused(path)
         text = self._plain(path)
@@ -163,7 +163,7 @@ class FlowReader(ScalarReader):
             parts.append("\n" * (self.n - begun - 1) or " ")
 
     def _next_char(self) -> str:
-        """Skip whitespace, comments and line breaks. Return the next character without consuming it, or "" at the end."""
+        """Skip whitespace, comments and line breaks. Return the next character, or "" at the end."""
         while True:
             at = skip_blanks(self.row, self.at)
             if at < len(self.row) and (self.row[at] != "#" or (at and self.row[at - 1] not in " \t")):
@@ -192,7 +192,7 @@ class FlowReader(ScalarReader):
         place = self.place(path)
         repair = unquoted_template(place, self.row, in_flow=in_flow)
         if repair is None:
-            message = "a value begins with '{{' without quotes, which is a mapping to YAML"
+            message = "a value starts with an unquoted '{{', which YAML reads as a mapping"
             raise UnreadableError("unquoted-template", message, "put the value in quotes", place)
         self.bounds.node(place.line, place.column)
         self.remarks.append(repair)
@@ -206,5 +206,5 @@ class FlowReader(ScalarReader):
             return self.fault("a ',' is missing before this key", f"{QUOTE_IT} if the ':' belongs to it", path)
         if char and char not in "]}":
             return self.fault("a ',' is missing before this value", "write one between two values", path)
-        message = f"expected ',' or '{closer}' in what begins on line {begun + 1}"
+        message = f"expected ',' or '{closer}' in the brackets opened on line {begun + 1}"
         return self.fault(message, f"close it with '{closer}'", path)

@@ -63,9 +63,9 @@ def read_yaml(text: str) -> YamlText:
     read = _Reader(seen).read()
     at = next(at for at, char in enumerate(text) if seen[at] != char)
     line, column = position_after(text[:at])
-    message = f"{describe_character(text[at])} stands where a blank should; read as one"
+    message = f"expected a space, found {describe_character(text[at])}; treated as a space"
     remark = RepairRemark(
-        place=SourcePosition(line=line, column=column), code="unseen-blank", message=message, hint="write a blank there"
+        place=SourcePosition(line=line, column=column), code="unseen-blank", message=message, hint="use a plain space"
     )
     return YamlText(read.root, (remark, *read.remarks), read.normalised or seen)
 
@@ -89,8 +89,8 @@ class _Reader(FlowReader):
         return [root for root in roots if root is not None], faults
 
     def _second_document(self, at: SourcePosition) -> UnreadableError:
-        message = "the text holds more than one document"
-        return UnreadableError("several-documents", message, "keep one '---' part a file", at)
+        message = "the file contains more than one YAML document"
+        return UnreadableError("several-documents", message, "put each '---' part in its own file", at)
 
     def _root(self) -> Node | None:
         self.next_row()
@@ -225,8 +225,8 @@ class _Reader(FlowReader):
         at = skip_blanks(self.row, self.at + 1)
         if self.row.startswith("&", at) and (anchor := ANCHOR.match(self.row, at)):
             if _KEY.match(self.row, skip_blanks(self.row, anchor.end())):
-                message = f"'{anchor[0].strip()}' would name the key behind it alone"
-                raise self.fault(message, "write the keys in the rows below it", path, at=at)
+                message = f"'{anchor[0].strip()}' would apply only to the key after it"
+                raise self.fault(message, "write the keys on the lines below it", path, at=at)
             self.refuse_second_anchor(anchor.end(), path)
             self.at = anchor.end() - 1
             node = self._after_indicator(column, path, depth, is_named=True)
@@ -314,7 +314,7 @@ class _Reader(FlowReader):
         self.bounds.node(self.n + 1, at + 1)
         return ScalarNode(text="", kind=ScalarKind.NULL, line=self.n + 1, column=at + 1, path=path)
 
-    # --- errors ---
+    # --- errors --------------------------------------------------------------------------------------------------
 
     def _wrong_indentation(self, path: Path, begun: int) -> UnreadableError:
         """Build the error for a line whose indentation matches no enclosing block."""
@@ -322,7 +322,7 @@ class _Reader(FlowReader):
             return self.tabbed(path)
         if (found := _KEY.match(self.row, self.at)) is not None:
             return self._almost_key(self.before, path) or self.colon(path / "", found.end() - 1)
-        return self.fault(f"this does not fit the block that begins on line {begun}", INDENT, path)
+        return self.fault(f"this line does not match the block that starts on line {begun}", INDENT, path)
 
     def _no_key(self, node: MapNode) -> UnreadableError:
         """Build the error for a line in a mapping that does not start with a key."""
@@ -334,7 +334,7 @@ class _Reader(FlowReader):
         if row[at] == ":":
             return UnreadableError("bad-key", "a key is empty", "write a key before the ':'", self.place(node.path))
         if row[at] == "-" and row[at + 1 : at + 2] in BLANK:
-            message = f"a list item stands among the keys of the mapping that begins on line {node.line}"
+            message = f"found a list item among the keys of the mapping that starts on line {node.line}"
             return self.fault(message, INDENT, node.path)
         return self._almost_key(self.n, node.path) or self.fault("expected ':' after a key", INDENT, node.path)
 
@@ -345,10 +345,10 @@ class _Reader(FlowReader):
             return None
         at = found.start("sign")
         if found["sign"] == ":":
-            return self.fault(f"a blank is missing behind '{found['key']}:'", "write one there", path, n=n, at=at + 1)
+            return self.fault(f"a space is missing after '{found['key']}:'", "add a space", path, n=n, at=at + 1)
         return self.fault(
-            f"{describe_character(found['sign'])} stands where a ':' should",
-            "write a ':' and a blank",
+            f"expected ':', found {describe_character(found['sign'])}",
+            "write a ':' and a space",
             path,
             n=n,
             at=at,

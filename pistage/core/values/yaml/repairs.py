@@ -44,7 +44,7 @@ def deeper_keys(place: SourcePosition, key: str, rows: Sequence[str], *, first: 
     return Repair(
         place=place,
         code="deeper-keys",
-        message=f"{span} indented deeper than '{key}' on line {place.line}; read as keys beside '{key}'",
+        message=f"{span} indented deeper than '{key}' on line {place.line}; treated as siblings of '{key}'",
         hint=f"indent them by {place.column - 1} spaces, as '{key}' is",
         first=first,
         end=end,
@@ -66,7 +66,7 @@ def unquoted_template(place: SourcePosition, row: str, *, in_flow: bool) -> Repa
     return Repair(
         place=place,
         code="unquoted-template",
-        message=f"a value that begins with '{{{{' is a mapping to YAML; read as the text {value}",
+        message=f"YAML reads a value that starts with '{{{{' as a mapping; treated as the string {value}",
         hint=f"put it in quotes: {quoted}",
         first=place.line - 1,
         start=start,
@@ -80,15 +80,15 @@ def office_quotes(place: SourcePosition, text: str) -> RepairRemark:
     return RepairRemark(
         place=place,
         code="office-quotes",
-        message=f"the quotes around this value are those of an office program ({text[0]}), and belong to the text",
-        hint='write " in their place, or leave them out',
+        message=f"this value is in typographic quotes ({text[0]}), which become part of the string",
+        hint='replace them with ", or remove them',
     )
 
 
 def missing_blank(place: SourcePosition, key: str) -> RepairRemark:
     """Build the warning for `{a:1}`, which YAML reads as a key without a value."""
-    message = f"a blank is missing behind '{key}', so that this is a key without a value"
-    return RepairRemark(place=place, code="missing-blank", message=message, hint="write one there")
+    message = f"a space is missing after '{key}', so this is a key without a value"
+    return RepairRemark(place=place, code="missing-blank", message=message, hint="add a space")
 
 
 def repaired(rows: Sequence[str], remarks: Sequence[RepairRemark]) -> str | None:

@@ -77,7 +77,7 @@ class RowReader:
 
     def tabbed(self, path: Path) -> UnreadableError:
         """Build the error for a tab in the indentation of a key or list item."""
-        return self.fault("a tab stands where only spaces may", "indent with spaces", path)
+        return self.fault("tabs are not allowed in indentation", "indent with spaces", path)
 
 
 def match_end(pattern: re.Pattern[str], row: str, at: int) -> int:

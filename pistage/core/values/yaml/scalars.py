@@ -39,8 +39,8 @@ _ESCAPES: Final = {
 _PAIR: Final = re.compile("[\ud800-\udbff][\udc00-\udfff]")
 _AROUND: Final = f" \t{UNSEEN}"
 _WITHIN: Final = {
-    "'": "within single quotes write an apostrophe as '', or take double quotes",
-    '"': 'within double quotes write a quote as \\", or take single quotes',
+    "'": "within single quotes write an apostrophe as '', or use double quotes",
+    '"': 'within double quotes write a quote as \\", or use single quotes',
 }
 _DASHES: Final = frozenset("\u2010\u2011\u2012\u2013\u2014\u2212\u2022\u00b7")
 #: Indicators of unsupported features, each with its diagnostic code and the name of the feature.
@@ -99,22 +99,20 @@ class ScalarReader(RowReader):
         if text.isascii():
             return
         if (blank := text.removeprefix("-")[:1]) and blank in UNSEEN:
-            raise self.fault(
-                f"{describe_character(blank)} stands where a blank should", "write a blank there", path, at=at
-            )
+            raise self.fault(f"expected a space, found {describe_character(blank)}", "use a plain space", path, at=at)
         if text[0] in OFFICE_QUOTES and text[-1] in OFFICE_QUOTES:
-            message = f"the quotes around this key are those of an office program ({text[0]})"
-            raise self.fault(message, 'write " in their place, or leave them out', path, at=at)
+            message = f"this key is in typographic quotes ({text[0]})"
+            raise self.fault(message, 'replace them with ", or remove them', path, at=at)
         if text[0] in _DASHES and text[1:2] in (" ", "\u00a0"):
             raise self.fault(
-                f"{describe_character(text[0])} stands where a '-' should", "write '-' before an item", path, at=at
+                f"expected '-', found {describe_character(text[0])}", "write '-' before an item", path, at=at
             )
 
     def quoted(self, path: Path) -> str:
         """Parse a string in single or double quotes."""
         quote, begun, column = self.row[self.at], self.n, self.at
         body = _DOUBLE if quote == '"' else _SINGLE
-        unclosed = f"the quoted text that begins on line {begun + 1} does not end"
+        unclosed = f"the quoted string that starts on line {begun + 1} is not closed"
         parts: list[str] = []
         start = self.at + 1
         while True:
@@ -142,7 +140,7 @@ class ScalarReader(RowReader):
             made = _ESCAPES.get(found[4]) if code is None else chr(int(code, 16)) if int(code, 16) < 0x110000 else None
             if made is None:
                 raise self.fault(
-                    f"the quotes hold '{found[0][:2]}', which is no escape",
+                    f"'{found[0][:2]}' is not a valid escape in double quotes",
                     "write a \\ as \\\\, or use single quotes",
                     path,
                     at=column,
@@ -161,7 +159,7 @@ class ScalarReader(RowReader):
         header = _HEADER.match(row, at)
         rest = skip_blanks(row, header.end() if header else at + 1)
         if header is None or (rest < len(row) and row[rest] != "#"):
-            message = f"text stands behind the '{row[at]}', which begins a text in the rows below"
+            message = f"unexpected text after '{row[at]}', which starts a block on the lines below"
             raise self.fault(message, f"{QUOTE_IT}, or write the text below", path, at=rest)
         first = self.n + 1
         digit, keep = header["digit"] or header["digit2"], header["keep"] or header["keep2"]
@@ -183,8 +181,8 @@ class ScalarReader(RowReader):
         self.n = end - 1
         self.next_row()
         if self.indent > parent:
-            message = f"this is indented less than the text that begins on line {first + 1}"
-            raise self.fault(message, "indent the whole text alike", path)
+            message = f"this line is indented less than the block that starts on line {first + 1}"
+            raise self.fault(message, "indent all lines of the block equally", path)
         return text
 
     def _indent_below(self, first: int, parent: int) -> int:
@@ -210,7 +208,7 @@ class ScalarReader(RowReader):
             hint = QUOTE_IT
             if at == self.at and row[at].isalnum():
                 hint = _WITHIN.get(row[at - 1], hint)
-            raise self.fault(f"text stands behind the closing {closed}", hint, path, at=at)
+            raise self.fault(f"unexpected text after the closing {closed}", hint, path, at=at)
         self.next_row()
 
     def refused(self, path: Path) -> UnreadableError:
@@ -220,21 +218,21 @@ class ScalarReader(RowReader):
         if sign in _PROPERTIES and (sign == "!" or _NAME.fullmatch(word, 1)):
             code, what = _PROPERTIES[sign]
             word = word.replace("!!", "tag:yaml.org,2002:", 1) if word.startswith("!!") else word
-            hint = "take the tag out" if word.startswith("tag:") else "put the value in quotes, or take the tag out"
+            hint = "remove the tag" if word.startswith("tag:") else "put the value in quotes, or remove the tag"
             hint = hint if sign == "!" else "write the value out"
             where = "" if sign == "!" else " here"
             return UnreadableError(code, f"{what} ('{word}') are not supported{where}", hint, self.place(path))
         if sign == "-":
-            message = "a list begins in the row below its key"
-            return self.fault(message, "write each '- …' in a row of its own, or [a, b]", path)
-        return self.fault(f"a text cannot begin with '{sign}'", "quote the text", path)
+            message = "a list must start on the line below its key"
+            return self.fault(message, "write each '- …' on its own line, or [a, b]", path)
+        return self.fault(f"an unquoted value cannot start with '{sign}'", "quote the value", path)
 
     def colon(self, path: Path, at: int) -> UnreadableError:
         """Build the error for a `: ` inside a scalar, which would turn the text before it into a key."""
-        hint = "check the indentation of this line, or quote a text that holds ': '"
+        hint = "check the indentation of this line, or quote a value that contains ': '"
         if len(self.rows) == 1:
-            hint = "all of it is one line: curl -d drops line ends, --data-binary keeps them; or quote a text with ': '"
-        message = "a ':' makes a key here, but the text before it already has its value"
+            hint = "the input is one line: curl -d drops line breaks, so use --data-binary; or quote a value with ': '"
+        message = "unexpected ':': it would start a new key inside a value"
         return self.fault(message, hint, path.parent or path, at=at)
 
 

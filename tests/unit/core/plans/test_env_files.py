@@ -36,7 +36,7 @@ def test_only_the_last_newline_does_not_count() -> None:
 @each(
     ("name", "content", "reason"),
     [
-        ("A=1", b"", "the file 'A=1' in $PISTAGE_ENV has no name of a variable"),
+        ("A=1", b"", "the file 'A=1' in $PISTAGE_ENV is not a valid variable name"),
         ("\udcff\x1b", b"", "the file '\\udcff\\x1b' in"),
         ("pistage_run_id", b"", "is reserved"),
         ("APPROVED_BY", b"", "is reserved"),

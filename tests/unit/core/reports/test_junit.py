@@ -170,7 +170,7 @@ def test_a_report_that_ends_too_early_says_so_and_keeps_its_failures() -> None:
         results = JUnitResults()
         reader = results.reader()
         reader.feed(text[:length].encode())
-        with pytest.raises(ReportError, match="breaks off in line 1"):
+        with pytest.raises(ReportError, match="is truncated at line 1"):
             reader.close()
         assert results.failed == ("<failure/>" in text[:length])
 
@@ -197,7 +197,7 @@ BOMB = '<!DOCTYPE a [<!ENTITY b "bbbb"><!ENTITY c "&b;&b;">]><a><testcase name="
     [
         (BOMB, "declares a DTD"),
         ("<!DOCTYPE a SYSTEM 'a.dtd' [<!ENTITY x SYSTEM 'junit.xml'>]><a>&x;</a>", "declares a DTD"),
-        ("<a>" * 200, "more than 100 elements inside each other"),
+        ("<a>" * 200, "nested more than 100 elements deep"),
         (f'<a b="{"x" * 3_000_000}"/>', "an element of more than 1 MiB"),
         ("", "not valid XML at line 1"),
         ("PASS", "not valid XML at line 1"),

@@ -39,10 +39,10 @@ def test_without_agents_the_explanation_says_so(desk: Desk) -> None:
         (
             {},
             {"resources": Resources(memory_bytes=8 * GIB)},
-            "a1: has 1.0 GiB of memory, 8.0 are asked for",
+            "a1: has 1.0 GiB of memory, 8.0 requested",
         ),
-        ({}, {"resources": Resources(cpus_milli=64_000)}, "a1: has 4 CPUs, 64 are asked for"),
-        ({}, {"resources": Resources(gpus=1)}, "a1: has no GPUs, 1 asked for"),
+        ({}, {"resources": Resources(cpus_milli=64_000)}, "a1: has 4 CPUs, 64 requested"),
+        ({}, {"resources": Resources(gpus=1)}, "a1: has no GPUs, 1 requested"),
     ],
 )
 def test_every_obstacle_on_an_agent_is_named(
@@ -62,7 +62,7 @@ def test_free_resources_are_shown_with_the_requested_ones(desk: Desk) -> None:
     desk.task("three")
     assert desk.places() == {"three": "a1"}
     desk.task("four")
-    assert brief(desk, "four") == "a1: 0 of 2 places free"
+    assert brief(desk, "four") == "a1: 0 of 2 slots free"
 
 
 def test_waiting_for_a_turn_differs_from_being_unplaceable(desk: Desk) -> None:

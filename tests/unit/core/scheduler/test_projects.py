@@ -39,7 +39,7 @@ def test_a_run_over_the_quota_waits_and_holds_up_no_other_project(desk: Desk) ->
     assert desk.places().keys() == {"r1", "r3"}
     assert desk.explain("r2").brief == (
         "project web: 1 of 1 runs running (r1; a cluster administrator "
-        "changes the quota: `pistage project set web --runs N`)"
+        "can raise the quota: `pistage project set web --runs N`)"
     )
     desk.end("r1")
     assert desk.places().keys() == {"r2"}
@@ -65,7 +65,7 @@ def test_a_run_that_has_begun_goes_on_under_a_quota_that_came_later(desk: Desk, 
             {"cpus_milli": 5000},
             cores(2),
             "4 of its 5 CPUs, and the task asks for 2 (a cluster administrator "
-            "changes the quota: `pistage project set web",
+            "can raise the quota: `pistage project set web",
         ),
         ({"memory_bytes": 2 * GIB}, Resources(memory_bytes=GIB), "2.0 GiB of its 2.0 GiB of memory"),
         ({"gpus": 2}, Resources(gpus=1), "2 of its 2 GPUs"),

@@ -34,7 +34,7 @@ def test_a_text_is_the_same_in_every_supported_encoding(data: bytes) -> None:
         ("名前: テスト".encode("shift-jis"), "not UTF-8", (1, 1)),
         (codecs.BOM_UTF32_LE + TEXT.encode("utf-32-le"), "UTF-32", (1, 1)),
         (codecs.BOM_UTF16_LE + b"a\0\0\xdc", "damaged", (1, 2)),
-        (codecs.BOM_UTF16_LE + b"a\0b", "broken off", (1, 2)),
+        (codecs.BOM_UTF16_LE + b"a\0b", "truncated", (1, 2)),
         (b"\x1f\x8b\x08", "not UTF-8", (1, 2)),
     ],
 )

@@ -58,27 +58,27 @@ def test_values_of_all_kinds_are_read_after_a_key(text: str, meaning: object) ->
 @pytest.mark.parametrize(
     ("text", "message", "place"),
     [
-        ("“a”: b", "the quotes around this key are those of an office program (“)", (1, 1)),
-        ("a: b\nrun:make", "a blank is missing behind 'run:'", (2, 5)),
-        ("run:make\na: b", "a blank is missing behind 'run:'", (1, 5)),
+        ("“a”: b", "this key is in typographic quotes (“)", (1, 1)),
+        ("a: b\nrun:make", "a space is missing after 'run:'", (2, 5)),
+        ("run:make\na: b", "a space is missing after 'run:'", (1, 5)),
         ("name Build\na: b", "expected ':' after a key", (1, 1)),
-        ("a: b\nrun = make", "'=' stands where a ':' should", (2, 5)),
-        ("a: b\nrun：make", "'：' (U+FF1A) stands where a ':' should", (2, 4)),
-        ("a:\n  – b: c", "'–' (U+2013) stands where a '-' should", (2, 3)),
-        ('run: "$HOME/a" --fast', "text stands behind the closing quotes", (1, 16)),
-        ("run: [ -f a ] && make", "text stands behind the closing ']'", (1, 15)),
-        ("cron: */5 * * * *", "a text cannot begin with '*'", (1, 7)),
+        ("a: b\nrun = make", "expected ':', found '='", (2, 5)),
+        ("a: b\nrun：make", "expected ':', found '：' (U+FF1A)", (2, 4)),
+        ("a:\n  – b: c", "expected '-', found '–' (U+2013)", (2, 3)),
+        ('run: "$HOME/a" --fast', "unexpected text after the closing quotes", (1, 16)),
+        ("run: [ -f a ] && make", "unexpected text after the closing ']'", (1, 15)),
+        ("cron: */5 * * * *", "an unquoted value cannot start with '*'", (1, 7)),
         ("a: {b: 1 c: 2}", "a ',' is missing before this key", (1, 11)),
         ('a: ["b" "c"]', "a ',' is missing before this value", (1, 9)),
-        ("a: [b, c", "expected ',' or ']' in what begins on line 1", (1, 9)),
-        ("a: 'b\nc: d", "the quoted text that begins on line 1 does not end", (1, 4)),
-        ('a: "C:\\Users"', "the quotes hold '\\U', which is no escape", (1, 4)),
-        ("a: - b", "a list begins in the row below its key", (1, 4)),
-        ("a: > b", "text stands behind the '>'", (1, 6)),
-        ("a: |\n    b\n  c\n", "this is indented less than the text that begins on line 2", (3, 3)),
-        ("a: b\n- c", "a list item stands among the keys", (2, 1)),
-        ("a: b: c", "a ':' makes a key here", (1, 5)),
-        ("a:\n\tb: c", "a tab stands where only spaces may", (2, 1)),
+        ("a: [b, c", "expected ',' or ']' in the brackets opened on line 1", (1, 9)),
+        ("a: 'b\nc: d", "the quoted string that starts on line 1 is not closed", (1, 4)),
+        ('a: "C:\\Users"', "'\\U' is not a valid escape in double quotes", (1, 4)),
+        ("a: - b", "a list must start on the line below its key", (1, 4)),
+        ("a: > b", "unexpected text after '>'", (1, 6)),
+        ("a: |\n    b\n  c\n", "this line is indented less than the block that starts on line 2", (3, 3)),
+        ("a: b\n- c", "found a list item among the keys", (2, 1)),
+        ("a: b: c", "unexpected ':': it would start a new key", (1, 5)),
+        ("a:\n\tb: c", "tabs are not allowed in indentation", (2, 1)),
     ],
 )
 def test_typical_mistakes_in_yaml_are_explained(text: str, message: str, place: tuple[int, int]) -> None:
@@ -95,7 +95,7 @@ def test_text_copied_from_a_web_page_is_read_as_it_looks() -> None:
     assert _texts(read.root) == {"a": {"b": "make\u00a01\n", "d": ["c"]}}
     (remark,) = read.remarks
     assert (remark.place.line, remark.place.column) == (2, 1)
-    assert remark.message == "a no-break space (U+00A0) stands where a blank should; read as one"
+    assert remark.message == "expected a space, found a no-break space (U+00A0); treated as a space"
     assert read.normalised == "a:\n  b: |\n    make\u00a01\n  d:\n  - c\n"
 
 
@@ -119,7 +119,7 @@ def test_json_with_comments_extra_commas_and_odd_blanks_is_read() -> None:
 
 @pytest.mark.parametrize(
     ("text", "message"),
-    [('{"a": “b”}', "“ (U+201C), a quote of an office program"), ('{"a": "b\nc": "d"}', "the end of the line")],
+    [('{"a": “b”}', "“ (U+201C), a typographic quote"), ('{"a": "b\nc": "d"}', "the end of the line")],
 )
 def test_errors_in_json_name_the_unexpected_character(text: str, message: str) -> None:
     with pytest.raises(UnreadableError, match="not valid JSON") as caught:
@@ -169,21 +169,21 @@ def test_merged_entries_come_first_so_that_others_can_build_on_them() -> None:
 
 def test_the_keys_that_an_alias_repeats_count_towards_the_limit() -> None:
     text = f"a: &x {{{'k' * 1000}: 1}}\nb: [{', '.join(['*x'] * (limits.DOCUMENT_BYTES_MAX // 1000))}]\n"
-    with pytest.raises(UnreadableError, match="stand for more than"):
+    with pytest.raises(UnreadableError, match="expand to more than"):
         read_tree(text)
 
 
 @pytest.mark.parametrize(
     ("text", "message", "place"),
     [
-        ("a: *x\n", "nothing above is called '&x'", (1, 4)),
-        ("a: &x\n  b: *x\n", "nothing above is called '&x'", (2, 6)),
-        ("- &x a: b\n", "'&x' would name the key behind it alone", (1, 3)),
-        ("a: &x &y b\n", "one anchor at most", (1, 7)),
-        ("- &x &y b\n", "one anchor at most", (1, 6)),
-        ("a: [&x\n  &y b]\n", "one anchor at most", (2, 3)),
-        ("a: &x\n  &y b\n", "one anchor at most", (2, 3)),
-        ("-\n  &x\n  &y b\n", "one anchor at most", (3, 3)),
+        ("a: *x\n", "the anchor '&x' is not defined above", (1, 4)),
+        ("a: &x\n  b: *x\n", "the anchor '&x' is not defined above", (2, 6)),
+        ("- &x a: b\n", "'&x' would apply only to the key after it", (1, 3)),
+        ("a: &x &y b\n", "only one anchor", (1, 7)),
+        ("- &x &y b\n", "only one anchor", (1, 6)),
+        ("a: [&x\n  &y b]\n", "only one anchor", (2, 3)),
+        ("a: &x\n  &y b\n", "only one anchor", (2, 3)),
+        ("-\n  &x\n  &y b\n", "only one anchor", (3, 3)),
         ("a:\n  &x b: c\n", "anchors ('&x') are not supported here", (2, 3)),
         ("a: {<<: b}\n", "'<<' takes a mapping", (1, 5)),
         ("a: &x b\n*x : c\n", "aliases ('*x') are not supported here", (2, 1)),

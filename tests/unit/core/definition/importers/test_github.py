@@ -143,7 +143,7 @@ def test_secrets_and_texts_of_a_commit_stay_out_of_scripts() -> None:
     [
         (workflow("{uses: some/action@v1}"), "actions are not run"),
         (workflow("{uses: actions/checkout@v4, with: {sparse-checkout: a}}"), "'sparse-checkout' is not converted"),
-        (workflow("{uses: actions/checkout@v4, with: {ref: other}}"), "its own commit"),
+        (workflow("{uses: actions/checkout@v4, with: {ref: other}}"), "the run's commit"),
         (workflow("{uses: actions/checkout@v4, if: github.head_ref}"), "only without a condition"),
         (workflow("{uses: actions/setup-go@v4}, {run: npm test}"), "go and node"),
         (workflow("{uses: actions/download-artifact@v4, with: {name: x}}"), "write 'files'"),
@@ -171,7 +171,7 @@ def test_secrets_and_texts_of_a_commit_stay_out_of_scripts() -> None:
         (workflow(job="if: always() && github.head_ref,"), "either when: always or a condition"),
         (workflow(job="container: {image: a, options: --privileged},"), "'options'"),
         (workflow(job="strategy: {matrix: '${{ fromJSON(needs.b.outputs.c) }}'},"), "needs.b.outputs.c"),
-        (workflow(job="runs-on: windows-latest,"), "no job is left"),
+        (workflow(job="runs-on: windows-latest,"), "none of the jobs can run"),
         (workflow(top="on: release"), "'on.release'"),
         (workflow(top="on: {pull_request: {types: [closed]}}"), "'types'"),
         (workflow(top="on: {push: {tags: ['v1?']}}"), "would match other names"),

@@ -121,7 +121,7 @@ def test_a_matrix_sets_variables() -> None:
         ("script: x, allow_failure: {exit_codes: 3}", "exit codes"),
         ("script: x, artifacts: {reports: {dotenv: a}}", "'outputs'"),
         ("script: x, extends: a", "extends itself"),
-        ("script: [!reference [a, script]]", "in a circle"),
+        ("script: [!reference [a, script]]", "references are circular"),
         ("script: x, needs: [w]}\nw: {script: x, tags: [windows]", "there is no task 'w'"),
         ("script: x, tags: [gpu]", "'agent'"),
         ("script: x}\ninclude: {template: Jobs/Build.yml", "Jobs/Build.yml"),

@@ -178,7 +178,7 @@ def test_a_step_without_a_command_is_refused_even_if_it_has_the_key_of_another_t
 
 
 def test_a_wrong_definition_without_a_name_is_no_file_of_another_tool() -> None:
-    assert "a tab stands where" in str(refused("image: alpine\nrun:\n\tmake test\n")[0]["message"])
+    assert "tabs are not allowed" in str(refused("image: alpine\nrun:\n\tmake test\n")[0]["message"])
     assert "Python" not in str(refused("run: |\n  cat <<E\nimport os\nE\n")[0]["message"])
 
 

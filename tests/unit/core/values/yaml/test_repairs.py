@@ -36,7 +36,7 @@ def test_deeper_keys_are_a_warning_with_line_numbers_and_the_repaired_text() -> 
     result = checked(DEEPER_KEYS)
     (finding,) = result.findings
     assert (finding.severity, finding.line, finding.column, finding.path) == ("warning", 4, 7, "uses.main[0]")
-    assert finding.message == "lines 6 to 11 are indented deeper than 'image' on line 4; read as keys beside 'image'"
+    assert finding.message == "lines 6 to 11 are indented deeper than 'image' on line 4; treated as siblings of 'image'"
     assert result.normalised == DEEPER_KEYS.replace("        run", "      run").replace(
         "          one\n            two", "        one\n          two"
     ).replace("        env:\n            A", "      env:\n          A")
@@ -99,7 +99,7 @@ def test_an_unquoted_template_is_read_as_text(value: str, read: str) -> None:
     (finding,) = result.findings
     assert (finding.severity, finding.code, finding.line, finding.column) == ("warning", "unquoted-template", 3, 6)
     assert finding.path == "run"
-    assert finding.message.endswith(f"read as the text {read}")
+    assert finding.message.endswith(f"treated as the string {read}")
     assert result.normalised is not None
     assert checked(result.normalised).findings == ()
 

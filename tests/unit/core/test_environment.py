@@ -39,6 +39,13 @@ def test_a_step_whose_process_could_not_start_is_refused(body: str, told: str) -
     assert [finding["message"][: len(told)] for finding in findings] == [told]
 
 
+def test_the_error_for_a_long_variable_gives_the_largest_accepted_size() -> None:
+    text = "name: a\nimage: i\nwith: {note: ''}\nrun: x\nenv: {BIG: '{{ .note }}'}\n"
+    (finding,) = refused(text, parameters={"note": "x" * 131_059})
+    assert "has 131059 bytes; a variable with this name can have at most 131058" in finding["message"]
+    assert planned(text, parameters={"note": "x" * 131_058}).findings == ()
+
+
 def test_a_long_parameter_is_fine_in_a_template_and_if_its_variable_is_unused() -> None:
     for script in ("echo", "printf %s {{ .note | q }}", "echo $PISTAGE_PARAM_NOTES"):
         text = f"name: a\nimage: i\nwith: {{note: ''}}\nrun: '{script}'\n"

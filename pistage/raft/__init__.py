@@ -28,7 +28,7 @@ waiting proposals as one `Propose`, which costs one write and one message per fo
   the previous digest, the entry and its effects. Masters whose states diverge detect this, and one of them stops.
 - `Reply`: the proposal is at (`index`, `term`). Keep its caller waiting until the entry at that index is applied.
   Return the outcome if the term matches, and otherwise report that the proposal was lost and can be retried. When
-  `RoleChanged` shows that this node has lost leadership, callers may be told that the outcome is unknown.
+  `RoleChanged` shows that this node has lost leadership, callers may be sent an unknown-outcome error.
 - `ReadReady`: wait until the state has reached `index`, then read.
 - `InstallSnap`: fetch a snapshot from that node (its latest is fine), verify it, store it alongside the state, and read
   its `Base` from the file itself. Then report `SnapInstalled`. The snapshot is accepted if and only if the resulting

@@ -97,6 +97,6 @@ def _on_difference(node: NodeState, leadership: Leadership) -> None:
     others = {peer for peer, other in leadership.followers.items() if other.differs}
     rest = {node.id, *leadership.followers} - others
     if node.log.config.is_quorum(others):
-        node.halt("the state differs from what most others have: it is damaged", is_state_damaged=True)
+        node.halt("the state differs from that of most other masters: it is damaged", is_state_damaged=True)
     elif not node.log.config.is_quorum(rest):
-        node.halt("the state differs from what half of the others have, and there is no telling which one is damaged")
+        node.halt("the state differs from that of half of the other masters; it is unknown which one is damaged")

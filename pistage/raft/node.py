@@ -13,7 +13,7 @@ from pistage.raft.state import NodeState, restart_timer
 
 
 class Node(NodeState):
-    """A Raft node. `step(event)` is its only input, and the returned actions must be executed in order first.
+    """A Raft node. Its only input is `step(event)`, whose actions must be executed in order before the next event.
 
     Create it at process start from the data on disk: `hard_state`, the log's `base`, the `entries` after it, and the
     state machine's `applied` index and `digest`. A node that bootstraps a cluster has a base at index 0 whose config
@@ -84,7 +84,7 @@ class Node(NodeState):
             case e.FaultKind.FAILED:
                 # The kernel may have dropped data that it could not write, so the log in memory may differ from the
                 # disk.
-                self.halt("the disk failed: what it holds is unknown")
+                self.halt("the disk failed: its contents are unknown")
             case e.FaultKind.FULL:
                 self.writes.is_disk_full = True
                 if self.leadership is not None:
@@ -127,7 +127,7 @@ class Node(NodeState):
                 if self.leadership is not None:
                     leader.receive(self, self.leadership, message)
             case m.PreVote() | m.Vote():
-                raise AssertionError("questions of candidates are answered before the term is looked at")
+                raise AssertionError("vote requests are handled before the term is checked")
             case _:
                 assert_never(message)
 

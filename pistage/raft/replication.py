@@ -27,7 +27,7 @@ NO_HINT: Final[_Hint] = {"hint_index": 0, "hint_term": 0}
 def propose(node: NodeState, event: e.Propose) -> None:
     """Append proposed payloads to the log, or reject them. A batch costs one write and one message per follower."""
     if not event.payloads:
-        raise ValueError("a proposal of nothing")
+        raise ValueError("a proposal needs at least one payload")
     leadership = node.leadership
     size = m.weight_of(event.payloads)
     if leadership is None:
@@ -231,8 +231,8 @@ def _on_difference(node: NodeState, index: int, same_at: int) -> None:
     A majority is known to share the leader's state at index `same_at`.
     """
     if same_at >= index:
-        node.halt(f"the state at {index} differs from what most others have: it is damaged", is_state_damaged=True)
+        node.halt(f"the state at {index} differs from that of most masters: it is damaged", is_state_damaged=True)
     elif node.now - node.digests.differs_tick >= node.settings.election_ticks:
         # This is checked only on heartbeats, so a leader that halts because of other followers does not stop this node
         # too.
-        node.halt(f"the state at {index} differs from the leader's, and too few are here to tell which one is damaged")
+        node.halt(f"the state at {index} differs from the leader's, and no majority can decide which one is damaged")

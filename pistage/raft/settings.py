@@ -25,4 +25,4 @@ class RaftSettings(Frozen):
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_ticks < self.election_ticks:
-            raise ValueError("an election must take longer than a heartbeat")
+            raise ValueError("the election timeout must be longer than the heartbeat interval")

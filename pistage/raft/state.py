@@ -42,7 +42,7 @@ class NodeState:
         self.log = Log(base or Base(), entries)
         if not self.log.base.index <= applied <= self.log.last_index:
             span = f"{self.log.base.index}..{self.log.last_index}"
-            raise ValueError(f"the state is at {applied}, the log covers {span}: they are not of one node")
+            raise ValueError(f"the state is at {applied}, the log covers {span}: they do not belong together")
         self.term = (hard_state or HardState()).term
         self.vote = (hard_state or HardState()).vote
         self.role = RoleName.FOLLOWER

@@ -196,4 +196,4 @@ def _text(data: bytes) -> str:
 
 
 def _damaged() -> PistageError:
-    return PistageError(Code.INVALID, "this is no index of stored files")
+    return PistageError(Code.INVALID, "this is not a valid index of stored files")

@@ -39,7 +39,7 @@ def named(text: str) -> Codec:
     codec = next((codec for codec in Codec if codec.name.lower() == text), None)
     if codec is None:
         names = ", ".join(codec.name.lower() for codec in Codec)
-        raise PistageError(Code.USAGE, f"no codec is called {text[:20]!r}", hint=f"they are {names}")
+        raise PistageError(Code.USAGE, f"unknown codec {text[:20]!r}", hint=f"use one of {names}")
     if codec not in available():
         raise _missing(Code.USAGE)
     return codec
@@ -77,7 +77,7 @@ def decompress(codec: int, raw: bytes | memoryview, bytes_max: int) -> bytes:
         case Codec.ZSTD:
             return _unzstd(raw, bytes_max)
         case _:
-            raise PistageError(Code.INVALID, f"no codec has the number {codec}", hint="a newer version may")
+            raise PistageError(Code.INVALID, f"unknown codec number {codec}", hint="a newer version may support it")
 
 
 def _inflate(raw: bytes | memoryview, bytes_max: int) -> bytes:
@@ -90,7 +90,7 @@ def _inflate(raw: bytes | memoryview, bytes_max: int) -> bytes:
     if len(data) > bytes_max:
         raise _too_long(bytes_max)
     if not stream.eof or stream.unused_data:
-        raise _damaged("it ends elsewhere")
+        raise _damaged("it is truncated or has trailing bytes")
     return data
 
 
@@ -106,12 +106,12 @@ def _unzstd(raw: bytes | memoryview, bytes_max: int) -> bytes:
         if length > bytes_max:
             raise _too_long(bytes_max)
         if length < 0:
-            raise _damaged("its length is not said")
+            raise _damaged("it does not declare its length")
         data: bytes = kept.decompressor.decompress(raw, allow_extra_data=False)
     except zstd.ZstdError as error:
         raise _damaged(str(error)) from None
     if not data and bytes(raw) != kept.nothing:  # zstandard does not check the rest of an empty frame
-        raise _damaged("it ends elsewhere")
+        raise _damaged("it is truncated or has trailing bytes")
     return data
 
 
@@ -135,7 +135,7 @@ def _of_this_thread() -> _Contexts:
 @cache
 def _module() -> ModuleType | None:
     try:
-        import zstandard  # noqa: PLC0415 -- optional, and of no use to most verbs
+        import zstandard  # noqa: PLC0415 -- optional, and most CLI commands do not need it
     except ImportError:
         return None
     return zstandard
@@ -146,8 +146,8 @@ def _missing(code: Code) -> PistageError:
 
 
 def _too_long(bytes_max: int) -> PistageError:
-    return PistageError(Code.INVALID, f"more than {bytes_max:,} bytes are compressed here")
+    return PistageError(Code.INVALID, f"the data decompresses to more than {bytes_max:,} bytes")
 
 
 def _damaged(why: str) -> PistageError:
-    return PistageError(Code.INVALID, f"not what was compressed: {why}")
+    return PistageError(Code.INVALID, f"the compressed data is damaged: {why}")

@@ -62,5 +62,5 @@ def invitation_in(line: str) -> Invitation:
     raise PistageError(
         Code.USAGE,
         "join is not a join token from `pistage agent token`",
-        hint="copy all of it; it begins with " + _PREFIX,
+        hint="copy the whole token; it starts with " + _PREFIX,
     )

@@ -195,4 +195,4 @@ def _fit(plain: Any) -> Fit:
 
 
 def _no_message() -> PistageError:
-    return PistageError(Code.INVALID, "not a message of the masters about output")
+    return PistageError(Code.INVALID, "not a valid log replication message")

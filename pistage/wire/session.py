@@ -452,5 +452,5 @@ def _checked(message: OutputFrame | OutputGap) -> OutputFrame | OutputGap:
     if isinstance(message, OutputGap):
         is_placed = is_placed and 0 <= message.length < 1 << 53
     if not (is_step and is_placed):
-        raise PistageError(Code.INVALID, "not a frame of output: its step, stream, offset or time is out of range")
+        raise PistageError(Code.INVALID, "invalid log frame: its step, stream, offset or time is out of range")
     return message

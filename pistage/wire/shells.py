@@ -71,7 +71,7 @@ def unpack_shell_frame(message: bytes, kinds: type[ShellOrder | ShellAnswer]) ->
     words = data.split(b" ") if numbers else []
     are_numbers = len(words) == numbers and all(word.isdigit() and len(word) < 10 for word in words)
     if kind is None or len(data) > DATA_BYTES_MAX or not are_numbers:
-        raise PistageError(Code.INVALID, f"not a frame of a shell: {message[:40]!r}")
+        raise PistageError(Code.INVALID, f"invalid shell frame: {message[:40]!r}")
     return ShellFrame(kind, data)
 
 

@@ -71,7 +71,7 @@ def advertised_url(settings: MasterConfig) -> str:
         raise PistageError(
             Code.USAGE,
             f"listen: the other masters cannot reach the address {settings.listen}",
-            hint="set advertise to the URL at which they do",
+            hint="set advertise to the URL at which they can reach it",
         )
     shown = "127.0.0.1" if host in {"0.0.0.0", "localhost"} else f"[{host}]" if ":" in host else host
     return f"{'https' if settings.tls == 'on' else 'http'}://{shown}:{port}"
@@ -206,9 +206,9 @@ async def _agree_on_founders(founder: Founder, hello: PeerHello, session: aiohtt
             founder, hello, known
         ):
             if identity.node_id in identity.founders:
-                log.info("the group of masters is founded: %s", ", ".join(sorted(identity.founders.values())))
+                log.info("cluster bootstrapped with masters: %s", ", ".join(sorted(identity.founders.values())))
             else:
-                log.warning("%s holds no master: it joins the group of its peers as a new member", founder.data_dir)
+                log.warning("%s has no master data; joining the peers' cluster as a new member", founder.data_dir)
             return identity
         if rounds % _REMIND_EVERY == 0:
             missing = "; ".join(str(one) for one in answers if isinstance(one, PistageError))
@@ -237,7 +237,7 @@ def _group_of_another_founder(founder: Founder, hello: PeerHello, known: Mapping
     if founder.may_join and len({one.group_id for one in known.values()} - {""}) > 1:
         raise PistageError(
             Code.CONFLICT,
-            f"the peers belong to different groups: {', '.join(sorted(known))}",
+            f"the peers belong to different clusters: {', '.join(sorted(known))}",
             hint="list the masters of only one cluster in peers",
         )
     for url, one in known.items():

@@ -88,7 +88,11 @@ class MasterClock:
         if self._saved_base_ms is None or abs(self._base_ms - self._saved_base_ms) > limits.CLOCK_OFF_MS:
             self._save()
         if (is_off := abs(self.offset_ms) > limits.CLOCK_OFF_MS) and not self._is_warned:
-            why = "the other masters agree on another time; set it, best by NTP" if others else "it may be set back"
+            why = (
+                "the other masters agree on another time; correct it with NTP"
+                if others
+                else "the jump may be temporary"
+            )
             log.warning("the clock of this machine is %.1f s off and ignored: %s", self.offset_ms / 1000, why)
         self._is_warned = is_off
         if self._is_log_wrong():
@@ -146,11 +150,11 @@ class MasterClock:
         self._log_is_wrong.clear()
         if self._is_log_wrong():
             now, was = self.now_ms(), self._replica.newest_ms
-            log.warning("a wrong clock put the time of the log %.0f s ahead: turning it back", (was - now) / 1000)
+            log.warning("a wrong clock put Raft log timestamps %.0f s ahead: turning it back", (was - now) / 1000)
             try:
                 await self._replica.propose(TurnBack(at=now, was=was))
             except PistageError as refusal:  # this master has lost leadership
-                log.info("the time of the log was not turned back: %s", refusal)
+                log.info("could not turn back the Raft log's time: %s", refusal)
 
     async def until_log_is_wrong(self) -> None:
         """Wait until the Raft log's time is wrong and `correct_log` should be called."""

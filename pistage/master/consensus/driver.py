@@ -357,7 +357,7 @@ class Driver:
         if isinstance(error, PistageError):
             # Retry the same write: the log in memory already holds it, so no other write may take its place.
             if not self.node.writes.is_disk_full:
-                log.error("the disk is full: raft.db waits for free space")
+                log.error("the disk is full: raft.db cannot be written until space is freed")
             self._writing = len(batch)
             self.step(raft.DiskFault(fault=raft.FaultKind.FULL))
             asyncio.get_running_loop().call_later(_SPACE_RETRY_S, self._retry_write)
@@ -461,7 +461,7 @@ class Driver:
             await self._transport.fetch_snapshot(wanted.source, wanted.index, path)
             return await asyncio.to_thread(read_position, path)
         except (PistageError, OSError) as error:
-            log.warning("no snapshot from master=%s: %s", wanted.source, error)
+            log.warning("fetching a snapshot from master=%s failed; will retry: %s", wanted.source, error)
             await asyncio.to_thread(shutil.rmtree, path.parent, ignore_errors=True)  # it may have filled the disk
             await asyncio.sleep(_FETCH_RETRY_S)
             self.step(raft.SnapFailed())

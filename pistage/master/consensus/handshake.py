@@ -52,7 +52,7 @@ async def fetch_hello(session: aiohttp.ClientSession, url: str) -> PeerHello | P
         async with session.get(url + HELLO_PATH, timeout=aiohttp.ClientTimeout(total=_ANSWER_S)) as response:
             if response.status in {401, 403}:
                 return PistageError(
-                    Code.UNAUTHENTICATED, f"{url} has another token", hint="set the same token at every master"
+                    Code.UNAUTHENTICATED, f"{url} has a different token", hint="set the same token on every master"
                 )
             if response.status != 200:
                 return PistageError(Code.UNAVAILABLE, f"{url} answered {response.status}")

@@ -228,7 +228,7 @@ class Members:
                 await self._is_introduced.wait()
 
     async def until_news(self) -> None:
-        """Wait until this master has run for one election timeout, long enough to detect a dead peer."""
+        """Sleep for one election timeout, after which a master that has just died counts as unreachable."""
         node = self._replica.node
         await asyncio.sleep(self._replica.elapsed_ms(node.now - node.settings.election_ticks) / 1000)
 
@@ -243,13 +243,13 @@ class Members:
         common = self._common_version()
         if common is not None and common > self._replica.command_version:
             await self._replica.propose(RaiseVersion(command_version=common))
-            log.info("all masters know the commands of version %d", common)
+            log.info("all masters support command version %d", common)
 
     async def _promote(self) -> None:
         for learner in self._replica.membership.learners:
             if self._replica.live_followers.get(learner):
                 await self._replica.change_membership(raft.Change(kind=raft.ChangeKind.PROMOTE, node_id=learner))
-                log.info("master=%s has caught up and votes", learner)
+                log.info("master=%s has caught up and is now a voter", learner)
 
     async def join(self, hello: PeerHello) -> None:
         """Add a master as a learner, replacing any member at its URL. This is idempotent.
@@ -262,7 +262,7 @@ class Members:
         if hello.command_version < self._replica.command_version:
             raise PistageError(
                 Code.CONFLICT,
-                f"that master knows commands up to version {hello.command_version}, the cluster is at"
+                f"that master supports commands up to version {hello.command_version}, but the cluster is at"
                 f" {self._replica.command_version}",
                 hint="upgrade it first",
             )
@@ -322,6 +322,6 @@ class Members:
             raise PistageError(Code.NOT_FOUND, f"no master {reference!r}", hint="see pistage cluster status")
         if len(found) > 1:
             raise PistageError(
-                Code.CONFLICT, f"{reference!r} is a prefix of the ids of several masters", hint="give more of it"
+                Code.CONFLICT, f"{reference!r} is a prefix of the ids of several masters", hint="give a longer prefix"
             )
         return found[0]

@@ -227,7 +227,7 @@ class Peers:
         """
         url = self._urls.get(source)
         if url is None:
-            raise PistageError(Code.UNAVAILABLE, f"where master {source} is reached is not known")
+            raise PistageError(Code.UNAVAILABLE, f"the URL of master {source} is not known")
         try:
             text = await self._fetch(
                 f"{url}{SNAPSHOT_PATH}", {"index": str(index), "schema": str(machine.SCHEMA)}, _SNAPSHOT_S
@@ -330,7 +330,7 @@ class _Link:
             self._on_duplicate(theirs.taken_by)
             raise duplicate_id_error(theirs.taken_by)
         if theirs.node_id != self.node_id:
-            raise PistageError(Code.CONFLICT, f"master {theirs.node_id} answers there")
+            raise PistageError(Code.CONFLICT, f"a different master, {theirs.node_id}, responds at that URL")
         if (connection := stream.get_extra_info("socket")) is not None:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNANSWERED_MS)
         log.info("linked to master=%s at %s", self.node_id, self.url)

@@ -138,21 +138,21 @@ class PendingRequests:
 
 
 _REFUSALS: Final[dict[raft.Refusal, tuple[Code, str, str]]] = {
-    raft.Refusal.NOT_LEADER: (Code.UNAVAILABLE, "this master does not lead now", "try again in a moment"),
-    raft.Refusal.TRANSFERRING: (Code.UNAVAILABLE, "another master takes over now", "try again in a moment"),
-    raft.Refusal.OVERLOADED: (Code.UNAVAILABLE, "too many changes wait for a majority", "try again in a second"),
+    raft.Refusal.NOT_LEADER: (Code.UNAVAILABLE, "this master is not the leader", "try again in a moment"),
+    raft.Refusal.TRANSFERRING: (Code.UNAVAILABLE, "a leadership transfer is in progress", "try again in a moment"),
+    raft.Refusal.OVERLOADED: (Code.UNAVAILABLE, "too many changes are uncommitted", "try again in a second"),
     raft.Refusal.NOT_READY: (Code.UNAVAILABLE, "the new leader has no majority yet", "try again in a moment"),
     raft.Refusal.TIMED_OUT: (Code.UNAVAILABLE, "the leader did not answer in time", "try again in a moment"),
-    raft.Refusal.BUSY: (Code.CONFLICT, "another change of the masters is under way", "try again"),
+    raft.Refusal.BUSY: (Code.CONFLICT, "another membership change is in progress", "try again"),
     raft.Refusal.BEHIND: (Code.CONFLICT, "that master has to catch up first", "try again"),
     raft.Refusal.NO_MAJORITY: (
         Code.CONFLICT,
-        "without that master too few of the others would be left to decide anything",
+        "without that master, too few of the others are reachable to form a majority",
         "bring the others back first, or add one",
     ),
     raft.Refusal.UNKNOWN: (
         Code.NOT_FOUND,
-        "no such master, or that cannot be done to it",
+        "no such master, or the operation does not apply to it",
         "see pistage cluster status",
     ),
 }
@@ -175,7 +175,7 @@ def outcome_unknown() -> PistageError:
 
 
 def _lost() -> PistageError:
-    return PistageError(Code.UNAVAILABLE, "the masters changed their leader; this was not done", hint="try again")
+    return PistageError(Code.UNAVAILABLE, "the leader changed, so this was not done", hint="try again")
 
 
 def _refuse(future: asyncio.Future[int], reply: raft.Reply) -> None:

@@ -146,7 +146,7 @@ class RaftLog:
             entry = raft.Entry(index=row[0], term=row[1], kind=raft.EntryKind(row[2]), payload=row[3])
             crc = _chained(crc, entry)
             if entry.index != index + 1 or crc != row[4]:
-                raise damaged(self._path, f"the check sum of its entry {entry.index} does not match")
+                raise damaged(self._path, f"the checksum of its entry {entry.index} does not match")
             index = entry.index
             entries.append(entry)
         self._last_crc = crc

@@ -313,7 +313,7 @@ class Replica:
         if len(payload) > limits.PEER_MESSAGE_BYTES_MAX - limits.MIB:
             raise PistageError(Code.TOO_LARGE, f"a change of {len(payload) / limits.MIB:.0f} MiB is too large")
         if self._waiting_bytes + len(payload) > limits.UNCOMMITTED_BYTES_MAX:
-            raise PistageError(Code.UNAVAILABLE, "too many changes wait for the disk", hint="try again in a second")
+            raise PistageError(Code.UNAVAILABLE, "too many changes are pending", hint="try again in a second")
         proposal = Proposal(payload, asyncio.get_running_loop().create_future())
         self._waiting_bytes += len(payload)
         # Release the bytes when the proposal completes. It stays queued even if the proposer is canceled.
@@ -367,7 +367,7 @@ class Replica:
             raise disk_full()
         if self.command_version < versions.NEWEST and versions.version_of(command) > self.command_version:
             raise PistageError(
-                Code.UNAVAILABLE, "not every master knows this kind of change yet", hint="upgrade the others first"
+                Code.UNAVAILABLE, "not every master supports this operation yet", hint="upgrade the others first"
             )
 
     def _release_bytes(self, size: int) -> None:
@@ -389,7 +389,7 @@ class Replica:
                 await self.until_applied(await ready)
         except TimeoutError:
             raise PistageError(
-                Code.UNAVAILABLE, "the masters have no majority now", hint="try again, or read with ?stale=1"
+                Code.UNAVAILABLE, "no majority of masters is reachable", hint="try again, or read with ?stale=1"
             ) from None
 
     async def confirm_leadership(self) -> None:
@@ -402,7 +402,7 @@ class Replica:
             async with asyncio.timeout(READ_WAIT_S):
                 await ready
         except TimeoutError:
-            raise PistageError(Code.UNAVAILABLE, "the masters have no majority now", hint="try again") from None
+            raise PistageError(Code.UNAVAILABLE, "no majority of masters is reachable", hint="try again") from None
 
     def _begin_read(self) -> asyncio.Future[int]:
         token, ready = self._pending.register_read()
@@ -506,5 +506,5 @@ class Replica:
 
 def _stopping() -> PistageError:
     return PistageError(
-        Code.UNAVAILABLE, "this master is stopping: its disk or its state failed", hint="ask another master"
+        Code.UNAVAILABLE, "this master is stopping: its disk or its state failed", hint="try another master"
     )

@@ -264,10 +264,10 @@ def test_a_failed_disk_ends_the_node() -> None:
 
 
 def test_a_state_that_is_ahead_of_its_log_is_refused() -> None:
-    with pytest.raises(ValueError, match="not of one node"):
+    with pytest.raises(ValueError, match="do not belong together"):
         one("a", log=[1], applied=2)
 
 
 def test_a_heartbeat_must_be_shorter_than_an_election() -> None:
-    with pytest.raises(ValueError, match="longer than a heartbeat"):
+    with pytest.raises(ValueError, match="longer than the heartbeat interval"):
         raft.RaftSettings(heartbeat_ticks=20, election_ticks=20)

@@ -288,7 +288,7 @@ def test_a_crash_takes_what_was_not_durable_and_nothing_else() -> None:
 
 def test_a_proposal_of_nothing_is_a_mistake_of_the_driver() -> None:
     group = led("a")
-    with pytest.raises(ValueError, match="of nothing"):
+    with pytest.raises(ValueError, match="at least one payload"):
         group["a"].step(raft.Propose(token=1, payloads=()))
 
 

@@ -43,7 +43,7 @@ def test_the_root_names_every_block() -> None:
 
 @pytest.mark.parametrize("path", ["", "/etc/passwd", "../up", "a/../../b", "a//b", "./a", "a/", "a\0b", "..", "."])
 def test_a_path_that_leaves_its_directory_is_refused(path: str) -> None:
-    with pytest.raises(PistageError, match="no index"):
+    with pytest.raises(PistageError, match="not a valid index"):
         bundles.unpack_entries([pack_value([[path.encode(), 0, 0o644, 0, 0]])])
 
 
@@ -51,7 +51,7 @@ def test_a_path_that_leaves_its_directory_is_refused(path: str) -> None:
 def test_nothing_is_below_a_link_or_a_file(above: FileKind) -> None:
     first = BundleEntry(path="a", kind=above, target="/etc" if above is FileKind.LINK else "")
     for order in ([first, BundleEntry(path="a/b/c")], [BundleEntry(path="a/b/c"), first]):
-        with pytest.raises(PistageError, match="no index"):
+        with pytest.raises(PistageError, match="not a valid index"):
             bundles.unpack_entries(bundles.pack_entries(order))
 
 
@@ -67,7 +67,7 @@ def test_whatever_bytes_come_are_read_or_refused() -> None:
             try:
                 read(bytes(data))
             except PistageError as error:
-                assert error.message == "this is no index of stored files"
+                assert error.message == "this is not a valid index of stored files"
 
 
 def test_a_root_says_which_directory_its_paths_begin_at() -> None:

@@ -90,7 +90,7 @@ def test_a_codec_has_the_name_that_people_write() -> None:
     assert [named(text) for text in ("raw", "zlib", "zstd")] == list(Codec)
     assert available() == tuple(Codec)
     for wrong in ("ZLIB", "lz4", "", "1"):
-        with pytest.raises(PistageError, match="no codec") as refusal:
+        with pytest.raises(PistageError, match="unknown codec") as refusal:
             named(wrong)
         assert refusal.value.code is Code.USAGE
 

@@ -67,11 +67,11 @@ class BindPolicy:
         except OSError as error:
             if path == root and mounts.is_given(Path(path)):
                 return path
-            cause = f"the engine sees other directories than this agent, and they are out of reach ({error.strerror})"
+            cause = f"the engine is in another mount namespace, which this agent cannot enter ({error.strerror})"
             raise refused(f"{source} cannot be mounted: {cause}") from None
 
     def _home(self) -> tuple[int, int] | None:
-        """Return the device and inode of the directory that holds the pinned mounts, to identify it across namespaces."""
+        """Return the device and inode of the pinned mounts' parent directory, to identify it across namespaces."""
         try:
             known = self._pins.parent.stat()
         except OSError:

@@ -114,7 +114,7 @@ class DockerExecutor:
         if self._engine.is_away:
             # Wait for the engine. An agent that failed tasks at once would appear idle during the outage and attract
             # every task.
-            await wait_for_engine(self._engine, EngineGoneError("it was away when the task arrived"))
+            await wait_for_engine(self._engine, EngineGoneError("it was unreachable when the task arrived"))
         with translated_errors():
             await self._make_networks_and_volumes()
             await self._services.launch_those_that_need_nothing()

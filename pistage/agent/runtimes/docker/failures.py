@@ -20,7 +20,7 @@ def translated_errors() -> Iterator[None]:
     try:
         yield
     except EngineGoneError as gone:
-        raise ExecutionError(FailureClass.LOST, f"the engine went away: {gone}") from None
+        raise ExecutionError(FailureClass.LOST, f"the engine became unreachable: {gone}") from None
     except EngineError as error:
         failure = FailureClass.LOST if is_shortage(error) else FailureClass.FAILURE
         if _KILLED_AT_START in error.message:

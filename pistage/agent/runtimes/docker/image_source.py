@@ -92,7 +92,7 @@ class EngineSource:
             return with_digest(name, await self._images.engine.fetch_digest(name, auth))
 
     async def _trace(self, name: str, auth: RegistryAuth | None, digest: str, on_answer: Callable[[], None]) -> bool:
-        """Check whether the registry has the local copy by pulling its digest. This is tried once per image and user."""
+        """Check whether the registry has the local copy by pulling its digest, once per image and user."""
         refused = f"{name} refused to {auth.username if auth else ''}"
         if self._known.get(refused) == digest:
             return False

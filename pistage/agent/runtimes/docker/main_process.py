@@ -180,7 +180,7 @@ class MainProcess:
 
     async def _exit(self, code: int) -> Exit:
         if code in _KILLED and (self._log.has_absences or self._engine.absence_count != self._before):
-            raise ExecutionError(FailureClass.LOST, "the engine went away and took the container with it")
+            raise ExecutionError(FailureClass.LOST, "the container was killed when the engine stopped")
         if code == 0:
             return Exit(code=code)
         if code in _NOT_STARTED:
@@ -210,7 +210,7 @@ class MainProcess:
             await self._engine.unpack(self.container, supervisor.archive(self._engine.architecture))
             await self._engine.detach_exec(await self._engine.create_exec(self.container, {"Cmd": words, "User": "0"}))
         except EngineError as error:
-            log.debug("container=%s only its main process gets the signal: %s", self.container, error)
+            log.debug("container=%s signaling only the main process: %s", self.container, error)
             return False
         return True
 
@@ -223,7 +223,7 @@ async def wait_for_engine(engine: Engine, gone: EngineGoneError) -> None:
         with contextlib.suppress(EngineGoneError, EngineError):
             await engine.json("GET", "version", versioned=False, timeout_s=5.0)
             return
-    reason = f"the engine went away and did not come back within {ENGINE_RETURN_S:g} s: {gone}"
+    reason = f"the engine became unreachable and did not recover within {ENGINE_RETURN_S:g} s: {gone}"
     raise ExecutionError(FailureClass.LOST, reason)
 
 

@@ -183,13 +183,13 @@ def refuse_unless_allowed(body: Mapping[str, Any], *, vetted_binds: Sequence[str
         is_gpu = set(request) - {"Driver"} == {"DeviceIDs", "Capabilities"} and request["Capabilities"] == [["gpu"]]
         is_gpu = is_gpu and request.get("Driver", "cdi") == "cdi"
         if not is_gpu or not all(_GPU_ID.fullmatch(gpu_id) for gpu_id in request["DeviceIDs"]):
-            raise refused("devices other than GPUs cannot be asked for")
+            raise refused("devices other than GPUs cannot be requested")
     for device in host.get("Devices", ()):
         path = str(device.get("PathOnHost"))
         if path != device.get("PathInContainer") or not (path == KFD or _RENDER_NODE.fullmatch(path)):
-            raise refused("devices other than GPUs cannot be asked for")
+            raise refused("devices other than GPUs cannot be requested")
     if host.get("LogConfig", {}).get("Type", "local") not in _LOG_DRIVERS:
-        raise refused("the engine's log must stay with the engine")
+        raise refused("only the log drivers local and json-file are allowed")
 
 
 def _check_network_name(name: str) -> None:
@@ -236,4 +236,4 @@ def may_be_id(network: str) -> bool:
 def refuse_unless_name(network: str, names: Collection[str]) -> None:
     """Raise `ExecutionError` (`refused`) unless `network` is in `names`, the names of the engine's networks."""
     if network not in names:
-        raise refused(f"the engine has no network with the name {network!r}, and an id does not count")
+        raise refused(f"the engine has no network with the name {network!r}; network ids are not accepted")

@@ -29,7 +29,7 @@ _CONTAINERD_CONFIG, _CONTAINERD_ROOT = Path("/etc/containerd/config.toml"), Path
 
 
 class OwnImages:
-    """The list of images that this agent has pulled. It is stored in `file`, because pulled images cannot be labeled."""
+    """The images that this agent has pulled. The list is stored in `file`, since pulled images cannot be labeled."""
 
     def __init__(self, engine: Engine, file: Path) -> None:
         self._engine, self._file = engine, file
@@ -115,7 +115,7 @@ class OwnImages:
             self._saved_ns = time.time_ns()
         except OSError as error:
             self._saved_ns = 0
-            log.warning("%s is written later: %s", self._file, error.strerror)
+            log.warning("cannot write %s; will retry: %s", self._file, error.strerror)
 
 
 def has_containerd_store(about: Mapping[str, Any]) -> bool:

@@ -99,7 +99,7 @@ class DockerResources:
             await notebook.flush()
             await self.engine.remove(container)
         except (JournalError, EngineGoneError, EngineError) as error:
-            log.debug("container=%s is removed later: %s", container, error)
+            log.debug("container=%s removal failed; will retry: %s", container, error)
             return False
         return True
 
@@ -169,7 +169,7 @@ class EngineImages:
             raise failed_pull(name, error.message, auth, is_shortage=is_shortage(error)) from None
         except EngineGoneError as gone:
             raise ExecutionError(
-                FailureClass.LOST, f"the engine went away while image {name} was pulled: {gone}"
+                FailureClass.LOST, f"the engine became unreachable while pulling image {name}: {gone}"
             ) from None
         if image is None:
             raise ExecutionError(FailureClass.PULL, f"image {name} was pulled, but the engine does not have it")

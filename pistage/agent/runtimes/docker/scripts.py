@@ -55,10 +55,10 @@ class DockerPackages:
         return f"pistage-install-{self._agent_id()}-{key}"
 
     async def make(self, key: str) -> None:
-        """Create an empty volume for the package set. Raise `ExecutionError` (`lost`) if an incomplete one is in use."""
+        """Create an empty package volume. Raise `ExecutionError` (`lost`) if an incomplete one is in use."""
         await self._engine.remove(self.installer_of(key))
         if not await self.removed(key):
-            raise ExecutionError(FailureClass.LOST, "incomplete packages of an earlier agent process are still in use")
+            raise ExecutionError(FailureClass.LOST, "a partly installed package volume is still in use")
         body = {"Name": self.volume_of(key), "Labels": {"pistage.packages": self._agent_id()}}
         await self._engine.create_volume(body)
 

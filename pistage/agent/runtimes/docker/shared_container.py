@@ -274,7 +274,7 @@ class ExecProcess:
         ended = exit_of(await spool.read_stopped(self._engine, self.container, self._key, self._nonce, sink))
         if ended is not None and (ended.code not in _KILLED or ended.is_oom):
             return ended
-        raise ExecutionError(FailureClass.LOST, "its container ended while it ran")
+        raise ExecutionError(FailureClass.LOST, "its container stopped while the command was running")
 
     async def _listen(self, sink: Sink) -> Exit | None:
         """Copy the exec's stream to `sink` until both trailers arrive. Return None if the stream ends before that."""
@@ -372,6 +372,6 @@ def _error_of(said: bytes) -> ExecutionError | EngineGoneError:
     If the supervisor binary is missing, the error is permanent, because no retry can succeed.
     """
     if supervisor.PATH.encode() in said and b"no such file" in said.lower():
-        reason = f"a step has removed {supervisor.PATH}, without which nothing more runs in its container"
+        reason = f"a step has removed {supervisor.PATH}, which is needed to run commands in its container"
         return ExecutionError(FailureClass.FAILURE, f"{reason}; give the next step an 'image'")
-    return EngineGoneError(f"it says: {said[:200].decode('utf-8', 'replace')}")
+    return EngineGoneError(f"the engine reported: {said[:200].decode('utf-8', 'replace')}")

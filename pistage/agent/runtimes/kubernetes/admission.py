@@ -164,7 +164,7 @@ def _explained(error: KubernetesError, rules: _NamespaceRules) -> KubernetesErro
         said += f"; and without a user id: {rules.refusal}"
     if " per Container " in said or " per Pod " in said:
         said += (
-            "; let the agent's Role list limitranges, so that it can fit pods to them"
+            "; let the agent's Role list limitranges, so that it can adjust pods to them"
             if rules.ranges is None
             else "; set `resources` in the task or in kubernetes_template within the namespace's LimitRange"
         )

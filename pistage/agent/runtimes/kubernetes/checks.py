@@ -78,7 +78,7 @@ async def _rights(api: KubernetesApi) -> ClusterFinding:
         return ClusterFinding("rights", "the agent may not list limitranges, which it needs only under a LimitRange")
     if missing:
         return ClusterFinding("rights", f"the agent may not {', '.join(missing)}", "add these to its Role")
-    return ClusterFinding("rights", "the agent has all that it needs")
+    return ClusterFinding("rights", "the agent has all required permissions")
 
 
 async def _admissions(
@@ -120,7 +120,11 @@ async def _admission(name: str, dry_run: Awaitable[Manifest | None]) -> ClusterF
         return ClusterFinding("admission", f"{name} is refused: {error.message}", hint)
     spec, text = admitted.get("spec", {}), f"{name} is admitted"
     if shared := next((key for key in ("shareProcessNamespace", "hostPID") if spec.get(key)), None):
-        return ClusterFinding("admission", f"{text} with {shared}", "steps cannot run so: exempt it from that webhook")
+        return ClusterFinding(
+            "admission",
+            f"{text} with {shared}",
+            "steps cannot run with that setting: exempt Pistage's pods from the webhook that adds it",
+        )
     if user := security_of(admitted, "c1").get("runAsUser"):
         text += f", as user {user}"
     containers = (*spec.get("initContainers", ()), *spec.get("containers", ()))

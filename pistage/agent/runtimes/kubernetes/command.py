@@ -104,14 +104,14 @@ class PodCommand:
         if why == RESTARTED and await self._pod.was_oom(self._container):
             if has_begun:
                 return Exit(code=137, is_oom=True)
-            reason = "its container was killed as a whole for using too much memory, and nothing more runs in it"
+            reason = "its whole container was killed for using too much memory, and cannot run further commands"
             raise ExecutionError(FailureClass.OOM, reason)
         if why:
             reason = ENDS.get(why, "its container has ended")
         elif kind is SupervisorAnswer.GONE:
             reason = "its supervisor ended without a result: it was killed, or the disk of its node is full"
         else:
-            reason = f"a step has removed what was in {SPOOLS}"
+            reason = f"a step has removed the contents of {SPOOLS}"
         raise await self._pod.lose(reason, is_cut_off=has_begun)
 
     async def signal(self, name: str) -> None:

@@ -63,7 +63,7 @@ class ContainerLink:
                 try:
                     await self.socket.send_bytes(_STDIN + data[at : at + _MESSAGE_BYTES])
                 except (aiohttp.ClientError, OSError) as error:
-                    raise KubernetesGoneError(f"the exec broke off: {error}") from None
+                    raise KubernetesGoneError(f"the exec connection broke: {error}") from None
 
     async def carry_out(self, *orders: bytes) -> None:
         """Send orders and wait until the supervisor has executed them. Raise `ExecutionError` if one fails."""
@@ -104,7 +104,7 @@ class ContainerLink:
         message = await self.socket.receive()
         if message.type is not aiohttp.WSMsgType.BINARY:
             said = self._said.decode(errors="replace").strip()
-            raise KubernetesGoneError(f"the exec broke off{said and ': '}{said}")
+            raise KubernetesGoneError(f"the exec connection broke{said and ': '}{said}")
         channel, data = message.data[:1], memoryview(message.data)[1:]
         if channel == bytes([STDOUT]):
             self._frames.feed(data)
@@ -149,4 +149,4 @@ def _status_in(text: bytes) -> str:
         match json.loads(text):
             case {"message": str(said)} | {"status": str(said)}:
                 return said[:300]
-    return "without a word"
+    return "no reason given"

@@ -75,7 +75,9 @@ class PodImages:
                 name = as_pulled(self._pin_of(container.image) or container.image, image_id)
                 self._known[container.name] = await self._registries.configuration(name, self._platform, auth)
             except ExecutionError as failure:
-                reason = f"{failure.reason}; on Kubernetes the agent asks there for its entrypoint and its user"
+                reason = (
+                    f"{failure.reason}; on Kubernetes the agent reads an image's entrypoint and user from the registry"
+                )
                 raise self._logins.explained(ExecutionError(failure.failure, reason)) from None
         return self._known[container.name]
 

@@ -68,4 +68,4 @@ def translated_errors() -> Iterator[None]:
     except KubernetesGoneError as gone:
         raise ExecutionError(FailureClass.LOST, f"Kubernetes does not answer: {gone}") from None
     except KubernetesError as error:
-        raise ExecutionError(FailureClass.REFUSED, f"Kubernetes refuses: {error.message}") from None
+        raise ExecutionError(FailureClass.REFUSED, f"Kubernetes rejected the request: {error.message}") from None

@@ -68,7 +68,7 @@ class Anchor:
             noted = {"metadata": {"annotations": {note: f"{name}/{uid}"}}}
             await self._api.call("PATCH", self._api.path_of("jobs", self.name), noted)
         if not uid:
-            raise KubernetesGoneError(f"the answer to the creation of the ConfigMap {name} was lost")
+            raise KubernetesGoneError(f"the response to creating the ConfigMap {name} was lost")
         return replace(owner, program_uid=uid)
 
     async def remove(self) -> None:

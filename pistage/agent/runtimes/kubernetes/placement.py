@@ -130,7 +130,7 @@ class PodPlacement:
     async def _create_all(self) -> None:
         site, assign = self._site, self._assign
         if (owner := site.anchor.owner) is None:
-            raise KubernetesGoneError("the agent has no Job there yet")
+            raise KubernetesGoneError("the agent has not created its owner Job yet")
         logins = self._login_names(len(self._auths))
         for claim in specs.own_claims(assign, owner.agent_id):
             await self._ensure_claim(claim, owner)
@@ -197,7 +197,7 @@ class PodPlacement:
                 if state.unscheduled:
                     await self._say(f"no node can take its pod: {state.unscheduled}")
             elif not state.containers and now() - since > self._site.settings.kubernetes_lease:
-                raise ExecutionError(FailureClass.LOST, f"the node {state.node} has not taken up its pod")
+                raise ExecutionError(FailureClass.LOST, f"the node {state.node} has not started its pod")
             elif now() - since > most_s:
                 reason = f"its pod did not start within the pull_timeout of {most_s:g} s: {self._told[0]}"
                 raise ExecutionError(FailureClass.PULL, reason)
@@ -240,7 +240,7 @@ class PodPlacement:
             raise ExecutionError(FailureClass.LOST, f"{blocked}, which could not be started: {known.message}")
         # A sidecar that its startup probe keeps killing may appear as running in every status update.
         if known.restarts - known.is_running >= _INIT_RESTARTS_MAX:
-            raise ExecutionError(FailureClass.LOST, f"{blocked}, which keeps ending: {known.ending}")
+            raise ExecutionError(FailureClass.LOST, f"{blocked}, which keeps exiting: {known.ending}")
 
     def _pull_error(self, name: str, known: ContainerState) -> str:
         if known.waits not in _NOT_PULLED or self._is_throttled(name, known):

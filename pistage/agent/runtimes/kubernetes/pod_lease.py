@@ -83,4 +83,4 @@ class PodLease:
                 finally:
                     self._waits.discard(wait)
         except TimeoutError:
-            raise KubernetesGoneError("no answer came in time") from None
+            raise KubernetesGoneError("timed out waiting for a response") from None

@@ -107,7 +107,7 @@ class KubernetesRuntime:
     def _note_trouble(self, error: Exception) -> None:
         trouble = f"Kubernetes at {self._api.address} cannot be used: {error}"
         if not self._trouble:
-            log.warning("%s; `pistage doctor --kubernetes` says more. Waiting for it.", trouble)
+            log.warning("%s; will retry. Run `pistage doctor --kubernetes` for details.", trouble)
         self._trouble = trouble
 
     async def _keep_tending(self, site: PodSite) -> None:

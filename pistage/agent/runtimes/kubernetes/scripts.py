@@ -46,7 +46,7 @@ class PodScripts:
         """Install a script's required packages if necessary, and return their directory."""
         source = programs.source_of(self._settings, program)
         if source.packages is None and "@" in urlsplit(source.index or "").netloc:
-            reason = "the agent's index of packages has a password, which steps could read where it is used in a pod"
+            reason = "the URL of the agent's package index contains a password, which steps could read in a pod"
             raise ExecutionError(FailureClass.REFUSED, reason)
         key = programs.packages_key(program, program.command, source)
         packages = f"{programs.PACKAGES}/{key}"
@@ -74,7 +74,7 @@ class PodScripts:
         try:
             sizes = await asyncio.to_thread(_sizes_in, directory)
             if sum(sizes.values()) > _INDEX_BYTES_MAX:
-                reason = f"the agent's directory of packages {directory} has more than 1 GiB: set `index` instead"
+                reason = f"the agent's package directory {directory} has more than 1 GiB: set `index` instead"
                 raise ExecutionError(FailureClass.REFUSED, reason)
 
             async def contents() -> AsyncIterator[Piece]:

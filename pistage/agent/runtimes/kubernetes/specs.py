@@ -145,7 +145,7 @@ def refuse_unless_possible(assign: Assign, settings: AgentConfig) -> None:
         raise refused(f"an agent on Kubernetes {REFUSALS[trait]}")
     joined = {one.network for context in task.contexts for one in context.networks}
     if external := next((one.name for one in assign.networks if one.is_external and one.name in joined), None):
-        raise refused(f"an agent on Kubernetes has no network {external}: the containers of a task share their pod's")
+        raise refused(f"an agent on Kubernetes has no network {external}: a task's containers use the pod network")
     if not all(one.image for one in containers_of(task, settings)):
         raise refused("this agent runs steps in containers, and the step names no image")
 

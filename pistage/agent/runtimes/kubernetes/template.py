@@ -71,7 +71,7 @@ def load_template(file: Path | None) -> PodTemplate:
     try:
         return template_in(read_yaml(file, "kubernetes_template"))
     except ValueError as error:
-        hint = "it has `pod` and, by label, `labels`; each of them has `metadata` and `spec` as a pod does"
+        hint = "the keys are `pod` and `labels`; `pod` and each entry of `labels` have a pod's `metadata` and `spec`"
         raise PistageError(Code.USAGE, f"kubernetes_template {file}: {error}", hint=hint) from None
 
 
@@ -79,7 +79,7 @@ def template_in(document: Mapping[str, Any]) -> PodTemplate:
     """Build a `PodTemplate` from parsed YAML. Raise `ValueError` if it is invalid."""
     _refuse_others(document, "", {"pod", "labels"})
     if not isinstance(labelled := document.get("labels") or {}, dict):
-        raise ValueError("labels is no mapping")
+        raise ValueError("labels is not a mapping")
     parts: dict[tuple[str, str], Manifest] = {}
     for label, part in labelled.items():
         key, equals, value = str(label).partition("=")
@@ -119,9 +119,9 @@ def _checked(part: Any, where: str) -> Manifest:
     try:
         part = json.loads(json.dumps(part or {}))
     except (TypeError, ValueError):
-        raise ValueError(f"{where} has a value that JSON has not, such as a date: quote it") from None
+        raise ValueError(f"{where} has a value that is not valid in JSON, such as a date: quote it") from None
     if not isinstance(part, dict):
-        raise ValueError(f"{where} is no mapping")
+        raise ValueError(f"{where} is not a mapping")
     for path, kind in _SHAPES.items():
         above, _, key = path.rpartition(".")
         if not isinstance((part.get(above, {}) if above else part).get(key, kind()), kind):
@@ -130,11 +130,11 @@ def _checked(part: Any, where: str) -> Manifest:
     _refuse_others(part, f"{where}.", {"metadata", "spec"})
     _refuse_others(part.get("metadata", {}), f"{where}.metadata.", {"labels", "annotations"})
     if not all(isinstance(one, dict) and "name" in one for one in spec.get("volumes", ())):
-        raise ValueError(f"{where}.spec.volumes has one without a name")
+        raise ValueError(f"{where}.spec.volumes has an entry without a name")
     ours = [key for key in _OURS_IN_POD if key in spec]
     for container in spec.get("containers", ()):
         if not isinstance(container, dict) or container.get("name") != BASE:
-            raise ValueError(f"{where}.spec.containers may have only `{BASE}`; a sidecar is one of initContainers")
+            raise ValueError(f"{where}.spec.containers may have only `{BASE}`; put sidecars in initContainers")
         ours += [f"containers.{key}" for key in _OURS_IN_CONTAINER if key in container]
     if ours:
         raise ValueError(f"{where}.spec.{ours[0]} is set by the agent")

@@ -114,11 +114,13 @@ class OciCommand:
             return Exit(code=_KILLED, is_oom=True)
         if not has_spools:
             if runs:
-                raise ExecutionError(FailureClass.FAILURE, f"a step has removed what was in {HOME}", is_cut_off=True)
+                raise ExecutionError(
+                    FailureClass.FAILURE, f"a step has removed the contents of {HOME}", is_cut_off=True
+                )
             reason = "its container was removed by something other than Pistage"
             raise ExecutionError(FailureClass.LOST, reason, is_cut_off=True)
         if not runs:
-            raise ExecutionError(FailureClass.LOST, "its container ended while it ran")
+            raise ExecutionError(FailureClass.LOST, "its container stopped while the command was running")
         if is_full(container.home):
             reason = "the agent's disk has no space for its log: free space in data_dir, or let the step print less"
             raise ExecutionError(FailureClass.LOST, reason, is_cut_off=True)

@@ -131,7 +131,7 @@ class OciContainer:
 
         Raise `ExecutionError` if they cannot be killed.
         """
-        said = "it does not end"
+        said = "it did not exit in time"
         try:
             async with asyncio.timeout(_GONE_S), self._turn:
                 if self._child is not None:

@@ -91,7 +91,7 @@ class AttemptContainers:
         try:
             await container.remove()
         except ExecutionError as error:
-            log.debug("container=%s is removed later: %s", container.id, error)
+            log.debug("container=%s removal failed; will retry: %s", container.id, error)
 
     async def stop(self) -> None:
         """Kill all processes of the attempt."""

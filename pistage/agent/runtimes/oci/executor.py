@@ -175,7 +175,7 @@ class OciExecutor:
         for network in (plans[one.network] for one in context.networks):
             if network.is_external or network.driver != "bridge":
                 what = "is external" if network.is_external else f"has the driver {network.driver!r}"
-                reason = f"the network {network.name!r} {what}: the runtime oci has only bridges of the run itself"
+                reason = f"the network {network.name!r} {what}: the oci runtime supports only a run's own bridges"
                 raise ExecutionError(FailureClass.REFUSED, reason)
         return [*joined, (self._containers.network, ())] if self._services else joined
 

@@ -62,7 +62,7 @@ def _volume(machine: OciMachine, assign: Assign, mount: Mount) -> DirectoryMount
     name = declared(volume_names(assign), mount.source, "volume")
     volume = next(one for one in assign.volumes if one.name == mount.source)
     if volume.driver != "local" and not volume.is_external:
-        raise refused(f"volume driver {volume.driver!r} needs an engine: the runtime oci has only local")
+        raise refused(f"volume driver {volume.driver!r} needs an engine: the oci runtime supports only local")
     source = make_directory(machine.volumes / name)
     return DirectoryMount(source=source, target=mount.target, is_read_only=mount.is_read_only)
 
@@ -79,6 +79,6 @@ def _bind(machine: OciMachine, mount: Mount, stack: ExitStack) -> DirectoryMount
     # A step that could write to a bundle or an image layer would control the input of runc and of other runs.
     for own in (machine.root, settings.images_dir or settings.data_dir / "images"):
         if binds.contains(descriptor, own) or found.is_relative_to(own.resolve()):
-            what = f"{mount.source} has the agent's own containers or images ({own}), which no step may reach"
+            what = f"{mount.source} overlaps the agent's own containers or images ({own}), which steps may not access"
             raise refused(f"{what}: mount another directory, or move the data directory")
     return DirectoryMount(source=found, target=mount.target, is_read_only=mount.is_read_only, descriptor=descriptor)

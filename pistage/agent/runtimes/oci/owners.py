@@ -53,4 +53,4 @@ async def end_containers(owner: WorkOwner) -> None:
             with suppress(OSError):
                 os.kill(pid, signal.SIGTERM)
         await asyncio.sleep(_AGAIN_S)
-    raise ExecutionError(FailureClass.LOST, f"the container of process {pids[0]} does not end")
+    raise ExecutionError(FailureClass.LOST, f"the container of process {pids[0]} did not exit in time")

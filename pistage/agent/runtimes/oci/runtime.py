@@ -81,7 +81,7 @@ class OciRuntime:
     @property
     def trouble(self) -> str:
         is_lost = self._opened is not None and self._machine.privileges.is_lost
-        return "the namespace of its containers was ended: restart the agent" if is_lost else ""
+        return "the process that holds its user namespace was killed: restart the agent" if is_lost else ""
 
     @property
     def offer(self) -> RuntimeOffer:
@@ -260,5 +260,5 @@ async def _with_working_program(machine: OciMachine, programs: Sequence[str]) ->
     raise PistageError(
         Code.USAGE,
         f"no container can be started here ({'; '.join(reasons)})",
-        hint="it takes Linux 5.11 for an ordinary user, a data_dir on a local disk, and privileges inside a container",
+        hint="this needs Linux 5.11 for a non-root user, data_dir on a local disk, and privileges in a container",
     )

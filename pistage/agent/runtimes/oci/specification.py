@@ -142,7 +142,7 @@ def _rlimit(kind: str, wanted: int) -> dict[str, Any]:
 
 def _limits(wanted: Resources, host: ContainerHost, name: str) -> dict[str, Any]:
     if wanted.gpus:
-        raise refused("the runtime oci gives no GPUs to containers: use an agent with `runtime: docker`")
+        raise refused("the oci runtime does not support GPUs: use an agent with `runtime: docker`")
     if (wanted.cpus_milli or wanted.memory_bytes) and not host.can_limit:
         raise refused(f"on this agent {NO_CGROUPS}")
     if (groups := host.groups) is None:

@@ -89,7 +89,7 @@ class SocketLink:
         """Send orders and wait for the response `answer`. Raise `ExecutionError` if an order fails."""
         await self.write_in(b"".join(orders))
         if (await self._next()).kind is not answer:
-            raise LinkBrokenError("its supervisor does not answer as it should")
+            raise LinkBrokenError("its supervisor sent an unexpected response")
 
     async def carry_out(self, *orders: bytes) -> None:
         await self.ask(SupervisorAnswer.CLOCK, *orders, order(SupervisorOrder.PING))

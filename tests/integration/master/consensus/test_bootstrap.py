@@ -40,7 +40,7 @@ async def test_founders_with_different_tokens_report_that(
 
     async with running(found(ports[0], TOKEN), found(ports[1], "another")):
         for port in ports:
-            await eventually(lambda port=port: f"http://127.0.0.1:{port} has another token" in caplog.text)
+            await eventually(lambda port=port: f"http://127.0.0.1:{port} has a different token" in caplog.text)
 
 
 @pytest.mark.parametrize("tls", ["off", "on"])
@@ -81,7 +81,7 @@ async def test_an_empty_master_that_may_rejoin_becomes_a_new_member_of_the_group
 async def test_an_empty_master_does_not_choose_between_two_groups(tmp_path: Path) -> None:
     async with a_master(tmp_path / "one") as one, a_master(tmp_path / "other") as other:
         place = f"127.0.0.1:{free_ports(1)[0]}"
-        with pytest.raises(PistageError, match="the peers belong to different groups"):
+        with pytest.raises(PistageError, match="the peers belong to different clusters"):
             async with a_master(tmp_path / "third", listen=place, peers=(one.url, other.url), rejoin=True):
                 pytest.fail("it has started")
 

@@ -250,7 +250,7 @@ async def test_a_command_that_not_every_master_knows_is_not_proposed(
 ) -> None:
     monkeypatch.setattr(c.SubmitRun, "first_version", 2)
     async with a_replica(tmp_path) as replica:
-        with pytest.raises(PistageError, match="not every master knows"):
+        with pytest.raises(PistageError, match="not every master supports"):
             await replica.propose(a_run("r1"))
         await replica.propose(c.RaiseVersion(at=1, command_version=2))
         await replica.propose(a_run("r1"))

@@ -91,7 +91,7 @@ class Attached:
         return self._held.popleft()
 
     async def look(self) -> None:
-        """Check several times a second that reading keeps up, and disconnect if output is at risk. Runs until canceled."""
+        """Until canceled, check several times a second that reading keeps up, and disconnect if it does not."""
         while True:
             if self._is_calm():
                 self._calm_at, self._calm_bytes = time.monotonic(), self._taken_bytes
@@ -119,7 +119,7 @@ class Attached:
         if message is None:
             self._be_safe()
         elif message.stream not in {STDOUT, STDERR}:
-            raise OSError(f"the engine says: {message.data[:200].decode('utf-8', 'replace')}")
+            raise OSError(f"the engine reported: {message.data[:200].decode('utf-8', 'replace')}")
         else:
             self._taken_bytes += len(message.data)
         return message

@@ -225,7 +225,7 @@ class Engine:
             return await docker.system.info()
 
     async def attach(self, container: str) -> Stream:
-        """Attach to a container's stdout and stderr, without a timeout. Attach before starting it, to miss no output."""
+        """Attach to a container's output, without a timeout. Call this before starting it, to miss nothing."""
         async with self._calling("attach", None) as docker:
             return await aiodocker_adapter.attach(docker, container).__aenter__()
 
@@ -261,13 +261,13 @@ class Engine:
                     position += _HEADER.size
                     if stream not in _OUTPUT:
                         raise EngineGoneError(
-                            f"it says: {rest[position : position + length].decode('utf-8', 'replace')}"
+                            f"it reported: {rest[position : position + length].decode('utf-8', 'replace')}"
                         )
                     yield stream, rest[position : position + length]
                     position += length
                 rest = rest[position:]
             if rest:
-                raise EngineGoneError("the log broke off")
+                raise EngineGoneError("the log stream ended unexpectedly")
 
     # --- containers -----------------------------------------------------------------------------------------
 
@@ -348,7 +348,7 @@ class Engine:
                 if error.status != 409:  # 409 means that an earlier removal is still in progress
                     raise
                 await asyncio.sleep(0.25)
-        raise EngineGoneError(f"container {container[:12]} would not be removed")
+        raise EngineGoneError(f"timed out removing container {container[:12]}")
 
     async def create_exec(self, container: str, body: Mapping[str, Any]) -> str:
         """Create an exec in a running container and return its id."""
@@ -471,7 +471,7 @@ def _tls_of_environment() -> ssl.SSLContext:
         if certificate.exists() or key.exists():
             load_key_pair(context, certificate.read_bytes(), key.read_bytes())
     except (OSError, PistageError) as error:  # includes SSLError
-        raise EngineGoneError(f"no TLS with the certificates in {directory}, see DOCKER_CERT_PATH: {error}") from None
+        raise EngineGoneError(f"cannot load the TLS certificates in {directory} (DOCKER_CERT_PATH): {error}") from None
     return context
 
 

@@ -63,8 +63,8 @@ async def retry_during_shortage(call: Callable[[], Awaitable[T]]) -> T:
             if not is_shortage(error) or _LACKING in error.message:
                 raise
             if not has_said:
-                log.warning("the engine is out of something, waiting up to %g s for it: %s", PATIENCE_S, error)
+                log.warning("the engine is out of resources; retrying for up to %g s: %s", PATIENCE_S, error)
             has_said = True
             if time.monotonic() >= deadline:
-                raise ExecutionError(FailureClass.LOST, f"the engine is out of something: {error.message}") from None
+                raise ExecutionError(FailureClass.LOST, f"the engine is out of resources: {error.message}") from None
         await asyncio.sleep(_AGAIN_S)

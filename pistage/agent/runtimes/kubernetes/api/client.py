@@ -209,7 +209,7 @@ class KubernetesApi:
                 if error.status == HTTPStatus.UNAUTHORIZED:
                     self._credentials.note_refused(presented)
                 await asyncio.sleep(min(_retry_after_s(error.headers or {}), _RETRY_MAX_S))
-                raise KubernetesGoneError(f"an exec is answered with HTTP {error.status}") from None
+                raise KubernetesGoneError(f"an exec request failed with HTTP {error.status}") from None
         self._execs.add(connection)
         return connection
 
@@ -278,14 +278,14 @@ def _connected() -> Iterator[None]:
     try:
         yield
     except (aiohttp.ClientError, OSError) as error:
-        raise KubernetesGoneError(str(error) or "no answer came in time") from None
+        raise KubernetesGoneError(str(error) or "timed out waiting for a response") from None
 
 
 def _manifest_in(text: bytes) -> Manifest:
     with suppress(ValueError):
         if isinstance(found := json.loads(text), dict):
             return found
-    raise KubernetesGoneError("its answer is not one of Kubernetes")
+    raise KubernetesGoneError("the response is not a Kubernetes object")
 
 
 def _refusal(status: int, said: Manifest) -> KubernetesError:

@@ -51,7 +51,7 @@ class ApiCredentials:
                 try:
                     self._known = await self._load()
                 except (OSError, ValueError, PistageError) as error:
-                    raise KubernetesGoneError(f"the credentials for it cannot be used: {error}") from None
+                    raise KubernetesGoneError(f"the credentials cannot be used: {error}") from None
             return self._known
 
     def note_refused(self, presented: Presented) -> None:

@@ -24,4 +24,4 @@ class KubernetesError(Exception):
 
 
 class KubernetesGoneError(Exception):
-    """The API server, or a container behind it, is temporarily unreachable. The request may still have been executed."""
+    """The API server, or a container behind it, is temporarily unreachable. The request may have been executed."""

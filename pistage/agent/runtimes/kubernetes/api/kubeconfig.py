@@ -118,7 +118,7 @@ def read_yaml(file: Path, what: str, *, only_first: bool = False) -> dict[str, A
     if others:
         raise PistageError(Code.USAGE, f"{what} {file} has several documents", hint="keep one")
     if not isinstance(found, dict):
-        raise PistageError(Code.USAGE, f"{what} {file} is no mapping")
+        raise PistageError(Code.USAGE, f"{what} {file} is not a mapping")
     return found
 
 
@@ -147,7 +147,9 @@ def _of_files(files: Sequence[Path], settings: AgentConfig) -> ApiAccess:
     user = _named(documents, "user", context["user"]) if context.get("user") else {}
     if way := next((key for key in _UNKNOWN_WAYS if user.get(key)), None):
         hint = "use a certificate, a token or a credential plugin (exec)"
-        raise PistageError(Code.USAGE, f"the user {context['user']} of the kubeconfig has `{way}`", hint=hint)
+        raise PistageError(
+            Code.USAGE, f"the user {context['user']} of the kubeconfig has `{way}`, which is not supported", hint=hint
+        )
     return ApiAccess(
         server=_checked(ServerEntry, _named(documents, "cluster", context.get("cluster"))),
         user=_checked(UserEntry, user),
@@ -178,4 +180,6 @@ def _checked(kind: type[Entry], entry: Mapping[str, Any]) -> Entry:
 
 
 def _wrong(message: str) -> PistageError:
-    return PistageError(Code.USAGE, message, hint="set kubeconfig, and kubernetes_context, to what kubectl works with")
+    return PistageError(
+        Code.USAGE, message, hint="set kubeconfig and kubernetes_context to values that work with kubectl"
+    )

@@ -99,7 +99,7 @@ class PodWatch:
             except (KubernetesError, KubernetesGoneError) as error:
                 self._version = ""  # list again, because only a list shows at once that the server is back
                 if not (isinstance(error, KubernetesError) and error.status == HTTPStatus.GONE):
-                    self.trouble = f"Kubernetes at {self._api.address} does not show its pods: {error}"
+                    self.trouble = f"cannot watch pods on Kubernetes at {self._api.address}: {error}"
                     log.log(logging.WARNING if wait_s == _RETRY_MIN_S else logging.DEBUG, "%s", self.trouble)
                 wait_s = min(2 * wait_s, _RETRY_MAX_S)
             await asyncio.sleep(wait_s)

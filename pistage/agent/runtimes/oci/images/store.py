@@ -108,7 +108,7 @@ class ImageStore:
         try:
             self._directory.create()
         except OSError as error:
-            reason = f"cannot keep images in {self._root}: {error.strerror}"
+            reason = f"cannot store images in {self._root}: {error.strerror}"
             raise PistageError(Code.USAGE, reason, hint="set images_dir") from None
         if background is not None:
             self.tags.background = background
@@ -130,7 +130,7 @@ class ImageStore:
         try:
             self._directory.release(holder)
         except OSError as error:
-            log.warning("attempt=%s keeps its images: %s", holder, error)
+            log.warning("attempt=%s could not release its images: %s", holder, error)
 
     def sweep(self, holders: Collection[str]) -> None:
         """Release the images of all holders except `holders`."""
@@ -270,7 +270,7 @@ class ImageStore:
                 async with directory.locked():
                     await run_in_thread(directory.mark_synced, unsynced)
         except (OSError, ToolError) as error:
-            log.warning("images=%s could not be tidied: %s", self._root, error)
+            log.warning("images=%s cleanup failed; will retry: %s", self._root, error)
 
     def disk_cache(self, needed: NeededImages) -> DiskCache:
         """Return the store as a `DiskCache` whose items are layers."""

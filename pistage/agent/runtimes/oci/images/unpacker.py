@@ -108,7 +108,7 @@ def _verified(pieces: Iterable[bytes], expected: str, what: str) -> Iterator[byt
 
 
 def _decompressed(pieces: Iterator[bytes]) -> Iterator[bytes]:
-    """Decompress a layer, detecting the format from its first bytes as Docker does, since media types are often wrong."""
+    """Decompress a layer. Like Docker, detect the format by its first bytes, since media types are often wrong."""
     head = b""
     while len(head) < 10 and (piece := next(pieces, b"")):
         head += piece
@@ -232,7 +232,7 @@ def _extract(stream: _Stream, tree: _Tree) -> None:
             if stream.is_at_end():  # like Go's tar reader, accept an archive without final padding or end blocks
                 return
     if any(stream.last):  # tarfile treats a damaged header as the end of the archive
-        raise _RefusalError("is damaged: it has a header that is none of tar")
+        raise _RefusalError("is damaged: it has an invalid tar header")
 
 
 def _refused(member: tarfile.TarInfo, why: str) -> _RefusalError:
@@ -242,7 +242,7 @@ def _refused(member: tarfile.TarInfo, why: str) -> _RefusalError:
 def _parts_of(member: tarfile.TarInfo, path: str) -> list[str]:
     parts = [part for part in path.split("/") if part not in {"", "."}]
     if ".." in parts or (parts and parts[-1] in {_WHITEOUT, f"{_WHITEOUT}.", f"{_WHITEOUT}.."}):
-        raise _refused(member, "which leads outside")
+        raise _refused(member, "which leads outside the layer")
     if len(parts) > _DEPTH_MAX:
         raise _refused(member, f"which is more than {_DEPTH_MAX} directories deep")
     return parts
@@ -356,7 +356,7 @@ class _Tree:
 
     def _make_opaque(self, directory: int) -> None:
         if directory == self._top:
-            self.hides_all = True  # an overlay does not look for the attribute there
+            self.hides_all = True  # overlayfs ignores the opaque attribute on a layer's root
             return
         try:
             os.setxattr(directory, self._order.opaque_attribute, b"y")

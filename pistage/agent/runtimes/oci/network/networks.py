@@ -101,7 +101,7 @@ class Networks:
             aliases.setdefault(network, []).extend(own)
         for name in [hostname, *(alias for own in aliases.values() for alias in own)]:
             if not name_resolution.HOST_NAME.fullmatch(name):
-                raise ExecutionError(FailureClass.REFUSED, f"{name!r} cannot be the name of a host")
+                raise ExecutionError(FailureClass.REFUSED, f"{name!r} is not a valid host name")
         try:
             router = await self._ready()
             member = self._members.get(container) or await self._join(router, container, attempt_id, hostname, aliases)
@@ -216,7 +216,7 @@ class Networks:
                 if len(self._spares) < self._spares_wanted:
                     await self._make_spares(router)
             except (ToolError, OSError) as error:
-                log.debug("networks of containers: %s", error)
+                log.debug("container network setup failed: %s", error)
                 self._wake(error)
             finally:
                 self._wake()
@@ -289,6 +289,6 @@ class Networks:
         try:
             await router.remove(ended)
         except ToolError as error:  # expected for namespaces that were only partly created
-            log.debug("networks of ended containers: %s", error)
+            log.debug("network cleanup for stopped containers failed: %s", error)
         for number in ended:
             self._ended.pop(number, None)

@@ -235,7 +235,7 @@ async def test_a_shortage_of_the_machine_is_waited_for(
         monkeypatch.setattr(resource_exhaustion, "PATIENCE_S", 0.0)
         engine.times = 1
         place, _ = await there.place(SERVED)
-        with pytest.raises(ExecutionError, match=f"the engine is out of something: {message}") as caught:
+        with pytest.raises(ExecutionError, match=f"the engine is out of resources: {message}") as caught:
             await place.prepare()
         assert caught.value.failure is FailureClass.LOST
 

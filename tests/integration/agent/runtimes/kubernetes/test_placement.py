@@ -70,7 +70,7 @@ async def test_a_node_that_is_new_or_busy_is_waited_for_and_a_container_that_can
 
 
 async def test_a_pod_is_lost_if_its_node_never_takes_it_up() -> None:
-    with pytest.raises(ExecutionError, match="the node n1 has not taken up its pod") as failure:
+    with pytest.raises(ExecutionError, match="the node n1 has not started its pod") as failure:
         await placed(None, kubernetes_lease=0.01, pull_timeout=0.1)
     assert failure.value.failure is FailureClass.LOST
 
@@ -97,7 +97,9 @@ async def test_only_an_init_container_that_keeps_blocking_ends_the_wait() -> Non
     harmless = with_init(up, ended(1, 1)), with_init(ended(1, 9), up), with_init(up, ended(0, 9))
     assert (await placed(*harmless, ContainerState(is_running=True))).node == "n1"
     for name, state in (("setup", with_init(up, ended(7, 2))), ("proxy", with_init(ended(0, 2), later))):
-        with pytest.raises(ExecutionError, match=f"init container {name} .* keeps ending: Error, exit code") as failure:
+        with pytest.raises(
+            ExecutionError, match=f"init container {name} .* keeps exiting: Error, exit code"
+        ) as failure:
             await placed(state, pull_timeout=60)
         assert failure.value.failure is FailureClass.LOST
 

@@ -113,7 +113,7 @@ def test_a_template_adds_what_the_labels_of_a_task_ask_for(operator: Any, is_ask
     ("document", "said"),
     [
         ({"spec": {}}, "unknown key spec"),
-        ({"pod": [1]}, "pod is no mapping"),
+        ({"pod": [1]}, "pod is not a mapping"),
         ({"pod": {"spec": {"nodeSelector": "x"}}}, "pod.spec.nodeSelector is not a mapping"),
         ({"pod": {"metadata": {"name": "x"}}}, "unknown key pod.metadata.name"),
         ({"pod": {"spec": {"automountServiceAccountToken": True}}}, "is set by the agent"),

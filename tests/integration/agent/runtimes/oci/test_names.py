@@ -72,7 +72,7 @@ def test_a_member_that_a_killed_agent_left_half_made_is_forgotten_by_its_neighbo
 
 async def test_an_alias_cannot_write_a_line_of_its_own(tmp_path: Path) -> None:
     networks = Networks(AgentConfig(), tmp_path, Privileges())
-    with pytest.raises(ExecutionError, match="cannot be the name of a host"):
+    with pytest.raises(ExecutionError, match="is not a valid host name"):
         await networks.attach("c", attempt_id="a", hostname="c", networks=[("net", ["db\n10.0.0.9 web"])])
 
 

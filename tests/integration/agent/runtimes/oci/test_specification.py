@@ -103,7 +103,7 @@ def test_limits_are_those_of_an_engine() -> None:
 @pytest.mark.parametrize(
     ("sizes", "host", "word"),
     [
-        (Resources(gpus=1), ROOT, "no GPUs"),
+        (Resources(gpus=1), ROOT, "does not support GPUs"),
         (Resources(memory_bytes=MIB), USER, "no CPU and memory limits"),
         (Resources(cpus_milli=500), replace(ROOT, groups=replace(GROUPS, can_limit=False)), "no CPU and memory limits"),
         (Resources(memory_bytes=MIB), ROOT, "at least 6Mi"),

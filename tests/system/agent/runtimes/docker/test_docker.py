@@ -175,7 +175,7 @@ async def test_an_external_network_is_found_by_its_name_and_not_by_its_id(master
         finally:
             await client.remove_network(made["Id"])
     assert [result.failure for result in results] == [None, FailureClass.REFUSED]
-    assert "an id does not count" in results[1].reason
+    assert "network ids are not accepted" in results[1].reason
 
 
 # --- when things go away ---------------------------------------------------------------------------------------

@@ -249,7 +249,7 @@ async def test_a_kill_for_memory_is_oom_also_where_it_takes_the_whole_container(
         assert result.reason == "step 1: killed for using more memory than its limit of 64 MiB"
         assert result.failure is FailureClass.OOM
     assert master.stdout(alone.attempt_id, "2") == master.stdout(whole.attempt_id) == b"on\n"
-    assert "killed as a whole" in master.steps_of(whole.attempt_id)["2"].result.reason
+    assert "its whole container was killed" in master.steps_of(whole.attempt_id)["2"].result.reason
 
 
 def first_process_of(container_id: str) -> int:

@@ -112,7 +112,7 @@ async def test_a_step_cannot_make_the_agent_read_a_file_of_the_machine(master: F
     for links in (f"ln -s {tmp_path}/open /.pistage/2; mkdir -p {tmp_path}/open", files):
         end = await master.run(task(script(f"{links}; echo 99999 >/.pistage/2/pid"), script("true", id="2")))
         assert (end.result.failure, master.stdout(end.attempt_id, "2")) == (FailureClass.FAILURE, b"")
-        assert "a step has removed what was in /.pistage" in end.result.reason
+        assert "a step has removed the contents of /.pistage" in end.result.reason
 
 
 @pytest.mark.usefixtures("agent")
@@ -307,7 +307,7 @@ async def test_the_next_agent_process_goes_on_with_what_runs_and_removes_the_res
         await master.send(Cancel(attempt_id=cancelled.attempt_id, reason="enough"))
         results = [(await master.finished(assign)).result for assign in (going, cancelled, stopped)]
     assert [result.state for result in results] == [State.SUCCEEDED, State.CANCELLED, State.LOST], results
-    assert results[2].reason == "its container ended while it ran"
+    assert results[2].reason == "its container stopped while the command was running"
     assert master.stdout(going.attempt_id, "2") == b"1000\ncopy\n"
     assert master.stdout(cancelled.attempt_id) == b"on\nbye\n"
     check_unseen(master, going)

@@ -134,7 +134,7 @@ def test_what_follows_the_end_is_bounded_and_verified(tmp_path: Path) -> None:
     assert "out of proportion" in unpacked(tmp_path / "a", tar + bytes(10**5), content_bytes_max=10**5).refusal
     assert "diff id" in unpacked(tmp_path / "b", tar, tar + b"x").refusal
     assert "ends too early" in unpacked(tmp_path / "c", tar, gzip.compress(tar)[:-1]).refusal
-    assert "none of tar" in unpacked(tmp_path / "d", tar[:512] + b"x" * 512).refusal
+    assert "invalid tar header" in unpacked(tmp_path / "d", tar[:512] + b"x" * 512).refusal
     assert not unpacked(tmp_path / "e", b"").refusal
 
 

@@ -226,5 +226,5 @@ async def test_readers_of_running_containers_wait_for_those_of_ended_ones() -> N
 
 async def test_what_an_engine_says_for_itself_breaks_the_stream() -> None:
     stream: Any = Piped(1, number=3)
-    with pytest.raises(OSError, match="the engine says"):
+    with pytest.raises(OSError, match="the engine reported"):
         await Attached(stream, UrgentReads()).read_out()

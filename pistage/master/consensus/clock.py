@@ -70,7 +70,7 @@ class MasterClock:
         self.update()
 
     async def serve(self) -> None:
-        """Keep this process on the agreed time, until canceled."""
+        """Keep this process on the agreed time, until cancelled."""
         try:
             while True:
                 await asyncio.sleep(_UPDATE_EVERY_S)

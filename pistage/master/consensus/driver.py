@@ -95,7 +95,7 @@ class RaftTiming(Frozen):
 class Driver:
     """Runs a Raft node, and performs its disk writes, state updates and network sends.
 
-    Use it as `async with driver.running()`. If the disk or the state fails, the block is canceled with that error.
+    Use it as `async with driver.running()`. If the disk or the state fails, the block is cancelled with that error.
     """
 
     def __init__(

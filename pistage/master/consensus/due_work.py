@@ -42,7 +42,7 @@ class DueWork:
             self._has_new.set()
 
     async def serve(self) -> None:
-        """Perform work as it becomes due, until canceled."""
+        """Perform work as it becomes due, until cancelled."""
         while True:
             self._has_new.clear()
             try:
@@ -78,7 +78,7 @@ class DueWorkers(Generic[K]):
         self._work = DueWork(replica, self._start_due, is_new=is_new, waiting=waiting)
 
     async def serve(self) -> None:
-        """Start workers for subjects as their work becomes due, until canceled."""
+        """Start workers for subjects as their work becomes due, until cancelled."""
         self._busy.clear()
         async with asyncio.TaskGroup() as group:
             self._start = lambda subject: group.create_task(self._follow(subject))

@@ -173,7 +173,7 @@ class Members:
     # --- on the leader -------------------------------------------------------------------------------------------
 
     async def lead(self) -> None:
-        """Keep members' URLs and versions up to date and promote caught-up learners, until canceled."""
+        """Keep members' URLs and versions up to date and promote caught-up learners, until cancelled."""
         began = asyncio.get_running_loop().time()
         while True:
             index = self._replica.applied_index

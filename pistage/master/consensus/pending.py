@@ -43,7 +43,7 @@ class PendingRequests:
         self._reads: dict[int, asyncio.Future[int]] = {}
         self._logged: dict[int, _LoggedProposal] = {}
         self._waiters: list[_Waiter] = []
-        self._waiters_max = _WAITERS_MIN  # canceled waiters are purged when the heap reaches this size
+        self._waiters_max = _WAITERS_MIN  # cancelled waiters are purged when the heap reaches this size
         self._numbers = 0
 
     def register(self, answered: Callable[[raft.Reply], None]) -> int:
@@ -117,7 +117,7 @@ class PendingRequests:
         """Return a future that completes once the state has reached `index`."""
         self._numbers += 1
         waiter = _Waiter(index, self._numbers, asyncio.get_running_loop().create_future())
-        if len(self._waiters) >= self._waiters_max:  # canceled waiters for a distant index would otherwise accumulate
+        if len(self._waiters) >= self._waiters_max:  # cancelled waiters for a distant index would otherwise accumulate
             self._waiters = [one for one in self._waiters if not one.future.done()]
             heapq.heapify(self._waiters)
             self._waiters_max = max(_WAITERS_MIN, 2 * len(self._waiters))

@@ -316,7 +316,7 @@ class Replica:
             raise PistageError(Code.UNAVAILABLE, "too many changes are pending", hint="try again in a second")
         proposal = Proposal(payload, asyncio.get_running_loop().create_future())
         self._waiting_bytes += len(payload)
-        # Release the bytes when the proposal completes. It stays queued even if the proposer is canceled.
+        # Release the bytes when the proposal completes. It stays queued even if the proposer is cancelled.
         proposal.answer.add_done_callback(lambda _: self._release_bytes(len(payload)))
         if not self._queued:
             self._driver.call_when_log_idle(self._propose_queued)

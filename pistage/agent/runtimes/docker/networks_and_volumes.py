@@ -18,7 +18,7 @@ _NOT_FOUND = 404
 class Objects:
     """Manages networks and volumes in the engine. It only removes objects that have the given labels.
 
-    `whole` runs an engine call to completion even if its caller is canceled, so that the created object can still be
+    `whole` runs an engine call to completion even if its caller is cancelled, so that the created object can still be
     removed.
     """
 

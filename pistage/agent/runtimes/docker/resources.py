@@ -76,7 +76,7 @@ class DockerResources:
         return replace(wanted, cpus_milli=min(wanted.cpus_milli, self.cores * 1000))
 
     async def complete_call(self, call: Coroutine[Any, Any, T]) -> T:
-        """Run an engine call to completion even if the caller is canceled, so that what it creates can be removed."""
+        """Run an engine call to completion even if the caller is cancelled, so that what it creates can be removed."""
         assert self._background is not None, "containers are made after `open`"
         try:
             under_way = begin_in(self._background, _outcome(call))

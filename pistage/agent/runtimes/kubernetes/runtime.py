@@ -128,7 +128,7 @@ class KubernetesRuntime:
     async def _remove_strays(self, site: PodSite) -> None:
         """Delete pods that had no attempt in two consecutive checks.
 
-        Such a pod remains if its node is gone, or if a canceled request created it after all.
+        Such a pod remains if its node is gone, or if a cancelled request created it after all.
         """
         strays = {name for name in site.watch.pods if not site.watch.is_followed(name)} if self._is_swept else set()
         for name in strays & self._strays:

@@ -71,7 +71,7 @@ def _scratch(settings: AgentConfig) -> Iterator[Path]:
 
 
 async def _lend(lent: asyncio.Future[asyncio.TaskGroup]) -> None:
-    """Create a task group, publish it through `lent`, and keep it open until canceled."""
+    """Create a task group, publish it through `lent`, and keep it open until cancelled."""
     async with asyncio.TaskGroup() as group:
         lent.set_result(group)
         await asyncio.Event().wait()

@@ -91,7 +91,7 @@ class Attached:
         return self._held.popleft()
 
     async def look(self) -> None:
-        """Until canceled, check several times a second that reading keeps up, and disconnect if it does not."""
+        """Until cancelled, check several times a second that reading keeps up, and disconnect if it does not."""
         while True:
             if self._is_calm():
                 self._calm_at, self._calm_bytes = time.monotonic(), self._taken_bytes

@@ -106,7 +106,7 @@ class Engine:
             self._connector = None
 
     async def watch(self) -> None:
-        """Detect every engine outage, however brief, by holding an event stream open. Runs until canceled."""
+        """Detect every engine outage, however brief, by holding an event stream open. Runs until cancelled."""
         query = {"filters": json.dumps({"type": ["daemon"]})}
         while True:
             try:

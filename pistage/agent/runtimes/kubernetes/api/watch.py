@@ -87,7 +87,7 @@ class PodWatch:
         self._version = page["metadata"]["resourceVersion"]
 
     async def serve(self) -> None:
-        """Watch for pod changes until canceled, listing again after errors."""
+        """Watch for pod changes until cancelled, listing again after errors."""
         wait_s = _RETRY_MIN_S
         while True:
             try:

@@ -201,7 +201,7 @@ class Networks:
     async def _tend(self) -> None:
         """Maintain the router, outbound access and spare namespaces, and clean up after stopped containers.
 
-        Doing all this in one background task ensures that a canceled attempt leaves nothing half created. The task
+        Doing all this in one background task ensures that a cancelled attempt leaves nothing half created. The task
         sleeps while there are no containers.
         """
         clock = asyncio.get_running_loop().time

@@ -199,7 +199,7 @@ async def test_a_code_that_was_refused_is_not_sent_again(provider: FakeProvider,
         (DISCOVERY, lambda: web.json_response({"issuer": "a"}), "authorization_endpoint: this key is required"),
         ("/token", lambda: web.Response(status=307, headers={"Location": "/keys"}), "it answered 307"),
         ("/token", lambda: web.json_response({"access_token": "a"}), "id_token: this key is required"),
-        ("/keys", lambda: web.Response(body=b" " * (2 << 20)), "over 1 MiB"),
+        ("/keys", lambda: web.Response(body=b" " * (2 << 20)), "larger than 1 MiB"),
         ("/keys", lambda: web.json_response({"keys": [{}] * 101}), "at most 100"),
     ],
 )

@@ -1,7 +1,7 @@
-"""Builds the single executable: conda-forge's Python, the locked wheels and this checkout, packed into main.c.
+"""Build the single executable: main.c with conda-forge's Python, the locked wheels and this checkout embedded.
 
-Everything that is downloaded must have the hash that inputs.sha256 gives. What does not depend on the checkout's
-sources is kept in build/binary, so a second build takes a few seconds.
+Every download must match its hash in inputs.sha256. Results that do not depend on the checkout's sources are cached
+in build/binary, so a second build takes a few seconds.
 """
 
 import argparse
@@ -32,11 +32,11 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 PYTHON = "3.13"
 ZIG = "0.14.1"
 SIZE_BYTES_MAX = 45_000_000
-FRAME_BYTES = 32 << 20  # the launcher's buffer; the largest file must fit
+FRAME_BYTES = 32 << 20  # size of the launcher's buffer, which limits the size of a file
 BLOCK_BYTES = 4096
 STDLIB = f"lib/python{PYTHON}"
 SITE = f"{STDLIB}/site-packages"
-#: Replaces the directory of conda's build, in which OpenSSL looks for its configuration. Only root can create it.
+#: Replaces conda's build prefix, where OpenSSL searches for its configuration. Only root can create this path.
 PREFIX = b"/nonexistent"
 UNUSED = re.compile(
     rf"{STDLIB}/(test|idlelib|tkinter|turtle|curses|ensurepip|venv|pydoc_data|_pyrepl|config-|site-packages"
@@ -45,7 +45,7 @@ UNUSED = re.compile(
 
 
 class Architecture(NamedTuple):
-    """Its names in wheels and Zig, and in conda, and the oldest glibc 2.N that is supported."""
+    """A target architecture: its name in wheels and Zig, its name in conda, and the oldest supported glibc 2.N."""
 
     machine: str
     conda: str
@@ -54,9 +54,9 @@ class Architecture(NamedTuple):
 
 ARCHITECTURES = {
     "amd64": Architecture("x86_64", "linux-64", 17),
-    "arm64": Architecture("aarch64", "linux-aarch64", 18),  # for obstore
+    "arm64": Architecture("aarch64", "linux-aarch64", 18),  # obstore needs glibc 2.18
 }
-#: What `--upgrade` asks for beside the usual: the newest build of SQLite that is known to have no ICU.
+#: Extra constraints for `--upgrade`: the newest SQLite build that is known not to link to ICU.
 HELD_BACK = {"linux-aarch64": ["libsqlite ==3.52.0 h022381a_0"]}
 
 
@@ -65,7 +65,7 @@ def main() -> None:
     if sys.platform != "linux" or own is None:
         sys.exit("binary: the build needs Linux on amd64 or arm64")
     parser = argparse.ArgumentParser("scripts/binary", description=__doc__)
-    parser.add_argument("--arch", choices=ARCHITECTURES, default=own, help="another one makes dist/pistage-ARCH")
+    parser.add_argument("--arch", choices=ARCHITECTURES, default=own, help="a cross-build writes dist/pistage-ARCH")
     parser.add_argument("--lock", action="store_true", help="write inputs.sha256 and build nothing")
     parser.add_argument("--upgrade", action="store_true", help="with --lock: take conda-forge's newest packages")
     asked = parser.parse_args()
@@ -111,7 +111,7 @@ def build(host: Architecture, target: Architecture, work: Path, output: Path) ->
 
 
 def tools(host: Architecture) -> Path:
-    """A directory with the pinned Python, which downloads wheels and compiles bytecode, and with Zig."""
+    """Return a directory with Zig and the pinned Python, which downloads wheels and compiles bytecode."""
     home = kept("tools", ZIG, *conda_specs(host))
     if not (home / "done").exists():
         verify(install_conda(host, home / "conda", conda_specs(host)))
@@ -129,7 +129,7 @@ def tools(host: Architecture) -> Path:
 
 
 def runtime_of(host: Architecture, target: Architecture) -> Path:
-    """A directory with the packed Python and wheels, and with what else the launcher needs of them."""
+    """Return a directory with the packed Python and wheels, their unpacked size, their licenses and libzstd."""
     inputs = (LOCK, Path(__file__), ROOT / "requirements-dev.txt")
     home = kept(target.conda, *requirements(), *map(sha256_of, inputs))
     if not (home / "done").exists():
@@ -145,7 +145,7 @@ def runtime_of(host: Architecture, target: Architecture) -> Path:
             library.write_bytes(stripped(library.read_bytes()))
         (tree / "lib/libzstd.so.1").rename(home / "libzstd.so")
         check_glibc([home / "libzstd.so", *files_of(tree)], target)
-        # The text of the GPL, to which GCC's exception refers, comes only with packages that are not bundled.
+        # GCC's runtime exception refers to the GPL, whose text ships only in packages that are not bundled.
         gpl = conda_packages(conda)["readline"] / "info/licenses/COPYING"
         (tree / "LICENSES.txt").write_text(licenses(packages, tree, gpl), encoding="utf-8")
         shutil.copy(tree / "LICENSES.txt", home)
@@ -158,7 +158,7 @@ def runtime_of(host: Architecture, target: Architecture) -> Path:
 
 
 def kept(name: str, *inputs: str) -> Path:
-    """A directory in build/binary. It is emptied unless it was completed from the same inputs."""
+    """Return a cache directory in build/binary, emptied unless a build from the same inputs completed in it."""
     home, key = ROOT / "build/binary" / name, "\n".join([str(ROOT), *inputs])
     if not (home / "done").exists() or (home / "key").read_text() != key:
         shutil.rmtree(home, ignore_errors=True)
@@ -202,7 +202,7 @@ def conda_specs(target: Architecture) -> list[str]:
 
 
 def install_conda(target: Architecture, prefix: Path, specs: list[str]) -> dict[str, str]:
-    """Returns the hash of each package. The installer has compared it with the download."""
+    """Install conda packages and return their hashes, which the installer has verified against the downloads."""
     run(
         ROOT / "scripts/conda",
         prefix,
@@ -218,7 +218,7 @@ def conda_records(prefix: Path) -> list[dict[str, str]]:
 
 
 def conda_packages(prefix: Path) -> dict[str, Path]:
-    """Where the installer keeps each package: with its licenses, and without the paths of this machine."""
+    """Return each package's directory in the installer's cache, which has its licenses and no local paths."""
     return {record["name"]: Path(record["extracted_package_dir"]) for record in conda_records(prefix)}
 
 
@@ -238,7 +238,7 @@ def download_zig(python: Path, target: Architecture, into: Path) -> Path:
 
 
 def download(python: Path, target: Architecture, into: Path, *wanted: str) -> None:
-    # pip prefers the first. Some wheels are tagged with a newer glibc than they need; `check_glibc` has the last word.
+    # pip prefers the first tag. Some wheels are tagged with a newer glibc than they need, so `check_glibc` decides.
     tags = ["manylinux2014", *(f"manylinux_2_{minor}" for minor in range(17, 29))]
     platforms = [f"--platform={tag}_{target.machine}" for tag in tags]
     quietly = ("--quiet", "--disable-pip-version-check", "--no-input")
@@ -246,15 +246,15 @@ def download(python: Path, target: Architecture, into: Path, *wanted: str) -> No
 
 
 def copy_python(prefix: Path, tree: Path) -> set[Path]:
-    """Copy the interpreter, the standard library and the libraries that they link to. Returns the packages used."""
+    """Copy the interpreter, the standard library and the libraries that they link to. Return the packages used."""
     sources = {
         entry["_path"]: (package, entry.get("prefix_placeholder", "").encode())
         for package in conda_packages(prefix).values()
         for entry in json.loads((package / "info/paths.json").read_bytes())["paths"]
     }
     names = [name for name in sources if name.startswith(f"{STDLIB}/") and not UNUSED.match(name)]
-    names += [f"bin/python{PYTHON}", "lib/libzstd.so.1", "lib/libstdc++.so.6"]  # the last is for google-re2
-    for name in names:  # grows
+    names += [f"bin/python{PYTHON}", "lib/libzstd.so.1", "lib/libstdc++.so.6"]  # google-re2 needs libstdc++
+    for name in names:  # the loop appends linked libraries to `names`
         real = (sources[name][0] / name).resolve()
         content = real.read_bytes()
         placeholder = sources[str(real.relative_to(sources[name][0].resolve()))][1]
@@ -273,15 +273,18 @@ def copy_python(prefix: Path, tree: Path) -> set[Path]:
 
 
 def stripped(elf: bytes) -> bytes:
-    """Without what follows the last segment: symbols and debug information. `strip` knows only one architecture."""
+    """Remove the symbols and debug information after an ELF file's last segment.
+
+    The `strip` program is not used because it supports only one architecture.
+    """
     (table,), (entry_bytes, count) = struct.unpack_from("<Q", elf, 0x20), struct.unpack_from("<HH", elf, 0x36)
     segments = (struct.unpack_from("<8xQ16xQ", elf, table + number * entry_bytes) for number in range(count))
     end = max(offset + size for offset, size in segments)
-    return elf[:0x28] + bytes(8) + elf[0x30:0x3C] + bytes(4) + elf[0x40:end]  # the header names no sections
+    return elf[:0x28] + bytes(8) + elf[0x30:0x3C] + bytes(4) + elf[0x40:end]  # clears the section table fields
 
 
 def relocated(elf: bytes, placeholder: bytes) -> bytes:
-    """As conda installs a program: each C string with the placeholder gets the prefix, and is padded to its length."""
+    """Replace the placeholder prefix in an ELF file's C strings as conda does, padding each to its original length."""
     if not placeholder:
         return elf
     strings = re.compile(re.escape(placeholder) + rb"[^\0]*")
@@ -297,7 +300,7 @@ def check_glibc(files: list[Path], target: Architecture) -> None:
 
 
 def licenses(packages: set[Path], tree: Path, gpl: Path) -> str:
-    """The license texts of all that is bundled. For a package that has none, the name of its license."""
+    """Return the licenses of all bundled packages. A package without a license file is listed by license name."""
     sections = {"GNU General Public License, for the runtime libraries of GCC": [gpl.read_text(encoding="utf-8")]}
     for package in packages:
         index = json.loads((package / "info/index.json").read_bytes())
@@ -315,7 +318,7 @@ def licenses(packages: set[Path], tree: Path, gpl: Path) -> str:
 
 
 def copy_program(tree: Path) -> None:
-    """Copy what the wheel has, and the two files that the launcher expects."""
+    """Copy the contents of Pistage's wheel into the tree, and add the two files that the launcher expects."""
     wheel = PROJECT["tool"]["hatch"]["build"]["targets"]["wheel"]
     for source, name in ({package: package for package in wheel["packages"]} | wheel["force-include"]).items():
         if (ROOT / source).is_dir():
@@ -330,7 +333,8 @@ def copy_program(tree: Path) -> None:
 
 def pack(tree: Path, python: Path) -> bytes:
     """Compile the tree, and return it in the format that main.c describes."""
-    # Unchecked: the times of unpacked files say nothing. One process: with more, the bytes differ between builds.
+    # Use unchecked bytecode, because the modification times of unpacked files are meaningless. Use one process,
+    # because parallel compilation is not reproducible.
     compiling = ("-q", "--invalidation-mode", "unchecked-hash", "-s", tree, "-p", "/")
     run(python, "-m", "compileall", *compiling, tree, PYTHONHASHSEED="0", PYTHONPYCACHEPREFIX="", PYTHONOPTIMIZE="")
     frames = [bytearray()]
@@ -369,7 +373,7 @@ def sha256_of(file: Path) -> str:
 
 
 def run(*command: str | Path, directory: Path = ROOT, **variables: str) -> None:
-    """Standard output is kept for the path of the executable."""
+    """Run a command with its output sent to stderr. Stdout is reserved for the path of the executable."""
     done = subprocess.run(command, cwd=directory, env=os.environ | variables, stdout=sys.stderr, check=False)
     if done.returncode:
         sys.exit(f"binary: {' '.join(map(str, command[:4]))} failed with status {done.returncode}")

@@ -1,12 +1,13 @@
-/* The single executable: unpacks the tree that is linked into it, once, and becomes the Python of that tree.
+/* The single executable: unpacks its embedded file tree on first use, then execs the Python interpreter in that
+ * tree.
  *
- * The unpack directory holds:
- *   pistage-HASH/        a complete tree. It gets this name by a rename, after its files are on the disk
- *   pistage-HASH/in-use  locked, shared, by each process that runs from the tree. Its mtime is the last start
+ * The unpack directory contains:
+ *   pistage-HASH/        a complete tree. It is renamed to this after its files are synced to disk
+ *   pistage-HASH/in-use  each process that runs from the tree holds a shared lock on it. Its mtime is the last start
  *   pistage.part/        a tree that is being unpacked or removed
  *   pistage.lock         locked by the one process that may use pistage.part or rename a tree
  *
- * build.py defines TREE, TREE_BYTES and FRAME_BYTES. Functions return false after `fail` has noted the reason. */
+ * build.py defines TREE, TREE_BYTES and FRAME_BYTES. Functions return false after `fail` has recorded the reason. */
 #define _GNU_SOURCE
 #include <dirent.h>
 #include <dlfcn.h>
@@ -25,8 +26,8 @@
 #include <time.h>
 #include <unistd.h>
 
-#define EXIT_UNAVAILABLE 7 /* as in pistage/errors.py; systemd starts the service again */
-#define KEEP_S (24 * 3600) /* so that two versions that are used in turn do not remove each other */
+#define EXIT_UNAVAILABLE 7 /* as in pistage/errors.py; systemd restarts the service */
+#define KEEP_S (24 * 3600) /* keeps two versions that are used alternately from removing each other */
 #define PYTHON "bin/python3"
 #define IN_USE "in-use"
 
@@ -39,7 +40,7 @@ EMBED(libzstd, "libzstd.so");
 
 static char *reasons = "";
 
-/* Never freed: the process is about to be replaced. */
+/* Format a string. It is never freed, because the process is about to exec. */
 __attribute__((format(printf, 1, 2))) static char *text(const char *format, ...) {
     char *result;
     va_list values;
@@ -58,7 +59,8 @@ static bool fail(const char *path, const char *reason) {
 
 static bool fail_by_errno(const char *path) { return fail(path, strerror(errno)); }
 
-/* Whoever can replace a file of the tree, or a directory above it, can run code as this user. */
+/* Check ownership and mode: anyone who can replace a file of the tree or a parent directory can run code as this
+ * user. */
 static bool check_owner(const char *path, bool may_be_sticky) {
     struct stat found;
     if (lstat(path, &found)) return fail_by_errno(path);
@@ -70,7 +72,7 @@ static bool check_owner(const char *path, bool may_be_sticky) {
     return true;
 }
 
-/* Checks a path without symbolic links, and every directory above it. */
+/* Check a path that contains no symbolic links, and all its parent directories. */
 static bool check_owners(const char *path) {
     char *above = text("%s", path);
     for (char *slash; (slash = strrchr(above, '/')); *slash = 0)
@@ -78,7 +80,7 @@ static bool check_owners(const char *path) {
     return check_owner("/", true);
 }
 
-/* Returns the real path of a directory, or NULL. Creates what is missing, but only below directories that are safe. */
+/* Return the real path of a directory, or NULL. Missing directories are created, but only below safe parents. */
 static char *safe_directory(const char *path) {
     char *real = realpath(path, NULL);
     if (!real && errno == ENOENT) {
@@ -98,14 +100,14 @@ static int remove_entry(const char *path, const struct stat *found, int kind, st
 
 static void remove_all(const char *path) { nftw(path, remove_entry, 16, FTW_DEPTH | FTW_PHYS | FTW_MOUNT); }
 
-/* Renames first, so that a crash leaves no half of a tree under a tree's name. Needs pistage.lock. */
+/* Rename before deleting, so that a crash cannot leave a partial tree under its final name. Requires pistage.lock. */
 static void remove_tree(const char *base, const char *tree) {
     char *part = join(base, "pistage.part");
     remove_all(part);
     if (!rename(tree, part)) remove_all(part);
 }
 
-/* Removes the other trees that no process uses and that none has started from for `idle_s`. Needs pistage.lock. */
+/* Remove other trees that are not in use and were last started at least `idle_s` ago. Requires pistage.lock. */
 static void remove_old_trees(const char *base, time_t idle_s) {
     DIR *listing = opendir(base);
     if (!listing) return;
@@ -169,7 +171,7 @@ static bool write_tree(const char *part) {
     return is_written;
 }
 
-/* One call for thousands of files. Without it, a power loss could keep the rename and lose their content. */
+/* Sync thousands of files with one call. Otherwise, a power loss could preserve the rename but lose their contents. */
 static bool flush(const char *part) {
     int directory = open(part, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
     return (directory >= 0 && !syncfs(directory)) || fail_by_errno(part);
@@ -177,14 +179,14 @@ static bool flush(const char *part) {
 
 static bool has_space(const char *base) {
     struct statvfs disk;
-    if (statvfs(base, &disk) || disk.f_blocks == 0) return true; /* unknown: the writes will tell */
+    if (statvfs(base, &disk) || disk.f_blocks == 0) return true; /* unknown: a full disk will fail the writes */
     return (geteuid() == 0 ? disk.f_bfree : disk.f_bavail) * disk.f_frsize >= TREE_BYTES;
 }
 
-/* Needs pistage.lock. */
+/* Requires pistage.lock. */
 static bool unpack(const char *base, const char *tree) {
     char *part = join(base, "pistage.part");
-    remove_tree(base, tree); /* what a crash, or somebody's `rm`, has left */
+    remove_tree(base, tree); /* an incomplete tree left by a crash or a manual `rm` */
     if (!has_space(base)) remove_old_trees(base, 0);
     if (!has_space(base)) return fail(base, strerror(ENOSPC));
     mode_t mask = umask(022);
@@ -194,15 +196,15 @@ static bool unpack(const char *base, const char *tree) {
     return is_unpacked;
 }
 
-/* Takes the shared lock, if the tree is there. Python inherits the descriptor, and holds the lock until it exits. */
+/* Take the shared lock if the tree exists. Python inherits the descriptor and holds the lock until it exits. */
 static bool hold(const char *tree) {
     char *path = join(tree, IN_USE);
     int opened = open(path, O_RDONLY);
     if (opened < 0) return false;
-    int lock = fcntl(opened, F_DUPFD, 3); /* never in the place of a closed standard stream */
+    int lock = fcntl(opened, F_DUPFD, 3); /* never reuse the descriptor of a closed standard stream */
     close(opened);
     struct stat locked, named;
-    /* The tree may have been removed while this waited for the lock. */
+    /* The tree may have been removed while this process waited for the lock. */
     if (!flock(lock, LOCK_SH) && !fstat(lock, &locked) && !stat(path, &named) && locked.st_ino == named.st_ino &&
         !access(join(tree, PYTHON), F_OK)) {
         futimens(lock, NULL); /* fails on a read-only file system, where nothing is removed either */
@@ -213,7 +215,7 @@ static bool hold(const char *tree) {
     return false;
 }
 
-/* Holds the tree in `base`, which is unpacked first if necessary. */
+/* Lock the tree in `base`, unpacking it first if necessary. */
 static bool prepare(const char *base, const char *tree) {
     struct statvfs disk;
     if (!statvfs(base, &disk) && disk.f_flag & ST_NOEXEC) return fail(base, "mounted with noexec");
@@ -229,7 +231,7 @@ static bool prepare(const char *base, const char *tree) {
     return is_held;
 }
 
-/* Returns only if Pistage cannot run from this directory. */
+/* Exec Pistage from this directory. Returns only on failure. */
 static void start_in(const char *directory, int count, char **arguments) {
     char *base = safe_directory(directory);
     if (!base || !check_owner(base, false)) return;
@@ -249,7 +251,7 @@ static const char *variable(const char *name) {
 }
 
 int main(int count, char **arguments) {
-    if (access("/proc/self/exe", F_OK)) { /* the dynamic loader finds the libraries of the tree by it */
+    if (access("/proc/self/exe", F_OK)) { /* the dynamic loader needs it to find the tree's libraries */
         fprintf(stderr, "error: Pistage needs /proc; mount it\n");
         return EXIT_UNAVAILABLE;
     }
@@ -257,7 +259,7 @@ int main(int count, char **arguments) {
     if (chosen) {
         start_in(chosen, count, arguments);
     } else {
-        /* State and not cache: people and programs empty caches at any time. A missing home is not created. */
+        /* Use the state directory, because caches may be emptied at any time. A missing home is not created. */
         if (state && *state == '/')
             start_in(join(state, "pistage"), count, arguments);
         else if (home && *home == '/' && !access(home, F_OK))

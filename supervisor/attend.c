@@ -1,35 +1,37 @@
-/* attend: the agent's one way into a container of a pod. It carries out the orders on its input, and answers them.
+/* attend: execute the agent's requests ("orders") from standard input and respond on standard output. This is the
+ * agent's only way into a container of a pod.
  *
- * An exec of Kubernetes takes no variables, user or directory, has its words in a URL, and drops what its process has
- * printed last. So everything comes on the input, and this process ends only when it is told to. Commands do not end with
- * it: they are detached, and any number of these may follow their spools.
+ * A Kubernetes exec accepts no environment variables, user or directory, puts its arguments in a URL, and drops the
+ * last output of its process. So all parameters arrive on standard input, and this process exits only when asked to.
+ * Commands outlive it: they are detached, and any number of `attend` processes can follow their output files
+ * ("spools").
  *
- * Orders and answers are frames: a letter, the length of the rest in four bytes, highest first, and the rest. Words in
- * it end with a 0 each. pistage/agent/runtimes/supervisor/frames.py says what each letter means.
+ * Requests and responses are frames: a letter, the payload length as four big-endian bytes, and the payload. Each
+ * string in a payload ends with NUL. pistage/agent/runtimes/supervisor/frames.py defines the letters.
  *
- * In the runtime oci it serves one connection to `keep`, whose end it can rely on: there it has no deadline.
- */
+ * In the oci runtime, this process serves one connection to `keep`. A disconnect is always detected there, so there
+ * is no idle timeout. */
 
 #include "supervisor.h"
 
 #define HEAD 5
 #define ORDER_BYTES_MAX (16 << 20)
-#define IDLE_TENTHS 3000        /* an agent that has said nothing for so long is gone */
+#define IDLE_TENTHS 3000        /* an agent that is silent for this long is considered gone */
 #define WAIT_MS_MAX 50
-#define START_TENTHS 300        /* from a command's spool to its first process */
+#define START_TENTHS 300        /* maximum time from creating a command's spool to its first process */
 
 static char order[ORDER_BYTES_MAX + 1];
 static char answer[HEAD + 65536];
 
 static struct {
-    char key[64];               /* "" while no command is followed */
+    char key[64];               /* "" while no command is being followed */
     int files[2];
     unsigned long long offsets[2];
     unsigned since;
 } followed;
 
-static int is_told;             /* that nothing more will come */
-static int file = -1;           /* that is being written */
+static int is_told;             /* whether the end of the output has been reported */
+static int file = -1;           /* the file that is being uploaded */
 static char file_path[PATH_MAX];
 
 static void send(char kind, size_t length) {
@@ -45,7 +47,7 @@ void tell_agent(int stream, const char *bytes, size_t count) {
     else write_all(stream, bytes, count);
 }
 
-/* Whether or not anybody listens. */
+/* Report that the command has started. Write errors are ignored, because the agent may have disconnected. */
 void tell_begun(void) {
     write_all(1, "B\0\0\0\0", HEAD);
 }
@@ -56,7 +58,7 @@ static void take(char *bytes, size_t count) {
         if (!poll(&wait, 1, is_kept ? -1 : 100 * IDLE_TENTHS) || (more = read(0, bytes, count)) <= 0) leave(0);
 }
 
-/* No later order is carried out. They are read, so that the agent gets to the answer. */
+/* Report an error and exit. Later requests are read and discarded, so that the agent can go on to read the error. */
 static _Noreturn void fail(const char *what, const char *why) {
     ANSWER('E', what, ": ", why);
     for (struct pollfd wait = {0, POLLIN, 0}; poll(&wait, 1, 10000) && read(0, order, 65536) > 0;);
@@ -83,7 +85,7 @@ int is_named(const char *variable, char **among, size_t count) {
 static void start_command(size_t count, char **words, int (*begin)(char **)) {
     size_t own = number_in(words[0]), all = 0;
     if (count < own + 6) fail("a command", "it has no words");
-    if (!is_kept && (is_there(AGAIN) || !has_lease())) return;          /* who follows it hears why */
+    if (!is_kept && (is_there(AGAIN) || !has_lease())) return;          /* a later `follow` reports the reason */
     while (environ[all]) all++;
     char *variables[own + all + 1], **inherited = environ;
     memcpy(variables, words + 1, own * sizeof *words);
@@ -131,7 +133,7 @@ static int is_wrapper_gone(void) {
     return !is_there(path);
 }
 
-/* For a command that an earlier link has started: a byte now and then, until what runs it has ended. */
+/* Send a byte periodically until the wrapper process exits. Used for a command that an earlier connection started. */
 static _Noreturn void watch(const char *key) {
     JOIN(followed.key, key);
     followed.since = tenths_since_boot();
@@ -140,7 +142,8 @@ static _Noreturn void watch(const char *key) {
     leave(0);
 }
 
-/* Sends more output; returns whether there was any. An end is looked for first, and told after all that came before it. */
+/* Send more output, and return whether there was any. The end of the command is checked before reading, so that it
+ * is reported only after all output that preceded it. */
 static int has_told_more(void) {
     if (is_told) return 0;
     const char *end = is_there(EMPTY) ? end_of_pod() : NULL;
@@ -153,16 +156,16 @@ static int has_told_more(void) {
     return 0;
 }
 
-/* The stop signal may wait for processes to end, and this one must go on. */
+/* Signal the command from a child process: stopping may wait for processes to exit, and this one must keep serving. */
 static void signal_command(char **words) {
     if (fork()) return;
     for (int fd = 0; fd < 3; fd++) close(fd);
     leave(tell(2, words));
 }
 
-/* --- orders ----------------------------------------------------------------------------------------------- */
+/* --- requests --------------------------------------------------------------------------------------------- */
 
-/* The rest of the output is that of a verb for files, or of a shell. */
+/* Hand the rest of the connection over to a file subcommand or to a shell. */
 static _Noreturn void turn_to_verb(size_t count, char **words) {
     send('V', 0);
     if (is_same(words[0], "shell")) leave(shell(0, NULL));

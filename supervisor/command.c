@@ -1,8 +1,9 @@
-/* A child that becomes the command: its directory, its streams, and how a shell would find its program. */
+/* Starting a command in a child process: its working directory, its streams, and a shell-like search of PATH. */
 
 #include "supervisor.h"
 
-/* Becomes the program at `path`; one that has no interpreter is read by a shell, as shells do. Returns why not. */
+/* Exec the program at `path`. Like a shell, run a script without an interpreter line with /bin/sh. Returns the error
+ * number on failure. */
 static int become(char *path, char **words) {
     int cause = -execve(path, words, environ);
     if (cause != ENOEXEC) return cause;
@@ -16,7 +17,7 @@ static int become(char *path, char **words) {
     return ENOEXEC;
 }
 
-/* Becomes the command, by its own PATH; returns the error where that cannot be. */
+/* Exec the command, searching the PATH of its own environment. Returns the error number on failure. */
 int turn_into(char **words) {
     const char *at = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
     int worst = ENOENT;
@@ -39,14 +40,16 @@ int turn_into(char **words) {
     return worst;
 }
 
-/* Why it could not be started, for whoever waits for that on `failure`, else for who reads its output. */
+/* Report why the command could not start, and exit. The report goes to the `failure` pipe if there is one, and
+ * otherwise to the command's error output. */
 static _Noreturn void give_up(int cause, int failure, int errors, const char *what) {
     if (failure >= 0) write_all(failure, (char *)&cause, sizeof cause);
     else SAY(errors, what, ": ", error_text(cause), "\n");
     leave(cause == ENOENT ? 127 : 126);
 }
 
-/* A session of its own, so that signals to its group are not for us; it ends if this process is killed. */
+/* Start the command in its own session, so that signals to its process group do not reach the supervisor. The
+ * command is killed if this process dies. */
 pid_t start(char **words, const char *directory, const char *input, int output, int errors, int failure) {
     pid_t above = getpid(), child = fork();
     if (child) return child;
@@ -68,7 +71,7 @@ pid_t start(char **words, const char *directory, const char *input, int output, 
     give_up(turn_into(words), failure, 2, words[0]);
 }
 
-/* The code that a shell would give: 128 and the signal, in the lower bits of the status, else the upper ones. */
+/* Convert a wait status to an exit code as a shell does: 128 plus the signal (low bits), or else the high bits. */
 int code_of(int status) {
     return status & 127 ? 128 + (status & 127) : status >> 8 & 255;
 }

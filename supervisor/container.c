@@ -1,13 +1,14 @@
-/* What a container that steps share has beside them: its first process, and who looks at its spools. */
+/* Support for a container that several steps share: its init process, its users, and the subcommands that read a
+ * command's output files ("spools") or signal its processes. */
 
 #include "supervisor.h"
 
 #define NOTHING_RUNS 3
-#define READY_WAITS 3000        /* of 10 ms */
+#define READY_WAITS 3000        /* number of 10 ms waits */
 #define FILE_BYTES_MAX 262144
 #define GROUPS_MAX 256
 
-/* Field `wanted` of the line in which field `at` is `value`, of a file such as /etc/passwd; NULL if there is none. */
+/* In a file such as /etc/passwd, return field `wanted` of the line whose field `at` equals `value`, or NULL. */
 static const char *field_of(const char *file, int at, const char *value, int wanted) {
     static char text[FILE_BYTES_MAX];
     read_text(file, text, sizeof text);
@@ -30,7 +31,7 @@ static int is_number(const char *text) {
     return end > text && !*end;
 }
 
-/* Who USER[:GROUP] is in this image, as engines read it; 0 if nobody. */
+/* Resolve USER[:GROUP] in this image, as container engines do. Returns 0 if the user or group does not exist. */
 static int has_found(const char *name, unsigned *user, unsigned *group) {
     char text[64];
     const char *id;
@@ -48,7 +49,7 @@ static int has_found(const char *name, unsigned *user, unsigned *group) {
     return 1;
 }
 
-/* The groups that list a user by name; returns how many. */
+/* Collect the groups that list the user as a member. Returns their number. */
 static int groups_of(const char *name, unsigned groups[GROUPS_MAX]) {
     static char text[FILE_BYTES_MAX];
     int count = 0, field = 0;
@@ -65,7 +66,7 @@ static int groups_of(const char *name, unsigned groups[GROUPS_MAX]) {
     return count;
 }
 
-/* HOME is root's unless the image sets it: then it stays. */
+/* Change HOME from root's home directory to the user's. A different value that the image sets is left unchanged. */
 static void move_home(const char *id) {
     static char variable[PATH_MAX];
     const char *home = field_of("/etc/passwd", 2, "0", 5);
@@ -79,7 +80,7 @@ static void move_home(const char *id) {
     }
 }
 
-/* Root becomes USER[:GROUP] of this image, as engines make it; returns why not, or NULL. */
+/* Switch from root to USER[:GROUP] of this image, as container engines do. Returns an error message, or NULL. */
 const char *become_user(const char *name) {
     char digits[12], known[64];
     unsigned user, group, groups[1 + GROUPS_MAX];
@@ -87,12 +88,12 @@ const char *become_user(const char *name) {
     const char *id = digits_of(user, digits), *listed = field_of("/etc/passwd", 2, id, 0);
     JOIN(known, listed ? listed : "");
     move_home(id);
-    groups[0] = group;          /* so that no setgid program sheds it */
+    groups[0] = group;          /* also a supplementary group, so that a setgid program cannot drop it */
     int error = change_user(user, group, groups, 1 + (*known && !find(name, ":") ? groups_of(known, groups + 1) : 0));
     return error ? error_text(-error) : NULL;
 }
 
-/* 1 if it was made, with what is above it. */
+/* Create a directory and its parents. Returns 1 if the directory itself was created. */
 int has_made(const char *directory) {
     char path[4096];
     JOIN(path, directory);
@@ -105,17 +106,18 @@ int has_made(const char *directory) {
     return !make_directory(path);
 }
 
-/* As the engine makes a directory: root's, and closed to others. */
+/* Check whether a directory is as the engine creates it: owned by root and not writable by others. */
 static int is_closed(const char *directory) {
     unsigned owner, mode;
     return !owner_and_mode(directory, &owner, &mode) && (mode & 0170000) == 0040000 && !owner && !(mode & 2);
 }
 
-/* OWNER DIRECTORY… -- OWN…: makes directories, and opens these to the users of the steps, and of the OWN ones, which
- * are the run's, all that are still closed to them. OWNER is "" where only root works there, the user where there is one,
- * and "*" where there are several. A directory with "=" before its name is opened only to the one user, if there is one.
- * None is sticky: a step may replace the files of a step before it.
- */
+/* OWNER DIRECTORY… -- OWN…: create each DIRECTORY, and make the new ones writable for the steps' users. The OWN
+ * directories belong to the run; they are made writable if only root can write to them so far.
+ *
+ * OWNER is "" if all steps run as root, the user if there is exactly one, and "*" if there are several. A directory
+ * with the prefix "=" becomes writable only for the single user, if there is one. The sticky bit is never set,
+ * because a step may replace the files of an earlier step. */
 void make_directories(int count, char **words) {
     int are_own = 0;
     unsigned user = 0, group = 0;
@@ -134,7 +136,7 @@ void make_directories(int count, char **words) {
     }
 }
 
-/* init OWNER DIRECTORY… -- OWN…: makes the directories, and then reaps what steps leave behind. */
+/* init OWNER DIRECTORY… -- OWN…: create the directories, then reap the orphaned processes of steps. */
 int init(int count, char **words) {
     int heard = 0;
     block_signals();
@@ -146,7 +148,7 @@ int init(int count, char **words) {
     return 0;
 }
 
-/* Waits until the directories are made; 0 if they never are. */
+/* Wait until the container's directories have been created. Returns 0 on timeout. */
 int is_ready(void) {
     for (int waits = 0; !is_kept && !is_there(READY); waits++) {
         if (waits == READY_WAITS) return 0;
@@ -155,7 +157,7 @@ int is_ready(void) {
     return 1;
 }
 
-/* The numbers in a command's `pid`: of what runs it and, of older agents, of two helpers beside the command. */
+/* Read a command's `pid` file: the PID of its wrapper and, if an older agent started it, the PIDs of two helpers. */
 static int pids_of(const char *key, pid_t pids[3]) {
     char path[256], text[64];
     const char *at = text;
@@ -165,7 +167,7 @@ static int pids_of(const char *key, pid_t pids[3]) {
     return pids[0] > 0;
 }
 
-/* The process that runs a command; 0 if it has not said so yet. */
+/* Return the PID of the wrapper process that runs a command, or 0 if it has not been recorded yet. */
 pid_t wrapper_of(const char *key) {
     pid_t pids[3];
     return pids_of(key, pids) ? pids[0] : 0;
@@ -183,10 +185,11 @@ static void copy(const char *key, const char *name, const char *offset, int to) 
     close(from);
 }
 
-/* spool KEY OFFSET OFFSET WORD: what a command has printed, from there on, after a word that says that this is we: an
- * engine that cannot start an exec says so where the output would be. Ends with 3 if there is nothing, 0 if the command
- * still ran before the reading began, 1 if it did not.
- */
+/* spool KEY OFFSET OFFSET WORD: print a command's standard output and standard error from the given offsets.
+ *
+ * Each stream starts with the marker WORD, because an engine that cannot start an exec prints its own error in place
+ * of the output. Exits with 3 if the command is unknown, 0 if it was still running before reading started, and 1
+ * otherwise. */
 int spool(int count, char **words) {
     char path[64], digits[12];
     pid_t pids[3];
@@ -200,9 +203,10 @@ int spool(int count, char **words) {
     return !is_running;
 }
 
-/* drain KEY: nobody reads the exec's own streams any more, so nothing may wait for that. Run as the user of the command.
- * The helpers that older agents had write to them, so somebody has to read.
- */
+/* drain KEY: keep a command from blocking on the streams of its exec after the agent has stopped reading them.
+ *
+ * Must run as the command's user. The helpers that older agents started keep writing to these streams, so their
+ * output is read and discarded. */
 int drain(int count, char **words) {
     static char bytes[65536];
     pid_t pids[3];
@@ -220,9 +224,8 @@ int drain(int count, char **words) {
     return 0;
 }
 
-/* tell SIGNAL KEY: TERM or KILL to every process of a command; KEY is "" for a container that is the command's own, and
- * "init" where that has an init above it.
- */
+/* tell SIGNAL KEY: send TERM or KILL to every process of a command. KEY is "" if the command has its own container,
+ * and "init" if that container also has an init process above the command. */
 int tell(int count, char **words) {
     struct tree tree = {1, 1, {0, 0}};
     pid_t pids[3];

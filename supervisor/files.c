@@ -1,16 +1,16 @@
-/* The files of a container, for who keeps some of them: which there are, and what is in them.
+/* Listing and reading a container's files, so that the agent can save some of them.
  *
- * A container may have no shell and no tar. Paths are absolute; no link is followed in what is found below them.
- */
+ * A container may have neither a shell nor tar. Paths are absolute, and symbolic links below them are never
+ * followed. */
 
 #include "supervisor.h"
 
 #define FAILED 1
 #define HAS_CHANGED 4
-#define GROWING 1000000000      /* in place of the nanoseconds of a file whose beginning is enough */
-#define DEPTH_MAX 500           /* each level holds a descriptor */
+#define GROWING 1000000000      /* replaces the nanoseconds of a file that may grow; only its start is read */
+#define DEPTH_MAX 500           /* each level keeps a descriptor open */
 
-static char said[65536];        /* in few writes: the engine makes a message of each */
+static char said[65536];        /* output buffer: the engine sends one message per write */
 static size_t said_length;
 
 static void flush(void) {
@@ -19,20 +19,20 @@ static void flush(void) {
 }
 
 static void tell_bytes(const char *bytes, size_t count) {
-    if (count > sizeof said) count = sizeof said;       /* only a home could be longer */
+    if (count > sizeof said) count = sizeof said;       /* only a home directory path can be longer */
     if (said_length + count > sizeof said) flush();
     memcpy(said + said_length, bytes, count);
     said_length += count;
 }
 
-/* An engine forgets what it has not passed on soon after a process has ended. So this one waits for who reads it. */
+/* Flush and wait for the reader, because an engine discards undelivered output soon after a process exits. */
 static void wait_for_reader(void) {
     char word;
     flush();
     while (read(0, &word, 1) == -EINTR);
 }
 
-/* In hex: not every processor divides numbers of this size. */
+/* Print a number in hexadecimal, because some processors cannot divide 64-bit numbers. */
 static void tell_number(unsigned long long value, char after) {
     char text[24], *at = text + sizeof text;
     *--at = after;
@@ -40,9 +40,8 @@ static void tell_number(unsigned long long value, char after) {
     tell_bytes(at, text + sizeof text - at);
 }
 
-/* MODE SIZE SECONDS NANOSECONDS,INODE,USER,GROUP,CTIME_SECONDS,CTIME_NANOSECONDS PATH, and a link's target, each of the
- * last two with a 0 after it.
- */
+/* Print one record: MODE SIZE SECONDS NANOSECONDS,INODE,USER,GROUP,CTIME_SECONDS,CTIME_NANOSECONDS PATH, followed by
+ * the target if the file is a symbolic link. The path and the target each end with NUL. */
 static void tell_file(int directory, const char *name, const char *path, const struct file *file) {
     static char target[4097];
     tell_number(file->mode, ' ');
@@ -61,7 +60,7 @@ static void tell_file(int directory, const char *name, const char *path, const s
     tell_bytes(target, length_of(target) + 1);
 }
 
-/* Tells of all that is below a directory; `path` has its name, with room for longer ones. */
+/* Print a record for everything below a directory. `path` holds the directory's path and has space to append to it. */
 static void tell_below(int directory, char *path, size_t length, int depth) {
     unsigned long long entries[1024];
     for (long size; (size = list_directory(directory, entries, sizeof entries)) > 0;)
@@ -71,20 +70,22 @@ static void tell_below(int directory, char *path, size_t length, int depth) {
             struct file file;
             at += entry->size;
             if (is_same(name, ".") || is_same(name, "..") || length + length_of(name) + 2 > PATH_MAX) continue;
-            if (describe(directory, name, &file)) continue;         /* it is gone */
+            if (describe(directory, name, &file)) continue;         /* deleted in the meantime */
             path[length] = '/';
             memcpy(path + length + 1, name, length_of(name) + 1);
             tell_file(directory, name, path, &file);
             if ((file.mode & 0170000) != 0040000 || depth == DEPTH_MAX) continue;
             int below = open_below(directory, name);
-            if (below == -EACCES) tell_file(directory, name, path, &(struct file){0});  /* of no kind: it is not kept */
+            /* A record with mode 0 marks the directory as unreadable, so it is not saved. */
+            if (below == -EACCES) tell_file(directory, name, path, &(struct file){0});
             if (below < 0) continue;
             tell_below(below, path, length + 1 + length_of(name), depth + 1);
             close(below);
         }
 }
 
-/* list HOW PATH…: tells of each that is there and, if HOW is "all", of what is below it; then of nothing, with a 0. */
+/* list HOW PATH…: print a record for each PATH that exists and, if HOW is "all", for everything below it. A single
+ * NUL ends the list. */
 int list(int count, char **words) {
     static char path[PATH_MAX + 1];
     struct file file;
@@ -111,7 +112,7 @@ static int is_as_found(int fd, const struct file *found) {
     return file.size == found->size && file.seconds == found->seconds && file.nanoseconds == found->nanoseconds;
 }
 
-/* Exactly as many bytes as were found; 0 if there are others. */
+/* Print exactly as many bytes as the file had when it was listed. Returns 0 if the file has changed. */
 static int has_told_content(int fd, const struct file *found) {
     static char bytes[65536];
     for (unsigned long long left = found->size; left;) {
@@ -123,9 +124,10 @@ static int has_told_content(int fd, const struct file *found) {
     return is_as_found(fd, found);
 }
 
-/* contents LIST: those of the files in LIST, one after the other. LIST has SIZE SECONDS NANOSECONDS PATH and a 0 for
- * each, and is removed. Ends with 4 and the path on the second stream at a file that is not as it was found.
- */
+/* contents LIST: print the contents of the files named in the file LIST, concatenated, and delete LIST.
+ *
+ * LIST has one NUL-terminated row per file: SIZE SECONDS NANOSECONDS PATH. If a file has changed since it was
+ * listed, print its path on standard error and exit with 4. */
 int contents(int count, char **words) {
     static char rows[2 * PATH_MAX + 128];
     int list = count ? open(words[0], O_RDONLY | O_CLOEXEC) : -1;
@@ -134,7 +136,7 @@ int contents(int count, char **words) {
     for (size_t begin = 0, end = 0;;) {
         size_t stop = begin;
         while (stop < end && rows[stop]) stop++;
-        if (stop == end) {                                          /* a part of a row, or none */
+        if (stop == end) {                                          /* no complete row is buffered */
             for (size_t at = begin; at < end; at++) rows[at - begin] = rows[at];
             end -= begin, begin = 0;
             long more = read(list, rows + end, sizeof rows - end);
@@ -160,7 +162,7 @@ int contents(int count, char **words) {
     return 0;
 }
 
-/* who: the numbers of the user and group that it runs as, and their home, once the container's directories are made. */
+/* who: wait for the container's directories, then print this process's user ID, group ID and home directory. */
 int who(int count, char **words) {
     (void)count, (void)words;
     if (!is_ready()) return FAILED;

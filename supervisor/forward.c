@@ -1,16 +1,16 @@
-/* forward LOCAL ADDRESS PORT …: makes ports of services answer on the loopback addresses of this container.
+/* forward LOCAL ADDRESS PORT …: forward ports on this container's loopback addresses to service containers.
  *
- * ADDRESS is one of IPv4, as a number. It ends with 0 once it listens, and leaves a process behind that relays each
- * connection in a child of its own. Nothing outside of the container's network namespace can connect to it.
- */
+ * ADDRESS is an IPv4 address written as one number. The subcommand exits with 0 once it is listening, and leaves a
+ * background process that relays each connection in a separate child. The ports are unreachable from outside the
+ * container's network namespace. */
 
 #include "supervisor.h"
 
 #define ROUTE_WORDS 3
 
 struct direction {
-    int from, to;               /* `from` is -1 once nothing more is passed on */
-    size_t begin, end;          /* of what is still to be written */
+    int from, to;               /* `from` is -1 once this direction is closed */
+    size_t begin, end;          /* range of `bytes` that is still to be written */
     char bytes[32768];
 };
 
@@ -19,7 +19,7 @@ static void leave_if_stopped(int signals) {
         if (heard.signal == SIGTERM) leave(0);
 }
 
-/* The end of one direction leaves the other open: a client may close its half, and then wait for the answer. */
+/* Relay data in one direction. EOF leaves the other direction open: a client may half-close and await the response. */
 static void move(struct direction *one) {
     int is_full = one->begin < one->end;
     long count = is_full ? write(one->to, one->bytes + one->begin, one->end - one->begin)
@@ -52,7 +52,7 @@ static _Noreturn void relay(int client, char **route, int signals) {
     leave(0);
 }
 
-/* `waits` has two listeners for each route, and then room for the signals. */
+/* `waits` holds two listeners per route, followed by a free slot for the signal descriptor. */
 static _Noreturn void serve(struct pollfd *waits, int count, char **words) {
     new_session();
     for (int fd = 0; fd < 3; fd++) close(fd), open("/dev/null", fd ? O_WRONLY : O_RDONLY);

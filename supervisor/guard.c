@@ -1,10 +1,10 @@
-/* guard FD DEPTH WORD…: a command on the machine itself, that does not outlive its agent.
+/* guard FD DEPTH WORD…: run a command on the host, and ensure that it does not outlive the agent.
  *
- * Whatever the command starts stays below this process, however it detaches itself. On the socket FD the agent is told
- * how the start went and how the command ended, in lines: "0" or the cause's number, then the code with the usage. It
- * sends "T" to stop all of it and "K" to kill it; and if the agent itself is gone, the socket's end is a "K", too. The
- * command stands DEPTH below this process: between them may be what makes a sandbox.
- */
+ * Every process that the command starts remains a descendant of this one, even if it daemonizes. Two lines are
+ * written to the agent on the socket FD: the result of the start ("0" or an error number), then the exit code with
+ * the resource usage. The agent sends "T" to terminate all processes and "K" to kill them. If the agent dies, the
+ * closed socket counts as "K". The command runs DEPTH levels below this process; the processes in between may set up
+ * a sandbox. */
 
 #include "supervisor.h"
 
@@ -13,7 +13,7 @@ static void report(int socket, int value) {
     SAY(socket, digits_of(value, digits), usage_text(), "\n");
 }
 
-/* Reads one order from the agent. Returns 1 after a kill, which the end of the socket also causes. */
+/* Read one request from the agent. Returns 1 after a kill, which a closed socket also triggers. */
 static int is_last_order(int socket, int depth) {
     struct tree tree = {getpid(), depth, {0, 0}};
     char order;
@@ -38,7 +38,7 @@ int guard(int count, char **words) {
     if (make_pipe(failure)) return 1;
     pid_t command = start(words + 2, NULL, "/dev/null", 1, 2, failure[1]);
     if (command < 0) cause = -command;
-    for (int fd = 0; fd < 3; fd++) close(fd);   /* they are the command's, and end with it */
+    for (int fd = 0; fd < 3; fd++) close(fd);   /* the command's streams must close when it exits */
     close(failure[1]);
     if (command > 0 && read(failure[0], &cause, sizeof cause) <= 0) cause = 0;
     report(socket, cause);
@@ -50,10 +50,10 @@ int guard(int count, char **words) {
         pid_t ended;
         while ((ended = reap(&status)) > 0)
             if (ended == command && !cause) code = code_of(status);
-        /* The first process of a sandbox ends a moment after what made it, and has the usage of all in it. */
+        /* A sandbox's first process exits just after its creator, and carries the usage of the whole sandbox. */
         int is_counted = ended < 0 || depth == 1 || is_killed || !is_measured();
         if (code >= 0 && !has_ended && is_counted) report(socket, code), has_ended = 1;
-        if (ended < 0 || (is_killed && has_ended)) return 0;    /* what is left is not ours to kill */
+        if (ended < 0 || (is_killed && has_ended)) return 0;    /* any survivors cannot be killed by this user */
         if (poll(waits, 2, has_ended ? -1 : watch_usage()) < 0) continue;
         while (read(waits[0].fd, &heard, sizeof heard) > 0);
         if (waits[1].revents) is_killed |= is_last_order(socket, depth);

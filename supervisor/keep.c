@@ -1,8 +1,7 @@
-/* keep: the first process of a container of the runtime oci. Each connection to its socket gets an `attend` of its own.
+/* keep: process 1 of a container in the oci runtime. It forks one `attend` process per connection to its socket.
  *
- * The agent has made the socket, which listens at descriptor 3 and has no name in the container. No step can look into
- * this process or take the socket from it, so a step that is not root's has no way to give orders.
- */
+ * The agent creates the listening socket and passes it as descriptor 3; it has no path in the container. Steps
+ * cannot trace this process or take the socket from it, so a step that does not run as root cannot send requests. */
 
 #include "supervisor.h"
 
@@ -13,7 +12,7 @@ int is_kept;
 static void serve(int signals) {
     int link = accept_link(LISTENER);
     if (link < 0) return;
-    if (!fork()) {              /* if there can be no more processes, the agent finds the link closed */
+    if (!fork()) {              /* if fork fails, the agent sees a closed connection */
         for (int fd = 0; fd < 3; fd++) copy_fd(link, fd);
         close(link), close(signals), close(LISTENER);
         leave(attend(0, NULL));
@@ -34,7 +33,8 @@ int keep(int count, char **words) {
     for (struct heard heard;;) {
         if (poll(waits, 2, -1) < 0) continue;
         while (read(waits[0].fd, &heard, sizeof heard) > 0)
-            if (heard.signal == SIGTERM && !heard.sender && !heard.code) return 0;  /* the kernel kills all others */
+            /* When process 1 exits, the kernel kills all other processes. */
+            if (heard.signal == SIGTERM && !heard.sender && !heard.code) return 0;
         while (reap(NULL) > 0);
         if (waits[1].revents) serve(waits[0].fd);
     }

@@ -1,13 +1,12 @@
-/* Kernel: the program's beginning, and its system calls, for each architecture. Sources: the manual's syscall(2), and
- * the numbers and structures in the kernel's headers for programs (include/uapi, arch/…/include/uapi).
- */
+/* The entry point and the system calls for each architecture. Sources: the syscall(2) manual page, and the numbers
+ * and structures in the kernel's user-space headers (include/uapi, arch/…/include/uapi). */
 
 #include "kernel.h"
 
-/* How the program begins: `begin` gets the address of the words' count, which the words and the environment follow.
- * Then how the kernel is called: the instruction, the registers of the call's number, of five arguments and of the
- * result, and what is lost beside them. PICK takes the architecture's own from a row of the tables below.
- */
+/* BEGIN is the entry code: it passes `begin` the address of argc, which is followed by the arguments and the
+ * environment. CALL is the system call instruction. REGISTERS names the registers for the call number and five
+ * arguments, RESULT the one with the result, and LOST the other clobbered registers. PICK selects this
+ * architecture's column from a row of the tables below. */
 #if defined __x86_64__
 #define PICK(amd64, i386, arm, generic, ppc64le, s390x) amd64
 #define BEGIN "xor %ebp, %ebp; mov %rsp, %rdi; and $-16, %rsp; call begin"
@@ -46,7 +45,7 @@
 #elif defined __powerpc64__
 #define PICK(amd64, i386, arm, generic, ppc64le, s390x) ppc64le
 #define BEGIN "lis 2, .TOC.@ha; addi 2, 2, .TOC.@l; mr 3, 1; clrrdi 1, 1, 4; li 0, 0; stdu 0, -32(1); bl begin; nop"
-#define CALL "sc; bns+ 1f; neg 3, 3; 1:" /* an error is told by a flag */
+#define CALL "sc; bns+ 1f; neg 3, 3; 1:" /* a flag signals an error */
 #define REGISTERS(of) of("r0", "r3", "r4", "r5", "r6", "r7")
 #define RESULT a_
 #define LOST "r8", "r9", "r10", "r11", "r12", "ctr", "xer", "cr0", "cr1", "cr5", "cr6", "cr7",
@@ -66,14 +65,14 @@ enum {
     CLOSE = PICK(3, 6, 6, 57, 6, 6),
     DUP3 = PICK(292, 330, 358, 24, 316, 326),
     PIPE2 = PICK(293, 331, 359, 59, 317, 325),
-    LSEEK = PICK(8, 140, 140, 62, 19, 19), /* _llseek where a register has 32 bits */
+    LSEEK = PICK(8, 140, 140, 62, 19, 19), /* _llseek on 32-bit architectures */
     IOCTL = PICK(16, 54, 54, 29, 54, 54),
     FCNTL = PICK(72, 55, 55, 25, 55, 55),
     PPOLL = PICK(271, 309, 336, 73, 281, 302),
     GETDENTS64 = PICK(217, 220, 217, 61, 202, 220),
     FACCESSAT = PICK(269, 307, 334, 48, 298, 300),
     MKDIRAT = PICK(258, 296, 323, 34, 287, 289),
-    NEWFSTATAT = PICK(262, 300, 327, 79, 291, 293), /* fstatat64 there */
+    NEWFSTATAT = PICK(262, 300, 327, 79, 291, 293), /* fstatat64 on 32-bit architectures */
     FCHOWNAT = PICK(260, 298, 325, 54, 289, 291),
     FCHMODAT = PICK(268, 306, 333, 53, 297, 299),
     UNLINKAT = PICK(263, 301, 328, 35, 292, 294),
@@ -119,8 +118,8 @@ enum {
 enum {
     FIONREAD = PICK(0x541b, 0x541b, 0x541b, 0x541b, 0x4004667f, 0x541b),
     TIOCSCTTY = 0x540e,
-    O_LARGEFILE = PICK(0, 0100000, 0400000, 0, 0, 0), /* where a register has 64 bits, every file may be large */
-    MODE_AT = PICK(24, 16, 16, 16, 24, 24),           /* in struct stat, or stat64 */
+    O_LARGEFILE = PICK(0, 0100000, 0400000, 0, 0, 0), /* implied on 64-bit architectures */
+    MODE_AT = PICK(24, 16, 16, 16, 24, 24),           /* offsets in struct stat or stat64 */
     OWNER_AT = PICK(28, 24, 24, 24, 28, 28),
 };
 
@@ -136,7 +135,7 @@ enum { PR_SET_DUMPABLE = 4, CLONE_NEWNS = 0x20000, AT_RECURSIVE = 0x8000, MOUNT_
 
 static const unsigned long long every_signal = ~0ULL, no_signal = 0;
 
-/* --- beginning and calls --------------------------------------------------------------------------------- */
+/* --- entry point and calls ------------------------------------------------------------------------------- */
 
 int main(int count, char **words);
 char **environ;
@@ -159,7 +158,7 @@ static long call_kernel(long number, long a, long b, long c, long d, long e) {
     return RESULT;
 }
 
-/* With zeros for the arguments that a call does not have. */
+/* Make a system call, passing zero for omitted arguments. */
 #define ask(...) ask_with(__VA_ARGS__, 0, 0, 0, 0, 0, 0)
 #define ask_with(number, a, b, c, d, e, ...) call_kernel(number, (long)(a), (long)(b), (long)(c), (long)(d), (long)(e))
 
@@ -210,7 +209,7 @@ void change_mode(const char *path, unsigned mode) { ask(FCHMODAT, AT_FDCWD, path
 void set_umask(unsigned mask) { ask(UMASK, mask); }
 int change_directory(const char *path) { return ask(CHDIR, path); }
 
-/* The kernel describes files in the same way for all architectures here: struct statx. */
+/* Use statx, because its structure has the same layout on all supported architectures. */
 int describe(int directory, const char *name, struct file *file) {
     unsigned long long found[32];
     int error = ask(STATX, directory, name, AT_SYMLINK_NOFOLLOW | AT_EMPTY_PATH, STATX_BASIC_STATS, found);
@@ -243,7 +242,7 @@ int remove_below(int directory, const char *name, int is_directory) {
 int make_link(const char *path, const char *target) { return ask(SYMLINKAT, target, AT_FDCWD, path); }
 
 void change_time(const char *path, long seconds, long nanoseconds) {
-    long times[4] = {seconds, nanoseconds, seconds, nanoseconds}; /* read, changed */
+    long times[4] = {seconds, nanoseconds, seconds, nanoseconds}; /* access time, modification time */
     ask(UTIMENSAT, AT_FDCWD, path, times, AT_SYMLINK_NOFOLLOW);
 }
 
@@ -252,7 +251,7 @@ void change_time(const char *path, long seconds, long nanoseconds) {
 enum { AF_INET = 2, AF_INET6 = 10, SOCK_STREAM = 1, SOL_SOCKET = 1, SO_REUSEADDR = 2, IPPROTO_TCP = 6, TCP_NODELAY = 1 };
 enum { SHUT_WR = 1, BACKLOG = 4096 };
 
-struct address {                /* sockaddr_in6, of which sockaddr_in is the beginning; numbers have the highest byte first */
+struct address {                /* sockaddr_in6, whose start doubles as sockaddr_in; in network byte order */
     unsigned short family;
     unsigned char port[2], four[4], six[16], scope[4];
 };
@@ -328,7 +327,7 @@ _Noreturn void leave(int code) {
 }
 
 void usage_of_ended(unsigned *hundredths, unsigned *largest_kib) {
-    unsigned long usage[18];           /* s and µs in the program, the same in the kernel, resident memory, … */
+    unsigned long usage[18];           /* struct rusage: user time (s, µs), system time (s, µs), peak RSS, … */
     ask(GETRUSAGE, RUSAGE_CHILDREN, usage);
     *hundredths = 100 * (usage[0] + usage[2]) + (unsigned)(usage[1] + usage[3]) / 10000;
     *largest_kib = usage[4];
@@ -371,13 +370,13 @@ int next_signal(void) { return ask(RT_SIGTIMEDWAIT, &every_signal, NULL, NULL, s
 int open_signals(void) { return ask(SIGNALFD4, -1, &every_signal, sizeof every_signal, O_CLOEXEC | O_NONBLOCK); }
 
 void reset_signal(int signal) {
-    static const unsigned long long as_at_first[4]; /* zeros, wherever an architecture has its fields */
+    static const unsigned long long as_at_first[4]; /* all zeros means SIG_DFL in every architecture's layout */
     ask(RT_SIGACTION, signal, as_at_first, NULL, sizeof every_signal);
 }
 
 /* --- memory ----------------------------------------------------------------------------------------------- */
 
-/* The compiler calls these for what is copied or cleared as a whole. */
+/* The compiler emits calls to these functions to copy or clear structures and arrays. */
 void *memcpy(void *restrict to, const void *restrict from, size_t count) {
     for (size_t at = 0; at < count; at++) ((char *)to)[at] = ((const char *)from)[at];
     return to;

@@ -1,8 +1,7 @@
-/* Kernel: what the program asks of Linux, by the kernel's own interface; there is no library between them.
+/* Linux system calls, made directly: the supervisor does not use a C library.
  *
- * A call that fails returns the number of the error, negated. What is not written for each architecture is the same for
- * all of those that scripts/supervisor builds for.
- */
+ * A failed call returns the negated error number. Definitions that are not conditional on the architecture are
+ * identical on all architectures that scripts/supervisor builds for. */
 
 #ifndef KERNEL_H
 #define KERNEL_H
@@ -18,7 +17,7 @@ enum { O_RDONLY = 0, O_WRONLY = 1, O_CREAT = 0100, O_APPEND = 02000, O_NONBLOCK 
 enum { O_EXCL = 0200, O_RDWR = 2, O_NOCTTY = 0400 };
 enum { MS_BIND = 0x1000, MS_REC = 0x4000, MS_PRIVATE = 0x40000, MS_SLAVE = 0x80000 };
 enum { POLLIN = 1, POLLOUT = 4 };
-enum { HERE = -100, PATH_MAX = 4096 };  /* as a directory: the one that the process works in */
+enum { HERE = -100, PATH_MAX = 4096 };  /* HERE is AT_FDCWD, the working directory */
 #if defined __arm__ || defined __aarch64__ || defined __powerpc64__
 enum { O_DIRECTORY = 040000, O_NOFOLLOW = 0100000 };
 #else
@@ -30,42 +29,42 @@ struct pollfd {
     short events, revents;
 };
 
-struct entry {                  /* of a directory; the next one is `size` bytes after it */
+struct entry {                  /* a directory entry; the next entry starts `size` bytes later */
     unsigned long long inode, offset;
     unsigned short size;
     unsigned char type;
     char name[];
 };
 
-struct file {                   /* what is known of one: kind and mode, bytes, and when it was changed */
+struct file {                   /* file metadata: type and mode, size, and modification time */
     unsigned mode, nanoseconds;
     unsigned long long size;
     long long seconds;
-    unsigned inode, user, group, ctime_seconds, ctime_nanoseconds;      /* in 32 bits, as in the index of Git */
+    unsigned inode, user, group, ctime_seconds, ctime_nanoseconds;      /* 32 bits each, as in the Git index */
 };
 
-struct heard {                  /* as a descriptor of signals gives it */
+struct heard {                  /* a signal, as read from a signalfd */
     unsigned signal;
     int error, code;
-    pid_t sender;               /* 0 if that is outside of the container */
+    pid_t sender;               /* 0 if the sender is outside the container */
     char more[112];
 };
 
 extern char **environ;
 
 /* files */
-int open(const char *path, int flags);                  /* made with mode 0644, less the umask */
+int open(const char *path, int flags);                  /* creates files with mode 0644, minus the umask */
 long read(int fd, void *bytes, size_t count);
 long write(int fd, const void *bytes, size_t count);
 int close(int fd);
 void copy_fd(int fd, int to);
 int accept_link(int listener);
-int make_pipe(int ends[2]);                             /* closed on exec */
+int make_pipe(int ends[2]);                             /* both ends are close-on-exec */
 void skip_to(int fd, unsigned long long offset);
 int bytes_waiting(int pipe);
 void close_on_exec(int fd);
 void never_block(int fd);
-int poll(struct pollfd *waits, int count, int most_ms); /* -1 is for ever */
+int poll(struct pollfd *waits, int count, int most_ms); /* a timeout of -1 waits forever */
 long list_directory(int fd, void *entries, size_t size);
 int is_there(const char *path);
 int make_directory(const char *path);
@@ -74,24 +73,25 @@ void change_owner(const char *path, unsigned user, unsigned group);
 void change_mode(const char *path, unsigned mode);
 void set_umask(unsigned mask);
 int change_directory(const char *path);
-int describe(int directory, const char *name, struct file *file);   /* a link itself; "" is what is open */
-int open_below(int directory, const char *name);        /* a directory, never through a link */
+/* Read a file's metadata without following a symbolic link. An empty name means the descriptor itself. */
+int describe(int directory, const char *name, struct file *file);
+int open_below(int directory, const char *name);        /* opens a directory; never follows a symbolic link */
 long read_link(int directory, const char *name, char *target, size_t size);
 void remove_file(const char *path);
 int remove_below(int directory, const char *name, int is_directory);
 int make_link(const char *path, const char *target);
-void change_time(const char *path, long seconds, long nanoseconds);     /* of a link itself */
+void change_time(const char *path, long seconds, long nanoseconds);     /* does not follow a symbolic link */
 
 /* TCP */
-int listen_on_loopback(unsigned port, int is_six);      /* a socket that never blocks, at 127.0.0.1 or ::1 */
+int listen_on_loopback(unsigned port, int is_six);      /* a non-blocking socket on 127.0.0.1 or ::1 */
 int connect_to(unsigned address, unsigned port);
-void send_at_once(int fd);                              /* without Nagle's algorithm */
+void send_at_once(int fd);                              /* disables Nagle's algorithm */
 void stop_sending(int fd);
 
 /* terminals */
-int open_terminal(unsigned *number);                    /* a new one, whose other end is /dev/pts/NUMBER */
+int open_terminal(unsigned *number);                    /* a new pseudoterminal with the peer /dev/pts/NUMBER */
 void resize_terminal(int fd, unsigned rows, unsigned columns);
-void take_terminal(int fd);                             /* as that of this session */
+void take_terminal(int fd);                             /* makes it the session's controlling terminal */
 
 /* processes */
 pid_t getpid(void);
@@ -101,32 +101,34 @@ unsigned getgid(void);
 pid_t fork(void);
 int execve(const char *path, char **words, char **environment);
 int change_user(unsigned user, unsigned group, const unsigned *others, int count);
-unsigned tenths_since_boot(void);                       /* of a second, with the time that the machine slept */
+unsigned tenths_since_boot(void);                       /* tenths of a second, including time suspended */
 _Noreturn void leave(int code);
-pid_t reap(int *status);                                /* a child that has ended; 0 if all run */
-void usage_of_ended(unsigned *hundredths, unsigned *largest_kib);       /* of reaped children, and theirs */
+pid_t reap(int *status);                                /* a child that has exited; 0 if all still run */
+/* Read the CPU time and peak memory of reaped children and their descendants. */
+void usage_of_ended(unsigned *hundredths, unsigned *largest_kib);
 int kill(pid_t pid, int signal);
 void new_session(void);
-void forbid_tracing(void);                              /* also by its own user; until it becomes another program */
+void forbid_tracing(void);                              /* even by the same user; lasts until exec */
 void end_with_parent(void);
-void adopt_orphans(void);                               /* of all descendants */
+void adopt_orphans(void);                               /* becomes the subreaper of all descendants */
 
 /* mounts */
-int own_mounts(void);                                   /* a namespace, with copies of all that there are */
+int own_mounts(void);                                   /* enters a private copy of the mount namespace */
 int mount(const char *source, const char *target, const char *kind, unsigned long flags, const char *options);
-int close_for_writing(const char *top);                 /* a mount, and all below it */
+int close_for_writing(const char *top);                 /* makes a mount and its submounts read-only */
 int identity_of(const char *path, unsigned long long numbers[3]);       /* major, minor, inode */
 
 /* signals */
 void block_signals(void);
 void unblock_signals(void);
-int next_signal(void);                                  /* waits for one of those that are blocked */
-int open_signals(void);                                 /* a descriptor that gives them, and never blocks */
+int next_signal(void);                                  /* waits for a blocked signal */
+int open_signals(void);                                 /* a non-blocking signalfd for all signals */
 void reset_signal(int signal);
 
 void *memcpy(void *restrict to, const void *restrict from, size_t count);
 
-/* More room for an array of `count` bytes, `size` in all; NULL if there is no memory. None of it is given back. */
+/* Copy `count` bytes of an array into a new block of `size` bytes. Returns NULL if out of memory. Nothing is ever
+ * freed. */
 void *grow(const void *array, size_t count, size_t size);
 
 #endif

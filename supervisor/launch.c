@@ -1,10 +1,10 @@
-/* launch BUNDLE LAYERS OPTIONS BIND… -- WORD…: mounts what a container is made of, and becomes runc.
+/* launch BUNDLE LAYERS OPTIONS BIND… -- WORD…: mount a container's root file system and bind mounts, then exec runc.
  *
- * The mounts are in a namespace that only runc has, so they end with the container, and nothing else ever sees them.
- * BUNDLE/root is an overlay with OPTIONS, whose lower directories are named from the directory LAYERS. A BIND is "ro" or
- * "rw", a path, and the major, minor and inode number of what the agent has checked there. It is mounted at
- * BUNDLE/binds/N, which runc cannot be led away from. All isolation is the work of runc.
- */
+ * The mounts are in a namespace that only runc uses, so they disappear with the container and are invisible to other
+ * processes. BUNDLE/root is an overlay mounted with OPTIONS, whose lower directories are relative to LAYERS. Each
+ * BIND consists of "ro" or "rw", a path, and the major, minor and inode numbers of the file that the agent checked
+ * at that path. It is mounted at BUNDLE/binds/N, a path that cannot be redirected before runc uses it. runc does all
+ * the isolation. */
 
 #include "supervisor.h"
 
@@ -16,7 +16,8 @@ static void check(int result, const char *what) {
     leave(1);
 }
 
-/* By descriptors, since options cannot have every path. A container does not outlast a reboot, so nothing is synced. */
+/* Mount the overlay. The upper and work directories are passed as descriptors, because mount options cannot express
+ * every path. A container does not survive a reboot, so syncing is turned off ("volatile"). */
 static void mount_root(const char *bundle, const char *layers, const char *lower) {
     char options[PATH_MAX], root[PATH_MAX], upper[12], work[12];
     const char *upper_at = digits_of(open_below(HERE, "upper"), upper), *work_at = digits_of(open_below(HERE, "work"), work);
@@ -24,7 +25,7 @@ static void mount_root(const char *bundle, const char *layers, const char *lower
     JOIN(root, bundle, "/root");
     size_t length = JOIN(options, lower, ",upperdir=/proc/self/fd/", upper_at, ",workdir=/proc/self/fd/", work_at, ",volatile");
     if (!mount("overlay", root, "overlay", 0, options)) return;
-    options[length - length_of(",volatile")] = 0;       /* before Linux 5.10 */
+    options[length - length_of(",volatile")] = 0;       /* unsupported before Linux 5.10 */
     check(mount("overlay", root, "overlay", 0, options), "no overlay can be mounted on the file system of data_dir");
 }
 
@@ -32,7 +33,7 @@ static void mount_bind(unsigned number, char **words) {
     char target[32], digits[12];
     unsigned long long found[3];
     JOIN(target, "binds/", digits_of(number, digits));
-    /* Where the mounts below it cannot be made read-only at once (before Linux 5.12), they are left out. */
+    /* Before Linux 5.12, submounts cannot be made read-only in one call, so a read-only bind omits them. */
     int is_read_only = is_same(words[0], "ro"), is_whole = !is_read_only || close_for_writing("") != -ENOSYS;
     check(mount(words[1], target, NULL, MS_BIND | (is_whole ? MS_REC : 0), NULL), words[1]);
     check(identity_of(target, found), words[1]);

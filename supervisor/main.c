@@ -1,15 +1,15 @@
-/* Supervisor: what Pistage has beside a step, in its container or on the machine.
+/* The supervisor: a small static program that runs and monitors steps, in their container or on the host.
  *
- * It needs nothing of the image or of the step's environment: no shell, no library, no PATH. scripts/supervisor builds
- * it for the architectures that engines have.
- */
+ * It needs nothing from the image or the step's environment: no shell, no library and no PATH. scripts/supervisor
+ * builds it for every architecture that container engines support. */
 
 #include "supervisor.h"
 
-/* rename COUNT NAME… WORD…: becomes a command whose only variables are V0, V1, …, under these names.
+/* rename COUNT NAME… WORD…: exec a command whose only environment variables are V0, V1, …, renamed to the given
+ * names.
  *
- * So the variables of a step pass what makes its sandbox without being heeded there, and no command line has a value.
- */
+ * This passes a step's variables through the programs that set up its sandbox without affecting them, and keeps the
+ * values off command lines. */
 static int rename_variables(int count, char **words) {
     size_t names = count ? number_in(words[0]) : 0, size = 1, found = 0;
     if (names + 2 > (size_t)count) return 2;
@@ -31,7 +31,7 @@ static int rename_variables(int count, char **words) {
     return cause == ENOENT ? 127 : 126;
 }
 
-/* feed FILE WORD…: becomes a command that reads a file. */
+/* feed FILE WORD…: exec a command with FILE as its standard input. */
 static int feed(int count, char **words) {
     if (count < 2) return 2;
     int from = open(words[0], O_RDONLY);

@@ -1,15 +1,15 @@
-/* hold: the first process of each container of a pod. It holds the pod's lease, and ends all commands when the pod is over.
+/* hold: process 1 of each container of a Kubernetes pod. It enforces the pod's lease, and stops all commands when
+ * the pod ends.
  *
- * Nobody can reach a node that is cut off, and its pods run on. So a command runs only until a time of the node's own
- * clock, which the agent moves on. A pod that is over stays so: its lease has run out, it was killed, or Kubernetes has
- * stopped it.
- */
+ * Pods keep running on a node that is cut off from the network, and cannot be stopped from outside. So commands may
+ * run only until a deadline on the node's own clock, which the agent keeps extending. A pod ends permanently when
+ * its lease expires, when it is killed, or when Kubernetes stops it. */
 
 #include "supervisor.h"
 
-#define LEASE POD "/lease"      /* until when commands may run, in tenths of a second since boot; empty before the first */
+#define LEASE POD "/lease"      /* the deadline in tenths of a second since boot; empty until the first lease */
 #define LOOK_MS 100
-#define LINGER_TENTHS 600       /* how long the spools can still be read once the pod is over */
+#define LINGER_TENTHS 600       /* how long the output files remain readable after the pod ends */
 
 static unsigned lease_end(void) {
     unsigned until = 0;
@@ -28,7 +28,7 @@ static void mark(const char *path) {
     close(open(path, O_WRONLY | O_CREAT | O_CLOEXEC));
 }
 
-/* Why the pod is over; NULL while it is not. */
+/* Return the reason why the pod has ended, or NULL if it has not. */
 const char *end_of_pod(void) {
     if (is_there(POD "/stopped")) return "stopped";
     if (is_there(POD "/killed")) return "killed";
@@ -52,7 +52,7 @@ void extend_lease(unsigned until) {
     close(file);
 }
 
-/* Whether Kubernetes has sent its stop signal meanwhile, which is any that the image names. */
+/* Wait briefly, and return whether Kubernetes has sent its stop signal. The image can configure any signal for this. */
 static int is_told_to_stop(int signals) {
     struct pollfd wait = {signals, POLLIN, 0};
     struct heard heard;
@@ -71,7 +71,7 @@ static int has_children(void) {
 int hold(int count, char **words) {
     static const struct tree all = {1, 0, {0, 0}};
     (void)count, (void)words;
-    if (getpid() != 1) return 2;        /* it would end processes that are not its container's */
+    if (getpid() != 1) return 2;        /* otherwise it would kill processes outside its container */
     block_signals();
     int signals = open_signals(), is_stopped = 0;
     if (is_there(READY)) mark(AGAIN);

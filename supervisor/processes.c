@@ -1,9 +1,8 @@
-/* Processes: who is below whom, and how all of a command's are stopped or killed.
+/* Process trees: finding all processes of a command, and terminating or killing them.
  *
- * The process that the container, the sandbox or the wrapper waits for takes the others with it when it ends. A shell
- * that has not trapped SIGTERM ends at once, and the program that it runs would have no time to save anything. So such a
- * one is held still until the others have ended, and only then told.
- */
+ * When the main process of a container, sandbox or wrapper exits, all the others are killed. A shell that does not
+ * trap SIGTERM exits immediately, which would leave its child no time to save its work. So such a main process is
+ * suspended until the others have exited, and only then receives SIGTERM. */
 
 #include "supervisor.h"
 
@@ -19,7 +18,7 @@ struct list {
     size_t count, room;
 };
 
-/* Makes room for one more; 0 if there is no memory. */
+/* Ensure capacity for one more process. Returns 0 if out of memory. */
 static int has_room(struct list *list) {
     if (list->count < list->room) return 1;
     size_t room = list->room ? 2 * list->room : 256;
@@ -35,7 +34,7 @@ static int described(const char *name, struct process *process) {
     JOIN(path, "/proc/", name, "/stat");
     read_text(path, text, sizeof text);
     for (char *at = text; *at; at++)
-        if (*at == ')') field = at;             /* the last one: a program's name may have some */
+        if (*at == ')') field = at;             /* use the last one: the program name may contain ")" */
     if (!field) return 0;
     process->pid = number_in(name);
     process->state = field[2];
@@ -76,7 +75,7 @@ static pid_t first_child(const struct list *list, const struct tree *tree, pid_t
     return first ? first->pid : 0;
 }
 
-/* /proc is in the order of the numbers. */
+/* Find a process by binary search: /proc lists processes in PID order. */
 static const struct process *process_of(const struct list *list, pid_t pid) {
     size_t low = 0, high = list->count;
     while (low < high) {
@@ -87,7 +86,7 @@ static const struct process *process_of(const struct list *list, pid_t pid) {
     return low < list->count && list->all[low].pid == pid ? &list->all[low] : NULL;
 }
 
-/* Marks what is below a process: also what its children have left to it. */
+/* Mark all descendants of `top`, including the orphans that it has adopted. */
 static void mean_below(struct list *list, const struct tree *tree, pid_t top) {
     int has_more = 1;
     while (has_more) {
@@ -101,7 +100,7 @@ static void mean_below(struct list *list, const struct tree *tree, pid_t top) {
     }
 }
 
-/* Whether a number in base 16, after white space, has this bit. */
+/* Check whether a bit is set in a hexadecimal number, skipping leading white space. */
 static int has_bit(const char *text, int bit) {
     unsigned long long value = 0;
     while (*text == ' ' || *text == '\t') text++;
@@ -109,7 +108,7 @@ static int has_bit(const char *text, int bit) {
     return value >> bit & 1;
 }
 
-/* Whether SIGTERM is in a mask of a process, such as "\nSigBlk:". */
+/* Check whether SIGTERM is in one of a process's signal masks, such as "\nSigBlk:". */
 static int has_term(pid_t pid, const char *mask) {
     char path[64], digits[12], text[4096], *found;
     JOIN(path, "/proc/", digits_of(pid, digits), "/status");
@@ -117,11 +116,10 @@ static int has_term(pid_t pid, const char *mask) {
     return (found = find(text, mask)) && has_bit(found + 8, SIGTERM - 1);
 }
 
-/* Stops a process, and says whether SIGTERM would end it: it neither handles nor ignores nor blocks that.
+/* Suspend a process, and return whether SIGTERM would kill it: the signal is not handled, ignored or blocked.
  *
- * A shell blocks all signals while it starts a program. On a busy machine that can last until the program has done a
- * lot, so a process that only blocks the signal gets some time to go on.
- */
+ * A shell blocks all signals while it starts a program. On a busy machine, the program may be well under way before
+ * the shell unblocks them. So a process that only blocks the signal is resumed briefly and checked again. */
 static int stop_and_ends_by_term(pid_t pid) {
     for (int tries = 0;; tries++) {
         kill(pid, SIGSTOP);
@@ -143,7 +141,8 @@ static int is_beside(const struct process *one, pid_t command) {
     return one->is_meant && one->pid != command && one->state != 'Z' && one->state != 'X';
 }
 
-/* Holds still what is below `above`, but for the command, and lists it: once none is new, none can start another. */
+/* Suspend all descendants of `above` except the command, and add them to `held`. Repeat until a pass finds no new
+ * process: from then on, none of them can fork. */
 static void hold_still(struct list *list, struct list *held, const struct tree *tree, pid_t above, pid_t command) {
     for (int tries = 0, has_new = 1; has_new && tries < 20; tries++) {
         has_new = 0;
@@ -159,10 +158,9 @@ static void hold_still(struct list *list, struct list *held, const struct tree *
     }
 }
 
-/* SIGTERM to the processes that the command has at this moment; returns when the command has it, too.
+/* Send SIGTERM to the command's current processes. Returns once the command itself has been signaled too.
  *
- * What they start afterwards gets none: that is how a trap cleans up.
- */
+ * Processes that start afterwards get no signal, so that a trap handler can run cleanup commands. */
 void stop_tree(const struct tree *tree) {
     struct list list = {0}, told = {0};
     pid_t command = tree->root, above = tree->root;
@@ -174,7 +172,8 @@ void stop_tree(const struct tree *tree) {
     int is_held = command != 1 && stop_and_ends_by_term(command);
     hold_still(&list, &told, tree, above, command);
     for (size_t at = 0; at < told.count; at++) kill(told.all[at].pid, SIGTERM);
-    for (size_t at = told.count; at--;) kill(told.all[at].pid, SIGCONT);    /* children first: no shell sees one stand */
+    /* Resume children first, so that no shell sees a stopped child. */
+    for (size_t at = told.count; at--;) kill(told.all[at].pid, SIGCONT);
     for (int wait_ms = 5, are_left = is_held; are_left; wait_ms = wait_ms < 80 ? 2 * wait_ms : wait_ms) {
         are_left = 0;
         look(&list);
@@ -186,7 +185,7 @@ void stop_tree(const struct tree *tree) {
     kill(command, SIGCONT);
 }
 
-/* SIGKILL to everything below the root, until nothing of it is left that can be killed. */
+/* Send SIGKILL to all descendants of the root, repeating until no killable process remains. */
 void kill_tree(const struct tree *tree) {
     struct list list = {0};
     for (int tries = 0, are_left = 1; are_left && tries < 200; tries++) {

@@ -1,15 +1,14 @@
-/* run KEY NONCE DIRECTORY INPUT WORD…: a command in a container that steps share.
+/* run KEY NONCE DIRECTORY INPUT WORD…: run a command in a container that several steps share.
  *
- * No engine stores what an exec prints. So each stream goes to a file in the container and from there to the exec's own
- * stream, which the agent reads. Once the command has ended, and all that it had printed by then was taken, a trailer
- * follows on both: the nonce, the exit code, whether the kernel killed something for its memory meanwhile, and its
- * usage. What processes that it left behind print later goes nowhere.
+ * Container engines do not store the output of an exec. So each stream is written to a file in the container (the
+ * "spool"), and then to the exec's own stream, which the agent reads. When the command has exited and its output up
+ * to that point has been consumed, a trailer is written to both streams. It holds the nonce, the exit code, whether
+ * an OOM kill occurred in the meantime, and the resource usage. Later output from leftover processes is discarded.
  *
- * In a pod it is detached: it has no exec's streams, and the files are all there is. So it writes no trailer unless they
- * have every byte, and none for a command that has ended because its pod is over.
+ * In a pod, the command is detached: there are no exec streams, and the files are the only copy of the output. So
+ * the trailer is written only if the files are complete, and never for a command that exited because its pod ended.
  *
- * Under `keep` the agent reads the files from outside, and gets one byte for each piece that is added to them.
- */
+ * Under `keep`, the agent reads the files from outside the container, and receives one byte for each appended chunk. */
 
 #include "supervisor.h"
 
@@ -17,13 +16,13 @@
 
 struct stream {
     int from, file, to;         /* the command's pipe, the spool, the exec's stream; -1 once closed */
-    int left;                   /* what is still to be taken of what the command had printed when it ended */
-    int is_told;                /* whether the trailer is on its way */
-    size_t begin, end;          /* of what is still to be passed on */
+    int left;                   /* unread bytes that the command wrote before it exited */
+    int is_told;                /* whether the trailer has been queued */
+    size_t begin, end;          /* range of `bytes` that is still to be forwarded */
     char bytes[65536];
 };
 
-static char trailer[128];       /* once the command has ended */
+static char trailer[128];       /* empty until the command exits */
 static int is_detached;
 
 static void close_once(int *fd) {
@@ -50,7 +49,7 @@ static void take(struct stream *stream) {
 static void pass_on(struct stream *stream) {
     long count = write(stream->to, stream->bytes + stream->begin, stream->end - stream->begin);
     if (count >= 0) stream->begin += count;
-    else if (count != -EAGAIN && count != -EINTR) stream->begin = stream->end;    /* nobody reads it */
+    else if (count != -EAGAIN && count != -EINTR) stream->begin = stream->end;    /* no reader */
 }
 
 static void tell_end(struct stream *stream) {
@@ -58,7 +57,7 @@ static void tell_end(struct stream *stream) {
     stream->is_told = 1;
 }
 
-/* How often the kernel has killed a process of this container for its memory. */
+/* Return the number of OOM kills in this container. */
 static unsigned long kills_for_memory(void) {
     static const char *const files[] = {"/sys/fs/cgroup/memory.events", "/sys/fs/cgroup/memory/memory.oom_control"};
     for (int at = 0; at < 2; at++) {
@@ -69,7 +68,8 @@ static unsigned long kills_for_memory(void) {
     return 0;
 }
 
-/* The directory of what it prints; 0 if there is one already, or the container does not get ready. */
+/* Create the command's spool directory, files and pipes. Returns 0 on failure, for example if the directory already
+ * exists or the container does not become ready. */
 static int has_spool(const char *key, struct stream streams[2]) {
     char path[256];
     if (!is_ready()) return 0;
@@ -81,7 +81,7 @@ static int has_spool(const char *key, struct stream streams[2]) {
         streams[at].file = open(path, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC);
         if (make_pipe(ends)) return 0;
         streams[at].from = ends[0];
-        streams[at].to = ends[1];       /* until the command has it */
+        streams[at].to = ends[1];       /* the pipe's write end, until the command inherits it */
     }
     return 1;
 }
@@ -94,12 +94,12 @@ static void note_pid(const char *key) {
     close(file);
 }
 
-/* Handles signals and reaps children. Returns whether the command itself has ended. */
+/* Handle signals and reap children. Returns whether the command itself has exited. */
 static int has_ended(int signals, pid_t command, struct stream streams[2], int *status) {
     struct heard heard;
     int has_ended = 0, one;
     while (read(signals, &heard, sizeof heard) > 0)
-        if (heard.signal == SIGUSR1)         /* nobody reads the exec's streams: the spool is enough */
+        if (heard.signal == SIGUSR1)         /* the exec's streams have no reader: write only to the spool */
             for (int at = 0; at < 2; at++) close_once(&streams[at].to), streams[at].begin = streams[at].end;
     for (pid_t ended; (ended = reap(&one)) > 0;)
         if (ended == command) *status = one, has_ended = 1;
@@ -113,7 +113,7 @@ static void note_end(const char *nonce, int code, int is_for_memory, struct stre
         if (streams[at].from >= 0) streams[at].left = bytes_waiting(streams[at].from);
 }
 
-/* What can be done with a stream now; 0 once there is nothing more to come. */
+/* Set `wait` to the stream's next event. Returns 0 once the stream is finished. */
 static int is_open(struct stream *stream, struct pollfd *wait) {
     if (*trailer && !stream->left && !stream->is_told && stream->begin == stream->end) tell_end(stream);
     int is_full = stream->begin < stream->end;
@@ -129,7 +129,7 @@ static void serve(struct stream *stream) {
     else if (read(stream->from, rest, sizeof rest) <= 0) close_once(&stream->from);
 }
 
-/* Until both trailers are told, and then until nothing that it left behind has its streams. */
+/* Relay output until both trailers are sent and all leftover processes have closed the command's streams. */
 static int see_through(pid_t command, int signals, const char *nonce, struct stream streams[2]) {
     unsigned long before = kills_for_memory();
     struct pollfd waits[3] = {{signals, POLLIN, 0}};
@@ -169,7 +169,8 @@ int run(int count, char **words) {
     return count < 5 || !has_spool(words[0], streams) ? NOT_BEGUN : run_with(words, streams);
 }
 
-/* Turns into that, unless the command was begun before. Returns 0 if neither is so. */
+/* Become the command's wrapper process, and never return. Returns 1 instead if the command was already started, and
+ * 0 if it cannot be started. */
 int run_kept(char **words) {
     static struct stream streams[2];
     char path[256];
@@ -181,7 +182,8 @@ int run_kept(char **words) {
     return is_there(path);
 }
 
-/* The same below the container's first process, unless the command was begun before. Returns 0 if neither is so. */
+/* Start the command's wrapper as a child of the container's process 1, unless the command was already started.
+ * Returns 0 if it cannot be started. */
 int run_detached(char **words) {
     static struct stream streams[2];
     char path[256];
@@ -193,7 +195,8 @@ int run_detached(char **words) {
         is_detached = 1;
         new_session();
         for (int fd = 0; fd < 3; fd++) close(fd), open("/dev/null", fd ? O_WRONLY : O_RDONLY);
-        /* Who ends the pod says so first, and then kills what is below process 1. So this one is seen, or sees it. */
+        /* Ending a pod first records the reason, then kills the descendants of process 1. After reparenting, this
+         * process is therefore either killed or sees that the pod has ended. */
         while (getppid() == between) poll(NULL, 0, 1);
         leave(has_lease() ? run_with(words, streams) : NOT_BEGUN);
     }

@@ -1,15 +1,16 @@
-/* shell: a person's command beside a step, with a terminal or with three pipes. All that it starts ends with it.
+/* shell: run a user's debugging command in a step's environment, with a terminal or three pipes. All processes that
+ * the command starts are killed when it exits.
  *
- * Runtimes only carry bytes to this process and from it. They are frames, as in attend.c;
- * pistage/wire/shells.py says what each letter means. Orders are read whatever else waits: the other end
- * sends no more input than there is room for. So the end of the orders, or their silence, is always noticed.
- */
+ * Runtimes only transport bytes to and from this process. The bytes are frames, as in attend.c;
+ * pistage/wire/shells.py defines the letters. Requests ("orders") are always read, even while other I/O is blocked,
+ * because the peer never sends more input than the window allows. So a disconnect or a silent peer is always
+ * detected. */
 
 #include "supervisor.h"
 
 #define HEAD 5
 #define ORDER_BYTES_MAX (4 << 20)
-#define WINDOW_BYTES (256 << 10)        /* of input that the command has not taken */
+#define WINDOW_BYTES (256 << 10)        /* maximum input that the command has not yet read */
 #define SILENCE_TENTHS 900
 #define LOOK_MS 250
 #define START_WORDS 5
@@ -18,13 +19,13 @@ static char order[ORDER_BYTES_MAX + 1];
 
 static struct {
     char bytes[HEAD + 65536];
-    size_t begin, end;                  /* of what is still to be sent */
+    size_t begin, end;                  /* range of `bytes` that is still to be sent */
 } answer;
 
 static struct {
-    char bytes[WINDOW_BYTES];           /* a ring */
+    char bytes[WINDOW_BYTES];           /* ring buffer */
     size_t begin, count;
-    unsigned taken;                     /* and not told yet */
+    unsigned taken;                     /* bytes consumed but not yet acknowledged */
     int to, is_over;
 } input;
 
@@ -76,7 +77,7 @@ static void take(char *bytes, size_t count) {
     }
 }
 
-/* The letter of the next order; the rest of it is in `order`. */
+/* Read the next request into `order`, and return its letter. */
 static char take_order(size_t *length) {
     unsigned char head[HEAD];
     take((char *)head, HEAD);
@@ -88,7 +89,7 @@ static char take_order(size_t *length) {
     return *head;
 }
 
-/* It waits to be ended, because an exec of Kubernetes drops what its process has printed last. */
+/* Report an error, then wait for the request to quit, because a Kubernetes exec drops its process's last output. */
 static _Noreturn void fail(const char *what, const char *why) {
     size_t length;
     ANSWER('E', what, *what ? ": " : "", why);
@@ -97,9 +98,9 @@ static _Noreturn void fail(const char *what, const char *why) {
     end();
 }
 
-/* --- the start -------------------------------------------------------------------------------------------- */
+/* --- startup ---------------------------------------------------------------------------------------------- */
 
-/* The variables replace those of the same names that this process has. */
+/* Add environment variables, replacing inherited ones of the same name. */
 static void add_variables(char **own, size_t count) {
     size_t all = 0;
     while (environ[all]) all++;
@@ -112,7 +113,7 @@ static void add_variables(char **own, size_t count) {
     environ = variables;
 }
 
-/* The command's ends of its three streams. */
+/* Create the command's three standard streams, and store the command's ends in `theirs`. */
 static void make_streams(int has_terminal, int theirs[3]) {
     if (has_terminal) {
         char path[32], digits[12];
@@ -132,14 +133,15 @@ static void make_streams(int has_terminal, int theirs[3]) {
     }
 }
 
-/* Without words it becomes the best shell that there is, and writes to `failure` if there is none. */
+/* Exec the command or, if none is given, the best available shell. Writes to `failure` if there is no shell. */
 static _Noreturn void become_command(char **words, const int theirs[3], int failure) {
     static char *shells[][2] = {{"bash"}, {"sh"}, {"/bin/sh"}};
     end_with_parent();
     new_session();
     if (terminal >= 0) take_terminal(theirs[0]);
     for (int fd = 0; fd < 3; fd++) copy_fd(theirs[fd], fd);
-    for (int signal = 1; signal < 32; signal++) reset_signal(signal);   /* an agent in the background ignores some */
+    /* A background agent ignores some signals, and children inherit that. */
+    for (int signal = 1; signal < 32; signal++) reset_signal(signal);
     unblock_signals();
     if (*words) {
         int cause = turn_into(words);
@@ -197,7 +199,7 @@ static void carry_out_order(void) {
     }
 }
 
-/* What the command does not want any more is dropped. */
+/* Write buffered input to the command. Input is discarded once the command has closed its end. */
 static void pass_input(int is_wanted) {
     size_t most = WINDOW_BYTES - input.begin < input.count ? WINDOW_BYTES - input.begin : input.count;
     long count = write(input.to, input.bytes + input.begin, most);
@@ -208,7 +210,7 @@ static void pass_input(int is_wanted) {
     input.taken += count;
 }
 
-/* The streams take turns. Once the command has ended, one that has nothing is over. */
+/* Read from the two output streams in turn. After the command has exited, an empty stream counts as finished. */
 static int has_output(void) {
     static int at;
     for (int tries = 0; tries < 2; tries++) {
@@ -216,7 +218,7 @@ static int has_output(void) {
         long count = read(outputs[at], answer.bytes + HEAD, sizeof answer.bytes - HEAD);
         if (count > 0) return begin_answer('1' + at, count), 1;
         if (count == -EINTR || (count == -EAGAIN && code < 0)) continue;
-        if (outputs[at] == terminal) outputs[at] = -1;  /* to close it would hang up on the command */
+        if (outputs[at] == terminal) outputs[at] = -1;  /* closing it would send the command SIGHUP */
         else close_once(&outputs[at]);
     }
     return 0;

@@ -1,16 +1,16 @@
-/* Supervisor: what Pistage has beside a step, in its container or on the machine. See main.c. */
+/* Shared declarations of the supervisor, which runs and monitors steps in a container or on the host. See main.c. */
 
 #ifndef SUPERVISOR_H
 #define SUPERVISOR_H
 
 #include "kernel.h"
 
-#define HOME "/.pistage"        /* in a container: this program, and what each command prints */
-#define READY HOME "/ready"     /* there once the container's directories are made */
-#define POD "/.pistage-pod"     /* what the containers of a pod share: its lease, and why it is over */
-#define EMPTY HOME "/empty"     /* there once the pod is over, and none of this container's commands runs */
-#define AGAIN HOME "/again"     /* there if this container has ended, and was started again */
-#define BEFORE_MAX 2            /* helpers that older agents had beside a command */
+#define HOME "/.pistage"        /* in a container: holds this program and each command's output files */
+#define READY HOME "/ready"     /* exists once the container's directories have been created */
+#define POD "/.pistage-pod"     /* shared by a pod's containers: holds the lease and why the pod ended */
+#define EMPTY HOME "/empty"     /* exists once the pod has ended and no command runs in this container */
+#define AGAIN HOME "/again"     /* exists if this container exited and was restarted */
+#define BEFORE_MAX 2            /* number of helper processes that older agents ran with each command */
 
 /* text.c */
 size_t length_of(const char *text);
@@ -21,30 +21,30 @@ char *digits_of(unsigned value, char text[12]);
 unsigned long long next_number(const char **text);
 unsigned long long number_in(const char *text);
 size_t read_text(const char *path, char *text, size_t size);
-int write_all(int fd, const char *bytes, size_t count);     /* 0, or the error, negated */
+int write_all(int fd, const char *bytes, size_t count);     /* returns 0 or the negated error number */
 const char *error_text(int error);
 
-/* Words one after the other: in an array of characters, as far as there is room, or to a file. */
+/* Concatenate strings into a character array, truncating if necessary (JOIN), or write them to a file (SAY). */
 #define JOIN(text, ...) join(text, sizeof text, (const char *const[]){__VA_ARGS__, NULL})
 #define SAY(fd, ...) say(fd, (const char *const[]){__VA_ARGS__, NULL})
 size_t join(char *text, size_t size, const char *const words[]);
 void say(int fd, const char *const words[]);
 
-/* processes.c: trees of processes, as /proc has them. */
+/* processes.c: process trees, as read from /proc. */
 struct tree {
-    pid_t root;                 /* whose descendants are meant */
-    int depth;                  /* how far below it the command stands, by first children */
-    pid_t spared[BEFORE_MAX];   /* children of the root that are none of the command's */
+    pid_t root;                 /* the tree consists of this process's descendants */
+    int depth;                  /* levels from the root down to the command, following first children */
+    pid_t spared[BEFORE_MAX];   /* children of the root that do not belong to the command */
 };
 void stop_tree(const struct tree *tree);
 void kill_tree(const struct tree *tree);
 
-/* command.c: a child that becomes the command. */
+/* command.c: starting a command in a child process. */
 int turn_into(char **words);
 pid_t start(char **words, const char *directory, const char *input, int output, int errors, int failure);
 int code_of(int status);
 
-/* usage.c: what a command has used. */
+/* usage.c: the CPU time and memory that a command uses. */
 void begin_usage(void);
 int watch_usage(void);
 int is_measured(void);
@@ -58,12 +58,13 @@ pid_t wrapper_of(const char *key);
 const char *become_user(const char *name);
 
 /* keep.c */
-extern int is_kept;             /* whether the standard streams are one connection to the socket of `keep` */
+extern int is_kept;             /* whether the standard streams are a connection to the socket of `keep` */
 
 /* attend.c */
-void tell_agent(int stream, const char *bytes, size_t count);           /* at most 65,536; in a frame if it `is_kept` */
+/* Send at most 65,536 bytes to the agent, wrapped in a frame if `is_kept` is set. */
+void tell_agent(int stream, const char *bytes, size_t count);
 void tell_begun(void);
-int is_named(const char *variable, char **among, size_t count);    /* one of these has its name */
+int is_named(const char *variable, char **among, size_t count);    /* whether `among` has a variable of that name */
 
 /* run.c */
 int run_kept(char **words);
@@ -75,13 +76,13 @@ void end_pod(const char *why);
 int has_lease(void);
 void extend_lease(unsigned until);
 
-/* unpack.c: each returns 0, or the error, negated. */
+/* unpack.c: each function returns 0 or the negated error number. */
 int put_directory(const char *path);
 int put_link(const char *path, const char *target);
-int put_file(const char *path);         /* or its descriptor */
+int put_file(const char *path);         /* returns a descriptor instead of 0 */
 int remove_all(int directory, const char *name, int depth);
 
-/* verbs */
+/* subcommands */
 int init(int count, char **words);
 int run(int count, char **words);
 int spool(int count, char **words);

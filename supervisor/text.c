@@ -1,4 +1,4 @@
-/* Text: words, numbers and small files. */
+/* Helpers for strings, numbers and small files. */
 
 #include "supervisor.h"
 
@@ -19,7 +19,7 @@ int begins_with(const char *text, const char *part) {
     return 1;
 }
 
-/* Where the part stands first; NULL if nowhere. */
+/* Return the first occurrence of `part` in `text`, or NULL. */
 char *find(const char *text, const char *part) {
     for (; *text; text++)
         if (begins_with(text, part)) return (char *)text;
@@ -33,7 +33,7 @@ char *digits_of(unsigned value, char text[12]) {
     return at;
 }
 
-/* The number that stands next, after white space, which is then passed; 0 if there is none. */
+/* Skip white space, parse a decimal number, and advance `*text` past it. Returns 0 if there is no number. */
 unsigned long long next_number(const char **text) {
     unsigned long long value = 0;
     while (**text == ' ' || **text == '\n') ++*text;
@@ -45,7 +45,7 @@ unsigned long long number_in(const char *text) {
     return next_number(&text);
 }
 
-/* As much of a file as fits, with a 0 after it; "" where there is none. */
+/* Read up to `size` - 1 bytes of a file and append NUL. A missing file gives "". */
 size_t read_text(const char *path, char *text, size_t size) {
     size_t length = 0;
     int fd = open(path, O_RDONLY | O_CLOEXEC);
@@ -77,13 +77,13 @@ size_t join(char *text, size_t size, const char *const words[]) {
     return length;
 }
 
-/* In one write: who prints at the same time does not come between the words. */
+/* Use a single write, so that concurrent output cannot appear between the strings. */
 void say(int fd, const char *const words[]) {
     char text[4096];
     write_all(fd, text, join(text, sizeof text, words));
 }
 
-/* Why a program, a file or a directory could not be used, in the words that every program has for it. */
+/* Return the conventional message for an error number, like strerror. */
 const char *error_text(int error) {
     static const struct {
         int error;

@@ -1,15 +1,15 @@
-/* Files that are put into a container of a pod, where no engine unpacks them. Each replaces what is there. */
+/* Writing files into a container of a pod, where no engine can unpack an archive. Existing files are replaced. */
 
 #include "supervisor.h"
 
-#define DEPTH_MAX 100           /* each level holds a descriptor */
+#define DEPTH_MAX 100           /* each level keeps a descriptor open */
 
 static int is_directory(int directory, const char *name) {
     struct file file;
     return !describe(directory, name, &file) && (file.mode & 0170000) == 0040000;
 }
 
-/* Removes a file, a link, or a directory with all that is in it; it need not be there. */
+/* Remove a file, a symbolic link, or a directory with its contents. A missing path is not an error. */
 int remove_all(int directory, const char *name, int depth) {
     unsigned long long entries[256];
     int below = depth < DEPTH_MAX ? open_below(directory, name) : -1;
@@ -23,7 +23,7 @@ int remove_all(int directory, const char *name, int depth) {
     return error == -ENOENT ? 0 : error;
 }
 
-/* Makes the directories above a path. */
+/* Create the parent directories of a path. */
 static void make_way(const char *path) {
     char above[PATH_MAX];
     size_t length = JOIN(above, path);
@@ -32,7 +32,7 @@ static void make_way(const char *path) {
     if (length && !is_there(above)) has_made(above);
 }
 
-/* Its owner can write to it, until it is given its own mode. */
+/* Create a directory that its owner can write to. Its final mode is set later. */
 int put_directory(const char *path) {
     if (is_directory(HERE, path)) {
         change_mode(path, 0755);
@@ -49,7 +49,7 @@ int put_link(const char *path, const char *target) {
     return error ? error : make_link(path, target);
 }
 
-/* Only its owner can read it, until it is given its own mode. */
+/* Create and open a file that only its owner can read. Its final mode is set later. */
 int put_file(const char *path) {
     make_way(path);
     int file = remove_all(HERE, path, 0);

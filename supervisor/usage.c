@@ -1,8 +1,8 @@
-/* Usage: the processor time and the peak memory of all that is below this process, which adopts orphans.
+/* Resource usage: the CPU time and peak memory of all descendants of this process, which adopts orphans.
  *
- * The kernel adds up the time of those that have ended, and knows the peak of the largest. What several have at one
- * time is known only by looking. A command that ends before the first look is not measured, and so costs nothing.
- */
+ * The kernel sums the CPU time of exited processes and records the peak memory of the largest. The combined memory
+ * of concurrent processes can only be sampled. A command that exits before the first sample is not measured, so it
+ * has no overhead. */
 
 #include "supervisor.h"
 
@@ -11,14 +11,14 @@
 #define DEPTH_MAX 32
 
 struct sum {
-    unsigned hundredths, kib;   /* of a second; resident */
+    unsigned hundredths, kib;   /* CPU time in hundredths of a second; resident memory */
 };
 
 static struct sum most;
 static unsigned began, due;
 static int has_looked;
 
-/* Adds a process's own time, and that of its children that have ended. Returns a mark of its address space. */
+/* Add the CPU time of a process and of its exited children. Returns a fingerprint of its address space. */
 static unsigned long long add_time(const char *pid, struct sum *sum) {
     char path[64], text[1024];
     const char *field = NULL;
@@ -27,14 +27,15 @@ static unsigned long long add_time(const char *pid, struct sum *sum) {
     read_text(path, text, sizeof text);
     for (char *at = text; *at; at++)
         if (*at == ')') field = at;
-    for (int number = 3; field && number <= 24 && (field = find(field + 1, " ")); number++) {     /* as in proc(5) */
+    /* Fields are numbered as in proc(5). */
+    for (int number = 3; field && number <= 24 && (field = find(field + 1, " ")); number++) {
         if (number >= 14 && number <= 17) sum->hundredths += number_in(field);
         if (number >= 23) mark += number_in(field);
     }
     return mark;
 }
 
-/* A page that several processes have counts for each in part. */
+/* Add a process's proportional set size (PSS), which divides each shared page among the processes that use it. */
 static void add_memory(const char *pid, struct sum *sum) {
     char path[64], text[1024], *found;
     JOIN(path, "/proc/", pid, "/smaps_rollup");
@@ -47,11 +48,11 @@ static void add_children(const char *path, unsigned long long mark, int depth, s
     char text[4096], digits[12];
     const char *next = text;
     size_t length = read_text(path, text, sizeof text);
-    while (length && text[length - 1] != ' ') text[--length] = 0;       /* of very many, the last one is cut */
+    while (length && text[length - 1] != ' ') text[--length] = 0;       /* drop the last PID if it was truncated */
     for (pid_t number; (number = next_number(&next));) {
         const char *child = digits_of(number, digits);
         unsigned long long own = add_time(child, sum);
-        if (own != mark) add_memory(child, sum);        /* after vfork it has its parent's */
+        if (own != mark) add_memory(child, sum);        /* after vfork, a child shares its parent's memory */
         add_below(child, own, depth + 1, sum);
     }
 }
@@ -73,7 +74,7 @@ static void add_below(const char *pid, unsigned long long mark, int depth, struc
     close(threads);
 }
 
-/* Returns the memory that they have now. */
+/* Take a sample and update the peaks. Returns the current memory use in KiB. */
 static unsigned look(void) {
     struct sum sum = {0, 0};
     unsigned largest_kib;
@@ -90,13 +91,13 @@ void begin_usage(void) {
     due = began + FIRST_LOOK_TENTHS;
 }
 
-/* Looks if that is due; returns the milliseconds until it is due again. */
+/* Take a sample if one is due. Returns the milliseconds until the next one. */
 int watch_usage(void) {
     unsigned now = tenths_since_boot();
     if (now >= due) {
         unsigned between = 1 + (now - began) / 8;
         has_looked = 1;
-        /* The kernel needs some milliseconds to count a gigabyte: looks at large processes are rarer. */
+        /* The kernel needs a few milliseconds per gigabyte to count memory, so sample large processes less often. */
         due = now + (between < BETWEEN_TENTHS_MAX ? between : BETWEEN_TENTHS_MAX) + (look() >> 17);
     }
     return 100 * (due - now);
@@ -104,7 +105,7 @@ int watch_usage(void) {
 
 int is_measured(void) { return has_looked; }
 
-/* ":HUNDREDTHS,KIB" for the end of a line; "" unless it is measured. */
+/* Return the line suffix ":HUNDREDTHS,KIB", or "" if the command was not measured. */
 const char *usage_text(void) {
     static char text[32];
     char time[12], memory[12];

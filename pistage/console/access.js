@@ -1,25 +1,25 @@
 // @ts-check
-// Who looks at the page, and what they may do in the project that it shows. The masters decide that; the page only
-// offers nothing that they would refuse. No page but the login is opened before this is known.
+// The current user and their permissions in the selected project. The masters enforce permissions; the console only
+// hides actions that they would reject. No page except the login page opens until the user is known.
 
 /**
  * @typedef {'viewer' | 'runner' | 'editor' | 'admin'} Role
  * @typedef {{name: string, role: Role | null, is_public: boolean}} Project
- * @typedef {object} Me The answer of `GET /session`. That of an older master has only the first two keys.
+ * @typedef {object} Me The response of `GET /session`. Older masters send only the first two keys.
  * @property {string} owner
  * @property {boolean} needs_login
- * @property {'local' | 'sso' | 'service' | null} [kind] Null for the cluster's token, and where no login is needed.
+ * @property {'local' | 'sso' | 'service' | null} [kind] Null for the cluster token, and if no login is required.
  * @property {boolean} [is_operator]
  * @property {Project[]} [projects]
- * @typedef {Role | 'anybody' | 'user' | 'visitor' | 'operator'} Need As the permissions of routes: a `user` is logged
- *   in, whatever their roles; a `visitor` is a viewer, or anybody if the project is public.
+ * @typedef {Role | 'anybody' | 'user' | 'visitor' | 'operator'} Need Mirrors the permissions of API routes:
+ *   `user` is any logged-in user; `visitor` is a viewer, or anyone if the project is public.
  */
 
-/** @type {Role[]} Each includes those before it. */
+/** @type {Role[]} Each role includes the permissions of the roles before it. */
 export const ROLES = ['viewer', 'runner', 'editor', 'admin']
 
 /**
- * What each page needs; one that is not named is for anybody. Tabs, links, keys and addresses all go by this.
+ * The permission that each page requires; unlisted pages are open to anyone. Tabs, links, shortcuts and URLs all use it.
  * @type {Record<string, Need | ((query: URLSearchParams) => Need)>}
  */
 const NEEDS = {
@@ -53,8 +53,8 @@ let seen = []
 let shown = 'default'
 
 /**
- * Take note of who this is: null for a visitor, who sees the `open` projects.
- * @param {Me | null} known @param {string[]} open @param {string} project The one that the page shows.
+ * Record the current user. `known` is null for an anonymous visitor, who sees only the public projects in `open`.
+ * @param {Me | null} known @param {string[]} open @param {string} project The selected project.
  */
 export function learn(known, open, project) {
   person = known
@@ -62,15 +62,18 @@ export function learn(known, open, project) {
   shown = project
 }
 
-/** Who is logged in; null for a visitor. */
+/** Return the logged-in user, or null for an anonymous visitor. */
 export const me = () => person
 
-/** The projects that this person sees. */
+/** Return the projects that the current user can see. */
 export const projects = () => seen
 
 export const isOperator = () => person !== null && (person.is_operator ?? true)
 
-/** Whether this person has at least that role, in the project that is shown unless another is named. @param {Need} need */
+/**
+ * Check whether the current user has at least the given role in a project (by default, the selected one).
+ * @param {Need} need
+ */
 export function may(need, project = shown) {
   if (need === 'anybody' || isOperator()) return true
   if (need === 'user') return person !== null
@@ -79,13 +82,19 @@ export function may(need, project = shown) {
   return need === 'visitor' || (found.role !== null && ROLES.indexOf(found.role) >= ROLES.indexOf(need))
 }
 
-/** What a page needs. @param {{path: string[], query?: URLSearchParams}} place @returns {Need} */
+/**
+ * Return the permission that a page requires.
+ * @param {{path: string[], query?: URLSearchParams}} place @returns {Need}
+ */
 export function needOf({ path: [name = 'pipelines'], query = new URLSearchParams() }) {
   const need = Object.hasOwn(NEEDS, name) ? NEEDS[name] : 'anybody'
   return typeof need === 'function' ? need(query) : need
 }
 
-/** A runner starts only what the project has registered. @param {{is_predefined: boolean}} action */
+/**
+ * Check whether the user may start an action. The runner role can start only the project's registered actions.
+ * @param {{is_predefined: boolean}} action
+ */
 export const mayStart = (action) => may(action.is_predefined ? 'editor' : 'runner')
 
 /** @param {URLSearchParams} query @returns {Need} */

@@ -1,5 +1,5 @@
 // @ts-check
-// The dialog that removes a user or a member: it lists what will stop, and can hand that to somebody else.
+// The dialog for removing a user or a member. It lists what will stop working and offers to transfer its ownership.
 
 import { get } from './api.js'
 import { dialog } from './dialog.js'
@@ -18,7 +18,7 @@ const named = ({ kind, name, project, url }) => inText`${kind.replace('_', ' ')}
 
 /**
  * @param {import('./listed.js').Frame & {fail?: (error: unknown) => void}} frame
- * @param {{path: string, title: string, text: string, does: string}} about `path` is that of the user or member.
+ * @param {{path: string, title: string, text: string, does: string}} about `path` is the API path of the user or member.
  * @param {(query: object) => Promise<{items?: Dependent[]} | null>} remove Sends DELETE with this query.
  */
 export async function askToRemove(frame, { path, title, text, does }, remove) {

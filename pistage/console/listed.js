@@ -1,5 +1,5 @@
 // @ts-check
-// A list of the API that comes in pages: as much of it as somebody asked for, and changes to it.
+// Helpers for paginated API lists: loading pages on demand, and dialogs that change a list.
 
 import { get } from './api.js'
 import { dialog } from './dialog.js'
@@ -7,17 +7,17 @@ import { h } from './dom.js'
 import { watched } from './watched.js'
 
 /**
- * @typedef {object} Frame What `main.js` lends to every page.
+ * @typedef {object} Frame The services that `main.js` provides to every page.
  * @property {() => void} draw
  * @property {(text: string) => void} say
- * @property {(error: any) => void} miss Tells of a read that has failed.
- * @property {(said: string, method: string, path: string, body?: object, query?: object) => Promise<any>} act Null after an error.
+ * @property {(error: any) => void} miss Reports a failed read request.
+ * @property {(said: string, method: string, path: string, body?: object, query?: object) => Promise<any>} act Resolves to null after an error.
  */
 
 const PAGE = 100
 
 /**
- * Every page of a list, up to `count` items.
+ * Fetch pages of a list until it ends or at least `count` items are loaded.
  * @param {number} count @param {string} path @param {AbortSignal} signal
  */
 export async function upTo(count, path, signal, query = {}) {
@@ -33,7 +33,10 @@ export async function upTo(count, path, signal, query = {}) {
   return { items, next }
 }
 
-/** For lists of which no event tells. @param {Frame} frame @param {string} path */
+/**
+ * Load a list whose changes are not announced by events.
+ * @param {Frame} frame @param {string} path
+ */
 export function listed(frame, path, query = {}, { everyMs = 0 } = {}) {
   let count = PAGE
   /** @type {{value: {items: any[], next: string | null} | null, refresh: () => void, close: () => void}} */
@@ -44,10 +47,13 @@ export function listed(frame, path, query = {}, { everyMs = 0 } = {}) {
   }
   return {
     close: known.close,
-    /** Null until they have come. */
+    /** Return the items, or null until they are loaded. */
     items: () => known.value?.items ?? null,
     more: () => known.value?.next && h('p', {}, h('button', { on: { click: showMore } }, 'Show more')),
-    /** As `frame.act`. After a success the dialog is closed, and the list is read again. @type {Frame['act']} */
+    /**
+     * Send a request like `frame.act`. On success, close the dialog and reload the list.
+     * @type {Frame['act']}
+     */
     async change(...request) {
       const answer = await frame.act(...request)
       if (answer) {
@@ -60,7 +66,7 @@ export function listed(frame, path, query = {}, { everyMs = 0 } = {}) {
 }
 
 /**
- * A dialog with fields and one button. `send` gets what was typed, by name, without spaces at its ends.
+ * Open a dialog with form fields and one button. `send` receives the trimmed field values by name.
  * @param {string} title @param {() => unknown[]} fields @param {string} does
  * @param {(typed: Record<string, string>) => Promise<unknown>} send
  */

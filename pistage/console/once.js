@@ -1,5 +1,5 @@
 // @ts-check
-// A secret that only one answer has, ready to be copied. It stands in a dialog, and is gone when that is closed.
+// Shows a secret that the API returns only once, with a copy button. The secret is gone when its dialog closes.
 
 import { h } from './dom.js'
 
@@ -8,7 +8,7 @@ export function once(text, frame) {
   const copy = () => {
     const shown = document.querySelector('.once')
     if (shown) getSelection()?.selectAllChildren(shown)
-    frame.say(document.execCommand('copy') ? 'Copied' : 'Press Ctrl-C to copy') // the clipboard's API needs TLS
+    frame.say(document.execCommand('copy') ? 'Copied' : 'Press Ctrl-C to copy') // the Clipboard API requires TLS
   }
   return [
     h('code', { class: 'once', tabindex: 0 }, text),

@@ -1,31 +1,46 @@
 // @ts-check
-// Sentences of the server on a page. They are written for a terminal: backticks stand around code, and many name the
-// command that helps. Here code is shown as code, and a clause that sends the reader to the command line is left out.
+// Adapts server messages for the browser. They are written for a terminal, with code in backticks, and many suggest a
+// CLI command. This module renders the code as such and drops clauses that refer the reader to the command line.
 
 import { h } from './dom.js'
 
-const CODES_MAX = 20 // in one text: with more of them, it is no sentence of ours
+const CODES_MAX = 20 // per message; a string with more code spans did not come from Pistage
 const COMMAND = /`pistage[ `]/
-const COMMAND_OR_OPTION = /\bpistage [a-z]|(?:^|[ (])--[a-z]/ // a hint has no text of users, in which these could be anything
+const COMMAND_OR_OPTION = /\bpistage [a-z]|(?:^|[ (])--[a-z]/ // safe for hints only, which contain no user input
 const ASIDE = / \(([^()]*)\)/g
 const CLAUSE = /([;:.] |, or |^)((?:`[^`]*`|(?![;:.] |, or )[^])*)/g
 
-/** What happened or why, as nodes. Its first clause always stays. @param {string} text */
+/**
+ * Render an error or a reason as nodes. The first clause is always retained.
+ * @param {string} text
+ */
 export const said = (text) => withCode(without(COMMAND, text, true))
 
-/** The same as a string, for titles and labels. @param {string} text */
+/**
+ * Like `said`, but return a string, for tooltips and labels.
+ * @param {string} text
+ */
 export const plain = (text) => partsOf(without(COMMAND, text, true)).join('')
 
-/** What to do about it, as nodes; null if only a terminal helps. @param {string | null | undefined} hint */
+/**
+ * Render a hint as nodes, or return null if it suggests only CLI commands.
+ * @param {string | null | undefined} hint
+ */
 export function advice(hint) {
   const left = without(COMMAND_OR_OPTION, hint ?? '', false)
   return left ? withCode(left) : null
 }
 
-/** For what people wrote about their own things, of which nothing is left out. @param {string} text */
+/**
+ * Render backticks as code without dropping any clause. Used for descriptions that users wrote.
+ * @param {string} text
+ */
 export const withCode = (text) => partsOf(text).map((part, at) => (at % 2 ? h('code', {}, part) : part))
 
-/** Every second one is code. @param {string} text */
+/**
+ * Split a string at backticks; the odd-numbered parts are code.
+ * @param {string} text
+ */
 function partsOf(text) {
   const parts = String(text).split('`')
   return parts.length % 2 === 0 || parts.length > 2 * CODES_MAX ? [text] : parts

@@ -1,9 +1,10 @@
 // @ts-check
-// Colours for a definition in YAML or JSON. It guesses line by line and checks nothing: the master finds the mistakes.
+// Syntax highlighting for pipeline files in YAML or JSON. It is a line-by-line heuristic; the master does the
+// validation.
 
 /** @typedef {{text: string, kind: '' | 'key' | 'string' | 'literal' | 'comment' | 'template'}} Token */
 
-const LINE_CHARS_MAX = 1000 // longer lines get no colours, so no pattern takes long
+const LINE_CHARS_MAX = 1000 // longer lines are not highlighted, which bounds the matching time
 const HEAD = /^( *(?:- +)*)(?:("[^"]*"|'[^']*'|[^\s'"#{[][^#]*?)(?=:(?:\s|$))(:\s*))?/
 const LITERAL = /^(?:-?\d[\d.]*(?:ms|[smhd])?|true|false|null),?\s*$/
 const BLOCK = /^[|>][-+\d]{0,2}\s*$/
@@ -11,9 +12,12 @@ const COMMENT = /((?<=^|\s)#.*)/s
 const TEMPLATE = /(\{\{.*?\}\})/
 const FLOW = /(\{\{.*?\}\}|"(?:[^"\\]|\\.)*"|'[^']*'|(?<=\s)#.*|[^\s,:[\]{}]+)/s
 
-/** The tokens of each line; their texts together are that line. @param {string[]} lines @returns {Token[][]} */
+/**
+ * Split each line into tokens that concatenate to that line.
+ * @param {string[]} lines @returns {Token[][]}
+ */
 export function tokensOf(lines) {
-  let outside = Infinity // lines that are indented further belong to a block of text
+  let outside = Infinity // lines indented further than this belong to a block scalar
   return lines.map((line) => {
     if (line.length > LINE_CHARS_MAX) return [{ text: line, kind: '' }]
     const indent = line.search(/[^ ]/)
@@ -31,7 +35,10 @@ export function tokensOf(lines) {
 /** @param {string} whole @param {Token['kind']} kind @returns {Token[]} */
 const withTemplates = (whole, kind) => whole.split(TEMPLATE).map((text, at) => ({ text, kind: at % 2 ? 'template' : kind }))
 
-/** What stands in quotes or brackets. @param {string} rest @returns {Token[]} */
+/**
+ * Tokenize a quoted string or a flow collection.
+ * @param {string} rest @returns {Token[]}
+ */
 const inFlow = (rest) => rest.split(FLOW).flatMap((text, at, all) => {
   if (at % 2 === 0) return [{ text, kind: '' }]
   if (text.startsWith('#')) return [{ text, kind: 'comment' }]

@@ -1,5 +1,5 @@
 // @ts-check
-// The commits that a deployment brings, for those who approve it.
+// The list of commits that a deployment would ship, shown to approvers.
 
 import { get } from '../api.js'
 import { h } from '../dom.js'
@@ -17,7 +17,7 @@ import { summaryOf } from './deployments.js'
  * @property {string} problem
  */
 
-const FRESH_MS = 10_000 // each answer costs the leader a `git log`
+const FRESH_MS = 10_000 // each request makes the leader run `git log`
 const KEPT_MAX = 100
 
 /** @type {Map<string, {at: number, value?: Changes, error?: string}>} */
@@ -25,7 +25,10 @@ const known = new Map()
 /** @param {Task} one */
 const keyOf = (one) => `${one.run_id}/${one.task}`
 
-/** Read them anew; `draw` is called when they have come. @param {Task} one @param {() => void} draw */
+/**
+ * Reload the commits, then call `draw`.
+ * @param {Task} one @param {() => void} draw
+ */
 export async function loadChanges(one, draw) {
   const entry = { ...known.get(keyOf(one)), at: Infinity }
   if (known.size > KEPT_MAX) known.clear()

@@ -1,5 +1,5 @@
 // @ts-check
-// A deployment in a table or in a line.
+// Renders a deployment as table cells or as a one-line summary.
 
 import { h } from '../dom.js'
 import { badge } from '../pieces.js'
@@ -28,7 +28,7 @@ import { since } from '../time.js'
  * @property {string?} begun_at
  */
 
-/** @type {Record<string, string>} The states of tasks that look like those of deployments alone. */
+/** @type {Record<string, string>} For each deployment-only state, the task state whose icon and color it uses. */
 const LOOKS = { waiting: 'queued', superseded: 'skipped', refused: 'failed' }
 
 /** @param {Deployment} one */

@@ -1,5 +1,5 @@
 // @ts-check
-// A part of a run's output with all that belongs to it: its step and command, the search, the tools and the lines.
+// The log pane: the selected part of a run's logs, with its step heading, command, search bar and toolbar.
 
 import { addressOf } from '../api.js'
 import { h } from '../dom.js'
@@ -16,24 +16,27 @@ import { openLog } from './view.js'
 /**
  * @typedef {import('../run/types.js').Run} Run
  * @typedef {import('../run/types.js').Selection} Selection
- * @typedef {object} Host What the page tells the pane.
- * @property {string} id Of the run, as the address has it.
+ * @typedef {object} Host The state that the page provides to the pane.
+ * @property {string} id The run's ID, as given in the URL.
  * @property {() => Run?} run
  * @property {() => import('../run/types.js').Place} place
  * @property {() => Selection} selection
- * @property {() => boolean} isEnd Whether the lines that are about to be shown begin at their end.
+ * @property {() => boolean} isEnd Whether the log should open scrolled to its end.
  * @property {boolean} takesFocus
  */
 
-/** The page calls `moved` after each change of its address. @param {import('../run/types.js').Frame} frame @param {Host} host */
+/**
+ * Create the log pane. The page must call `moved` after each change of its URL.
+ * @param {import('../run/types.js').Frame} frame @param {Host} host
+ */
 export function outputPane(frame, { id, run, place, selection, isEnd, takesFocus }) {
   /** @type {any} */
   let log = null
-  let opened = '' // the selection of `log`
+  let opened = '' // the `key()` for which `log` was opened
   const commandOf = commandsOf(frame)
   /** @type {{selection: string, key: string, state: any}?} */
-  let last = null // the lines that were opened last
-  const key = () => JSON.stringify([selection(), hasReusedLogs(run(), selection().task)]) // these open the lines again
+  let last = null // the most recently opened log
+  const key = () => JSON.stringify([selection(), hasReusedLogs(run(), selection().task)]) // a change reopens the log
   const search = searchBar(frame, {
     run: id, selection, log: () => log, place,
     show: (/** @type {number} */ line) => goWith(selection(), { hash: hashOf({ first: line, last: line }) }),
@@ -49,7 +52,7 @@ export function outputPane(frame, { id, run, place, selection, isEnd, takesFocus
       run: id, selection: shown, path, frame, range, isEnd: seen ? seen.hasEnd : hash === 'end' || isEnd(),
       hasOrigins: () => !shown.task || Boolean(run()?.tasks.some(({ leg_of: matrix }) => matrix === shown.task)),
       silence: () => !shown.stream && silenceOf(partsOf(run(), shown)),
-      onChange() { // scrolling changes nothing around the lines
+      onChange() { // scrolling alone does not require a redraw
         if (range !== log?.state.range) frame.draw()
         range = log?.state.range
       },
@@ -72,12 +75,12 @@ export function outputPane(frame, { id, run, place, selection, isEnd, takesFocus
       n: { does: 'next match', run: () => search.walk(1) },
       N: { does: 'previous match', run: () => search.walk(-1) },
       ...(document.activeElement?.matches('.lines') && { Enter: { does: 'next match', run: () => search.walk(1) } }),
-      // Where the page or the part with the focus scrolls, these keys are theirs.
+      // Leave these keys to the browser if the page or the focused element can scroll.
       ...(document.documentElement.scrollHeight <= innerHeight && !document.activeElement?.closest('.command, .callout')
         && Object.fromEntries(Object.entries(log.keys).map(([name, does]) => [name, { does: 'scroll', run: does }]))),
     },
     moved() {
-      if (!log || key() !== opened) return // other lines are opened with the next drawing
+      if (!log || key() !== opened) return // the next redraw opens a different log
       if (place().hash === 'end') log.toEnd()
       else log.show(rangeIn(place().hash))
       search.begin()

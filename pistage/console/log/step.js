@@ -1,5 +1,5 @@
 // @ts-check
-// What stands around the lines of a step: its name, its command, and what it used.
+// The details shown around a step's log: its name, its command and its resource usage.
 
 import { may } from '../access.js'
 import { get } from '../api.js'
@@ -16,10 +16,13 @@ import { bytes } from '../units.js'
  * @typedef {{task?: import('../run/types.js').Task, attempt?: import('../run/types.js').Attempt, step?: Step}} Parts
  */
 
-const LINES = 3 // of a command, until all of it is asked for
+const LINES = 3 // lines of a command that are shown until it is expanded
 const CHARS = 240
 
-/** What a selection names. Without an attempt, the last one stands for all. @param {Run?} run @param {import('../run/types.js').Selection} selection @returns {Parts} */
+/**
+ * Return the selected task, attempt and step. The attempt defaults to the last one.
+ * @param {Run?} run @param {import('../run/types.js').Selection} selection @returns {Parts}
+ */
 export function partsOf(run, selection) {
   const task = run?.tasks.find(({ name }) => name === selection.task)
   const attempt = selection.attempt ? task?.attempts.find(({ number }) => String(number) === selection.attempt) : task?.attempts.at(-1)
@@ -38,7 +41,10 @@ export function headingOf(run, { task, step }) {
     h('span', { class: 'unseen' }, wordOf(state)), h('span', { class: 'figure quiet' }, tookOf(shown)))
 }
 
-/** Shows commands. They are in the plan, which is read task by task, and not by visitors. @param {import('../run/types.js').Frame} frame */
+/**
+ * Return a function that renders a step's command. It loads the plan per task, which visitors may not read.
+ * @param {import('../run/types.js').Frame} frame
+ */
 export function commandsOf(frame) {
   /** @type {Map<string, Map<string, string>>} By task, then by step. */
   const known = new Map()
@@ -73,10 +79,16 @@ export function commandsOf(frame) {
   }
 }
 
-/** A command is shown in the order in which it runs, so marks that would turn a part of it are spelled out. @param {string} text */
+/**
+ * Spell out bidirectional control characters, so that a command is displayed in the order in which it runs.
+ * @param {string} text
+ */
 const visible = (text) => text.replace(/\p{Bidi_Control}/gu, (mark) => `<U+${mark.charCodeAt(0).toString(16).toUpperCase().padStart(4, '0')}>`)
 
-/** Its image, its cache, and what it used beside what it reserved. @param {Step | undefined} step */
+/**
+ * Render a step's image, its cache note, and its resource usage compared with its reservation.
+ * @param {Step | undefined} step
+ */
 export function usageOf(step) {
   const { cpu_s: seconds, memory_bytes: peak, cpus_reserved: cpus, memory_reserved_bytes: memory, hint } = step?.usage ?? {}
   const known = [

@@ -1,5 +1,5 @@
 // @ts-check
-// The tasks that wait for an approval, those on which this person may decide first, and of these the newest.
+// The tasks that are waiting for approval. Those that the current user may approve come first, then the newest.
 
 import { get } from '../api.js'
 import { h } from '../dom.js'
@@ -10,7 +10,7 @@ import { watched } from '../watched.js'
 /** @typedef {import('../run/approvals.js').Waiting} Waiting */
 
 const SHOWN_MAX = 200
-const WITH_CHANGES_MAX = 10 // the others show their commits in the dialog
+const WITH_CHANGES_MAX = 10 // further cards show their commits only in the dialog
 
 /** @param {unknown} place @param {import('../run/approvals.js').Frame} frame */
 export function open(place, frame) {

@@ -1,5 +1,5 @@
 // @ts-check
-// The audit trail: who changed what, logged in, was refused or was handed a secret, the newest first.
+// The audit log, newest first: changes, logins, rejected requests and access to secrets.
 
 import { get } from '../api.js'
 import { h } from '../dom.js'

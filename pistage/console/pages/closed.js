@@ -1,13 +1,13 @@
 // @ts-check
-// In place of a page that this person may not see: why not, and whom to ask.
+// Replaces a page that the user may not access, and explains why and whom to ask.
 
 import { may, me, needOf, projects } from '../access.js'
 import { h, inParts } from '../dom.js'
 import { address, here, link, project } from '../router.js'
 import { check } from '../session.js'
 
-const LOOK_MS = 5000 // for a role that somebody is about to give
-const LOOKS = 120 // each is a use of the login, which must end if nobody is there
+const LOOK_MS = 5000 // polling interval, in case the user is about to be granted a role
+const LOOKS = 120 // each poll extends the session, which must expire if the user is away
 
 export function open() {
   let looks = 0

@@ -1,5 +1,5 @@
 // @ts-check
-// Confirm the code that `pistage login` shows: that terminal then gets a token of this user.
+// Device login: confirming the code that `pistage login` shows gives that terminal a token for the current user.
 
 import { get, send } from '../api.js'
 import { h } from '../dom.js'

@@ -1,5 +1,5 @@
 // @ts-check
-// An environment: what is deployed, who may deploy, the history, and rollbacks.
+// The page of an environment: its current deployment, who may deploy, its history, and rollbacks.
 
 import { may } from '../access.js'
 import { get } from '../api.js'
@@ -25,7 +25,10 @@ export function open({ path: [, name] }, frame) {
   /** @type {{value: Environment?, isGone: boolean, close: () => void}} */
   const known = watched(frame, (/** @type {AbortSignal} */ signal) => get(path, {}, { signal }), ['run', 'environment'])
 
-  /** The request names the run that was confirmed, whatever has been deployed since. @param {Deployment} target */
+  /**
+   * Confirm a rollback. The request names the confirmed run, so a newer deployment cannot change the target.
+   * @param {Deployment} target
+   */
   const rollBack = (target) => confirm(inText`Roll back ${name}`,
     ['Deploy ', nameOf(target), ' ', versionOf(target), ' again, with the artifacts of that run. If its task needs an approval, it asks again.'],
     'Roll back', async () => {

@@ -1,5 +1,5 @@
 // @ts-check
-// All environments, each with what is deployed there.
+// The list of environments, each with its current deployment.
 
 import { h } from '../dom.js'
 import { markOf, peopleOf, runOf, timeOf, versionOf } from '../environments/deployments.js'

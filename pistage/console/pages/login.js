@@ -1,5 +1,5 @@
 // @ts-check
-// Log in: by name and password, by single sign-on, by a link, or with the cluster's token.
+// The login page: username and password, single sign-on, a login link, or the cluster token.
 
 import { get } from '../api.js'
 import { h } from '../dom.js'
@@ -8,16 +8,16 @@ import { address, base, go } from '../router.js'
 import { logIn } from '../session.js'
 
 /**
- * @typedef {{takes_passwords: boolean, takes_cluster_token: boolean, sso: string | null, public_projects?: string[]}} Options Of `GET /session/options`.
+ * @typedef {{takes_passwords: boolean, takes_cluster_token: boolean, sso: string | null, public_projects?: string[]}} Options The response of `GET /session/options`.
  * @typedef {{message: string, hint?: string}} Problem
  */
 
-/** @type {Options} What every master offers, also an older one behind the same address. */
+/** @type {Options} The fallback that every master supports, including an older one behind the same URL. */
 const TOKEN_ALONE = { takes_passwords: false, takes_cluster_token: true, sso: null }
 
-/** `#CODE/where/to` logs in at once; `#/where/to` asks first. */
+/** Parse the URL fragment. `#CODE/where/to` logs in immediately; `#/where/to` shows the login form first. */
 function readHash() {
-  const hash = location.hash.slice(1) // as it is: decoded, an address could be another one
+  const hash = location.hash.slice(1) // not decoded, because decoding could change the target URL
   const slash = hash.indexOf('/')
   return slash < 0 ? { code: hash, target: '/' } : { code: hash.slice(0, slash), target: hash.slice(slash) }
 }
@@ -61,7 +61,7 @@ export function open(place, frame) {
   }
 
   if (code) {
-    history.replaceState(null, '', `${base}/login#${target}`) // it is good once, and no history should hold it
+    history.replaceState(null, '', `${base}/login#${target}`) // keep the single-use code out of the history
     enter({ code })
   }
   get('/session/options', { project: null }).catch(() => TOKEN_ALONE).then((offered) => {
@@ -94,7 +94,10 @@ export function open(place, frame) {
   }
 }
 
-/** `autofocus` works once in a document. @param {HTMLElement} field */
+/**
+ * Focus a field. `autofocus` works only once per document.
+ * @param {HTMLElement} field
+ */
 const mount = (field) => { field.focus() }
 
 const tokenField = () => h('label', {}, 'Cluster token',

@@ -1,5 +1,5 @@
 // @ts-check
-// The members of the project and their roles. Its admins add, change and remove them.
+// The project's members and their roles. Project admins can add, edit and remove members.
 
 import { ROLES, may, me } from '../access.js'
 import { askToRemove } from '../departure.js'

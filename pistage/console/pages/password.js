@@ -1,5 +1,5 @@
 // @ts-check
-// Choose a password after an invitation, or change it. `#/where/to` is the page that comes next.
+// The page for setting a password after an invitation, or changing it. The fragment `#/where/to` names the next page.
 
 import { get, send } from '../api.js'
 import { h } from '../dom.js'
@@ -7,7 +7,7 @@ import { errorView } from '../notices.js'
 import { address, base, go } from '../router.js'
 
 /**
- * @typedef {{owner: string, kind: string | null, is_invited?: boolean}} Me Of `GET /session`.
+ * @typedef {{owner: string, kind: string | null, is_invited?: boolean}} Me The response of `GET /session`.
  * @typedef {{message: string, hint?: string}} Problem
  * @typedef {{draw: () => void, say: (text: string) => void, miss: (error: unknown) => void}} Frame
  */

@@ -1,5 +1,6 @@
 // @ts-check
-// One pipeline: its latest runs and its setup; then how long its runs and its tasks take, its slowest steps and its flaky tests.
+// The page of a pipeline: its latest runs, its setup, the durations of its runs and tasks, its slowest steps and its
+// flaky tests.
 
 import { get } from '../api.js'
 import { h } from '../dom.js'

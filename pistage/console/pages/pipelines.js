@@ -1,5 +1,5 @@
 // @ts-check
-// The home page: all pipelines, each with how its last runs went.
+// The home page: all pipelines with the results of their recent runs.
 
 import { may } from '../access.js'
 import { get } from '../api.js'
@@ -19,7 +19,7 @@ import { focusNext, nothingHasRun } from './runs.js'
 /** @typedef {import('../pipelines/figures.js').Pipeline} Pipeline */
 
 const PAGE = 50
-const COUNT_MAX = 500 // of one answer; others are found by their names
+const COUNT_MAX = 500 // per response; further pipelines are found by searching
 const COLUMNS = ['State', 'Pipeline', 'Recent runs', 'Success rate', 'Median', 'Median wait', 'Next run']
 
 /** @param {unknown} place @param {import('../listed.js').Frame} frame */

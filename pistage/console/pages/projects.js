@@ -1,5 +1,5 @@
 // @ts-check
-// The projects of the cluster, for operators: what each uses beside its quota, and a form to add one.
+// The list of projects, for cluster administrators: each project's usage and quota, and a form to add a project.
 
 import { h } from '../dom.js'
 import { ask, listed } from '../listed.js'
@@ -24,7 +24,10 @@ export function open(place, frame) {
     const settings = { is_strict: Boolean(strict), is_public: Boolean(visible) }
     return projects.change(inText`Added ${project}`, 'PUT', `/projects/${encodeURIComponent(project)}`, settings)
   }
-  /** The request would change a project that exists. @param {Event & {target: HTMLInputElement}} event */
+  /**
+   * Reject a name that is taken, because the PUT request would modify the existing project.
+   * @param {Event & {target: HTMLInputElement}} event
+   */
   const refuseTaken = ({ target }) => {
     const isTaken = projects.items()?.some((/** @type {Project} */ one) => one.name === target.value.trim())
     target.setCustomValidity(isTaken ? 'A project with this name already exists.' : '')

@@ -1,5 +1,5 @@
 // @ts-check
-// All repositories, each with the state of its default branch.
+// The list of repositories, each with the state of its default branch.
 
 import { may } from '../access.js'
 import { h } from '../dom.js'

@@ -1,5 +1,5 @@
 // @ts-check
-// A repository: its branches, pull requests and tags with their newest runs, and what became of its deliveries.
+// The page of a repository: its branches, pull requests and tags with their latest runs, and the result of each event.
 
 import { get } from '../api.js'
 import { dialog } from '../dialog.js'
@@ -121,7 +121,7 @@ const about = (repository) => h('section', { class: 'heads sheet', 'aria-label':
   ['Added', [inParts`by ${personOf(repository.owner)}, `, time(repository.created_at)]],
 ]))
 
-/** @param {Head} head @param {string} runs The page that a click on the badge leads to. @param {Frame} frame */
+/** @param {Head} head @param {string} runs The URL that the badge links to. @param {Frame} frame */
 function showBadge({ name, badge }, runs, frame) {
   if (!badge) return
   const top = badge.url?.slice(0, -badge.path.length) ?? location.origin + base

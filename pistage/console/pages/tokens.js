@@ -1,5 +1,5 @@
 // @ts-check
-// The tokens of the user who is logged in, for scripts and terminals. Only the answer that makes one has its secret.
+// The logged-in user's API tokens. A token's secret appears only in the response that creates it.
 
 import { ROLES, may, me } from '../access.js'
 import { confirm, dialog } from '../dialog.js'

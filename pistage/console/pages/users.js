@@ -1,5 +1,5 @@
 // @ts-check
-// The users of the cluster, for operators: add, invite and rename them, make them operators, remove them.
+// The list of users, where cluster administrators add, invite, rename, promote and remove users.
 
 import { me } from '../access.js'
 import { askToRemove } from '../departure.js'
@@ -32,7 +32,7 @@ export function open(place, frame) {
   const invite = async (name) => {
     const made = await users.change(inText`Created an invitation link for ${name}`, 'POST', `${pathOf(name)}/invitation`, {})
     if (!made) return
-    // Behind a proxy the master may not know how it is reached, but this page does.
+    // Use this page's origin, because a master behind a proxy may not know its public URL.
     const url = `${location.origin}${base}/login${new URL(made.url).hash}`
     dialog.open(inText`Invite ${name}`, () => [
       h('p', {}, inParts`Send this link only to ${name}. The link works once, to choose a password, and expires at `, time(made.expires_at), '. It is not shown again.'),
@@ -78,7 +78,7 @@ export function open(place, frame) {
       h('td', {}, user.is_operator && h('span', { class: 'label' }, user.is_operator_by_group ? 'cluster administrator (SSO group)' : 'cluster administrator'),
         Object.entries(user.roles).map(([name, role]) => h('span', { class: 'label' }, inParts`${role} of ${name}`))),
       h('td', { 'data-name': 'added' }, since(user.at), h('span', { class: 'reason' }, inParts`by ${personOf(user.owner)}`)),
-      // Nobody locks themselves out here.
+      // Users get no buttons for their own account, so that they cannot lock themselves out.
       h('td', {}, user.name !== me()?.owner && h('div', { class: 'actions' },
         user.kind === 'local' && button('New invitation', () => invite(user.name)),
         !user.is_operator_by_group && (user.is_operator ? button('Revoke cluster admin', () => demote(user)) : button('Make cluster admin', () => promote(user))),

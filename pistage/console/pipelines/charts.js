@@ -1,5 +1,5 @@
 // @ts-check
-// Runs side by side, the newest on the right: as marks of their states, or as bars of their durations.
+// Charts of recent runs, with the newest on the right: colored marks for states, or bars for durations.
 
 import { h } from '../dom.js'
 import { address, go } from '../router.js'
@@ -9,16 +9,25 @@ import { lasting } from './figures.js'
 
 /** @typedef {{id: string, number: number, state: string, created_at?: string, took_s?: number?, is_debugged?: boolean, has_hits?: boolean}} Point */
 
-/** Its state, with its mark. @param {Point} point */
+/**
+ * Return a run's state, with a note if it was debugged or reused results.
+ * @param {Point} point
+ */
 export const wordOfRun = (point) => `${wordOf(shownState(point))}${point.is_debugged ? ' (debugged)' : point.has_hits ? ' (with hits)' : ''}`
 
-/** What a picture of these runs says. @param {Point[]} points */
+/**
+ * Return the text alternative of a chart.
+ * @param {Point[]} points
+ */
 function inWords(points) {
   const counts = Map.groupBy(points, wordOfRun)
   return `Last ${points.length}: ${Array.from(counts, ([word, some]) => `${some.length} ${word}`).join(', ')}`
 }
 
-/** A click opens the run. The list of runs has them for the keyboard. @param {Point} point @param {object} [style] */
+/**
+ * Render one run, which opens on click. Keyboard users reach the same runs through the list of runs.
+ * @param {Point} point @param {object} [style]
+ */
 const mark = (point, style) => h('span', {
   key: point.id, class: ['mark', `is-${point.is_debugged ? 'waiting' : colourOf(shownState(point))}`, (point.has_hits || point.state === 'reused') && 'has-hits'], style,
   title: `#${point.number} ${wordOfRun(point)}${typeof point.took_s === 'number' ? `, ${lasting(point.took_s)}` : ''}`,
@@ -29,7 +38,10 @@ const mark = (point, style) => h('span', {
 export const marks = (newestFirst) => h('div', { class: 'marks', role: 'img', 'aria-label': inWords(newestFirst) },
   newestFirst.toReversed().map((point) => mark(point)))
 
-/** The top of the scale is the longest of them. @param {Point[]} newestFirst @param {string} [size] */
+/**
+ * Render a bar chart of durations, scaled to the longest.
+ * @param {Point[]} newestFirst @param {string} [size]
+ */
 export function bars(newestFirst, size) {
   const longest = Math.max(0, ...newestFirst.map(({ took_s: took }) => took ?? 0))
   return h('div', { class: ['bars', size], role: 'img', 'aria-label': `${inWords(newestFirst)}; the longest took ${lasting(longest)}` },
@@ -40,6 +52,9 @@ export function bars(newestFirst, size) {
     })))
 }
 
-/** A bar with its duration above it, and the number and the day of its run below. @param {Point} point @param {unknown} bar */
+/**
+ * Render a bar with its duration above it, and its run number and date below.
+ * @param {Point} point @param {unknown} bar
+ */
 const labelled = ({ id, number, created_at: at, took_s: took }, bar) => h('div', { key: id, class: 'labelled' },
   h('span', {}, typeof took === 'number' && lasting(took).replaceAll(' ', '')), bar, h('span', { class: 'below' }, `#${number}`, h('br', {}), at && day(at).slice(5)))

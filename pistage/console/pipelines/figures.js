@@ -1,5 +1,5 @@
 // @ts-check
-// The figures of a pipeline or a task, as people read them.
+// Formats the statistics of a pipeline or a task.
 
 import { h } from '../dom.js'
 import { duration, moment } from '../time.js'
@@ -14,7 +14,7 @@ import { duration, moment } from '../time.js'
  */
 
 export const NONE = '–'
-const CHANGE_MIN = 0.1 // less is chance
+const CHANGE_MIN = 0.1 // smaller changes are noise
 
 /** @param {Figures} figures */
 export const successOf = ({ success_rate: rate }) => (rate === null ? NONE : `${Math.round(rate * 100)}%`)
@@ -22,13 +22,19 @@ export const successOf = ({ success_rate: rate }) => (rate === null ? NONE : `${
 /** @param {number?} seconds */
 export const lasting = (seconds) => (seconds === null ? NONE : duration(seconds * 1000))
 
-/** The median of the runs that reused a result, which the other figures leave out. @param {Pipeline} pipeline */
+/**
+ * Render the median duration of runs that reused results. The other statistics exclude these runs.
+ * @param {Pipeline} pipeline
+ */
 export const withHitsOf = ({ usual_with_hits_s: seconds = null }) => seconds !== null && h('div', {}, `${lasting(seconds)} with hits`)
 
 /** @param {Reuse} reuse */
 export const hitsOf = ({ hits, misses }) => `${hits} of ${hits + misses}`
 
-/** Whether the newer runs take longer than the older ones; nothing if that is not known. @param {Figures} figures */
+/**
+ * Render how the duration of newer runs compares with older ones, or return null if that is unknown.
+ * @param {Figures} figures
+ */
 export function trendOf({ change }) {
   if (change === null) return null
   if (Math.abs(change) < CHANGE_MIN) return h('span', { class: 'quiet' }, 'steady')
@@ -36,6 +42,10 @@ export function trendOf({ change }) {
     `${Math.round(Math.abs(change) * 100)}% ${change > 0 ? 'slower' : 'faster'}`)
 }
 
-/** The seconds that a run took, without waits for approvals; null unless it ended, and began or had hits. @param {TimedRun} run */
+/**
+ * Return a run's duration in seconds, excluding waits for approval. Returns null unless the run has finished and either
+ * started a task or reused results.
+ * @param {TimedRun} run
+ */
 export const secondsOf = (run) => (run.started_at && run.finished_at ? (Number(moment(run.finished_at)) - Number(moment(run.started_at))) / 1000 - (run.idle_s ?? 0)
   : run.has_hits && run.finished_at ? 0 : null)

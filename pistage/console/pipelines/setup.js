@@ -1,5 +1,5 @@
 // @ts-check
-// What a pipeline is, beside its runs: how it is started, its definition, its schedules and its environments.
+// The setup section of a pipeline's page: its start button, pipeline file, schedules and environments.
 
 import { may } from '../access.js'
 import { get } from '../api.js'
@@ -24,7 +24,10 @@ import { watched } from '../watched.js'
 const LISTED_MAX = 2000
 const ENVIRONMENTS_SHOWN = 20
 
-/** A visitor sees none of it. @param {string} name @param {import('../listed.js').Frame} frame */
+/**
+ * Create the setup section. Returns null for visitors, who may not see it.
+ * @param {string} name @param {import('../listed.js').Frame} frame
+ */
 export function setupOf(name, frame) {
   if (!may('viewer')) return null
   /** @type {{value: Definition?, close: () => void}} */
@@ -46,7 +49,10 @@ export function setupOf(name, frame) {
     close() {
       for (const one of [definition, schedules, environments]) one.close()
     },
-    /** A schedule has the current definition and parameters, which the last run may not have. An action has its own form. */
+    /**
+     * Render the start button. Prefer running a schedule, which has the current pipeline file and parameters, unlike
+     * the last run. A registered action has its own form.
+     */
     startButton() {
       const own = schedules.value?.items.filter((one) => isOwn(one) && !one.action) ?? []
       if (own.length && !definition.value?.isManual) return may('runner') && own.map(runButton)
@@ -63,7 +69,7 @@ export function setupOf(name, frame) {
 }
 
 /**
- * That of the default branch, else that of the last run; null if there is neither.
+ * Load the pipeline file from the default branch, or else from the last run. Returns null if neither exists.
  * @param {string} name @param {AbortSignal} signal @returns {Promise<Definition?>}
  */
 async function loadDefinition(name, signal) {

@@ -1,5 +1,5 @@
 // @ts-check
-// The first steps with repositories: an operator adds a forge, and an admin a repository of it.
+// Dialogs in which a cluster administrator adds a Git provider ("forge") and a project admin adds a repository.
 
 import { dialog } from '../dialog.js'
 import { h } from '../dom.js'

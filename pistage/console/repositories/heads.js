@@ -1,5 +1,5 @@
 // @ts-check
-// Branches, tags and pull requests with their runs, as both pages of repositories show them.
+// Renders refs ("heads": branches, tags and pull requests) and their runs for both repository pages.
 
 import { h, inParts } from '../dom.js'
 import { badge } from '../pieces.js'
@@ -23,7 +23,7 @@ import { shownState, stateMark } from '../states.js'
  * @property {{path: string, url?: string}?} badge
  */
 
-/** The kinds of events after which a repository may look different. */
+/** The event types that can change what a repository page shows. */
 export const CHANGES = ['repository', 'forge', 'run']
 
 /** @param {Head?} head */
@@ -41,18 +41,27 @@ export const unposted = ({ commit, context, run, problem, is_given_up: isGivenUp
   inParts`The commit status ${context} for `, link(address(['runs', run]), commitLink({ commit })),
   isGivenUp ? ' could not be posted: ' : ' is not posted yet: ', h('bdi', {}, said(problem)))
 
-/** The short commit, with its message and its link if a run tells them. @param {{commit: string, runs: Run[]}} head */
+/**
+ * Render the abbreviated commit, with its subject and link if one of the runs provides them.
+ * @param {{commit: string, runs: Run[]}} head
+ */
 export function commitOfHead({ commit, runs }) {
   const git = runs.find((run) => run.git?.commit === commit)?.git
   return h('span', { class: 'subject' }, commitLink({ commit, commit_url: git?.commit_url }), git && [' ', h('bdi', {}, git.subject)])
 }
 
-/** Each run with its state, and with its commit if that is an older one. @param {{commit: string, runs: Run[]}} head */
+/**
+ * Render each run with its state, and with its commit if that is not the ref's latest.
+ * @param {{commit: string, runs: Run[]}} head
+ */
 export const runsOf = ({ commit, runs }) => runs.map((run) => h('div', { key: run.id, class: 'head-run' },
   link(address(['runs', run.id]), [h('bdi', {}, shortName(run)), `#${run.number}`]), ' ',
   stateMark(shownState(run), run.awaits_approval.length ? 'awaiting approval' : undefined),
   run.debugged && [' ', badge('debugged', 'waiting', 'A debug shell was opened in this run')],
   run.git && run.git.commit !== commit && [' ', h('span', { class: 'older' }, 'at ', commitLink(run.git))]))
 
-/** Without the repository, which the page names. @param {Run} run */
+/**
+ * Return a run's name without the repository prefix, which the page already shows.
+ * @param {Run} run
+ */
 const shortName = ({ name, git }) => (git && name.startsWith(`${git.repository}/`) ? name.slice(git.repository.length + 1) : name)

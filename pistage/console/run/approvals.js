@@ -1,5 +1,5 @@
 // @ts-check
-// Approvals: a card for a task that waits for one, the form for the decision, and what was decided.
+// Approvals: the card of a task that awaits approval, the approval dialog, and the recorded decision.
 
 import { may } from '../access.js'
 import { get } from '../api.js'
@@ -19,11 +19,11 @@ import { personOf } from './starter.js'
 import { sentence } from './words.js'
 
 /**
- * @typedef {object} Frame What every page gets.
+ * @typedef {object} Frame The services that every page receives.
  * @property {() => void} draw
  * @property {(error: unknown) => void} miss
  * @property {(said: string, method: string, path: string, body: object) => Promise<object | null>} act
- * @typedef {object} Approval As a task of a run has it.
+ * @typedef {object} Approval The `approval` field of a task.
  * @property {string} state
  * @property {string} message
  * @property {string | null} decided_by
@@ -58,7 +58,10 @@ import { sentence } from './words.js'
 const COMMENT_CHARS_MAX = 1000
 const OF_RUN_MAX = 100
 
-/** The cards on the page of a run. Call `load` whenever the run has been read. @param {Frame} frame @param {(task: string) => void} changed */
+/**
+ * Manage the approval cards of a run page. Call `load` each time the run is reloaded.
+ * @param {Frame} frame @param {(task: string) => void} changed
+ */
 export function approvalsOfRun(frame, changed) {
   /** @type {Waiting[]} */
   let waiting = []
@@ -76,7 +79,10 @@ export function approvalsOfRun(frame, changed) {
         frame.miss(error)
       }
     },
-    /** The card of a task, or of its matrix. @param {import('./types.js').Task} task */
+    /**
+     * Render the approval card of a task or, for a matrix job, of its matrix.
+     * @param {import('./types.js').Task} task
+     */
     view({ name, leg_of: matrix }) {
       const one = waiting.find(({ task }) => task === (matrix ?? name))
       return one && approvalCard(one, frame, () => changed(name))
@@ -84,7 +90,7 @@ export function approvalsOfRun(frame, changed) {
   }
 }
 
-/** @param {Waiting} one @param {Frame} frame @param {() => void} changed Is called after a decision. */
+/** @param {Waiting} one @param {Frame} frame @param {() => void} changed Called after a decision. */
 export function approvalCard(one, frame, changed, { hasChanges = true } = {}) {
   /** @param {string} word @param {boolean} isRejected */
   const button = (word, isRejected) => h('button', {
@@ -114,7 +120,11 @@ export function approvalCard(one, frame, changed, { hasChanges = true } = {}) {
       : h('p', { class: 'quiet' }, h('bdi', {}, sentence(`you cannot approve or reject this task: ${one.refusal}`))))
 }
 
-/** The owner of a run of a repository is who added that, and has asked for nothing. @param {Waiting} one */
+/**
+ * Return the label and name of the user who caused the run. For a repository run this is not the owner, who only added
+ * the repository.
+ * @param {Waiting} one
+ */
 function askerOf({ opened_by: opener, pushed_by: pusher, owner }) {
   const [what, who] = opener != null ? ['Opened by', opener] : pusher != null ? ['Pushed by', pusher] : ['Started by', personOf(owner)]
   return [what, who && h('bdi', {}, who)]
@@ -150,7 +160,10 @@ function decide(one, isRejected, frame, changed) {
     h('button', { class: isRejected ? 'danger' : 'main' }, `${word} task`)))
 }
 
-/** Who decided on the approval of a task, when, and what they gave. @param {Approval | null | undefined} approval */
+/**
+ * Render who approved or rejected a task, when, and with which comment and inputs.
+ * @param {Approval | null | undefined} approval
+ */
 export function decisionOf(approval) {
   if (!approval?.decided_by) return null
   return facts([

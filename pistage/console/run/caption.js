@@ -1,5 +1,5 @@
 // @ts-check
-// What tells a run from others of its pipeline: its title, its scheduled time, and the parameters that it was given.
+// The caption that distinguishes a run from others of its pipeline: its title, scheduled time and parameters.
 
 import { apart } from '../marks.js'
 
@@ -8,13 +8,13 @@ import { apart } from '../marks.js'
  */
 
 /**
- * The time as the clocks of the schedule's zone show it, whatever the viewer's zone: 2026-03-01 00:30 +01:00.
+ * Format a time in the schedule's time zone rather than the viewer's, such as 2026-03-01 00:30 +01:00.
  * @param {string} at
  */
 const scheduledTime = (at) => `${at.slice(0, 10)} ${at.slice(11, 19).replace(/:00$/, '')} ${at.slice(19).replace('Z', 'UTC')}`
 
 /**
- * The scheduled time and the parameters; '' without these.
+ * Return the scheduled time and the parameters as one string, or '' if the run has neither.
  * @param {Caption} run
  */
 export function inputOf({ scheduled_at: at, parameters = {}, parameters_left_out: more }) {

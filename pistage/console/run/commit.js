@@ -1,17 +1,23 @@
 // @ts-check
-// All that the page of a run says of its commit.
+// The commit details on a run page.
 
 import { h, inParts } from '../dom.js'
 import { address, link } from '../router.js'
 import { facts } from '../table.js'
 import { face, outside } from './git.js'
 
-/** Who asks to merge what. @param {import('./git.js').Pull} pull */
+/**
+ * Render a pull request's author, source branch and target branch.
+ * @param {import('./git.js').Pull} pull
+ */
 export const mergeOf = ({ author, branch, base, is_fork: isFork }) => [
   author && inParts`${author}: `, h('bdi', {}, branch), isFork && ' (fork)', inParts` → ${base}`,
 ]
 
-/** In a line, without its message and who sent it. @param {import('./git.js').Git} git */
+/**
+ * Render a one-line summary of the commit, without its message or the event's sender.
+ * @param {import('./git.js').Git} git
+ */
 export function commitOf(git) {
   const pull = git.pull_request
   return h('section', { class: 'run-commit', 'aria-label': 'Commit' },
@@ -19,7 +25,10 @@ export function commitOf(git) {
     face(git), pull && h('span', {}, mergeOf({ ...pull, author: pull.author === git.sender ? '' : pull.author })))
 }
 
-/** All of it. @param {import('./git.js').Git} git */
+/**
+ * Render the full details of the commit.
+ * @param {import('./git.js').Git} git
+ */
 export function commitFacts(git) {
   const pull = git.pull_request
   return facts([

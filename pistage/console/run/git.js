@@ -1,5 +1,5 @@
 // @ts-check
-// The commit that a run is of, in a line.
+// Renders a run's Git context (ref and commit) on one line.
 
 import { h, inParts } from '../dom.js'
 import { badge } from '../pieces.js'
@@ -10,7 +10,10 @@ import { address, link } from '../router.js'
  * @typedef {Record<string, string> & {commit: string, pull_request: Pull?}} Git As in the API.
  */
 
-/** A link to a forge, if the address is one of HTTP. @param {string} url @param {unknown} content */
+/**
+ * Render a link to the Git provider, or only the content if the URL is not HTTP or HTTPS.
+ * @param {string} url @param {unknown} content
+ */
 export const outside = (url, content) => (/^https?:\/\//.test(url) ? h('a', { href: url, target: '_blank', rel: 'noreferrer' }, content) : content)
 
 /** @param {{commit: string, commit_url?: string}} git */
@@ -19,10 +22,16 @@ export const commitLink = ({ commit, commit_url: url = '' }) => outside(url, h('
 /** @param {Pull} pull */
 export const pullLink = (pull) => [outside(pull.url, `PR #${pull.number}`), pull.is_fork && [' ', badge('fork', 'waiting')]]
 
-/** The filters for the runs of the same head. @param {Git} git */
+/**
+ * Return the filters that select runs of the same branch, tag or pull request.
+ * @param {Git} git
+ */
 export const sameHead = ({ repository, branch, tag, pull_request: pull }) => ({ repository, branch, tag, pull_request: branch ? null : pull?.number })
 
-/** A fork's branch is not named: it may be called `main`. @param {Git} git */
+/**
+ * Render links to the run's ref. A fork's branch name is omitted, because it could be a misleading `main`.
+ * @param {Git} git
+ */
 export const headLinks = (git) => [
   (git.branch || git.tag) && link(address('runs', sameHead(git)), git.branch || `tag ${git.tag}`, { class: 'label' }),
   git.pull_request && h('span', {}, pullLink(git.pull_request))]

@@ -1,5 +1,5 @@
 // @ts-check
-// The head of a run's page: what it is and how it stands, its commit, who started it, and the views of it.
+// The header of a run page: the run's name, state, commit and starter, and the tabs for its views.
 
 import { h } from '../dom.js'
 import { untrusted } from '../pieces.js'

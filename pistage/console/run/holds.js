@@ -1,5 +1,5 @@
 // @ts-check
-// Held tasks: a step has failed, and its container stays until somebody resumes it or its time is over.
+// Tasks paused on failure ("held"): the failed step's container is kept until a user resumes it or the pause expires.
 
 import { may } from '../access.js'
 import { h, inParts } from '../dom.js'
@@ -20,7 +20,10 @@ export const HOLD_S = 1800
 /** @type {Record<string, string>} */
 const OUTCOMES = { resumed: 'resumed', failed: 'marked as failed', expired: 'timed out', drained: 'agent drained', stopped: 'stopped' }
 
-/** For the API a held task runs. On the page it has the state `held`, and so have its steps. @param {Task} task @returns {Task} */
+/**
+ * Give a paused task, its last attempt and its paused steps the state `held`. The API reports them as running.
+ * @param {Task} task @returns {Task}
+ */
 export function withHeld(task) {
   const last = task.attempts.at(-1)
   if (!task.holds?.length || !last) return task
@@ -29,14 +32,17 @@ export function withHeld(task) {
   return { ...task, state: 'held', attempts: task.attempts.with(-1, { ...last, state: 'held', steps }) }
 }
 
-/** What is held and for how long, and the ways on. @param {Run} run @param {Task} task @param {Actions} actions @param {(text: string) => void} say */
+/**
+ * Render the paused steps, the remaining time and the available actions.
+ * @param {Run} run @param {Task} task @param {Actions} actions @param {(text: string) => void} say
+ */
 export function holdView(run, task, actions, say) {
   if (!task.holds?.length) return null
   const left = Math.min(...task.holds.map(({ until }) => Date.parse(until))) - Date.now()
   /** @param {{currentTarget: HTMLElement}} event */
   const copy = ({ currentTarget }) => {
     getSelection()?.selectAllChildren(/** @type {Node} */ (currentTarget.previousSibling))
-    say(document.execCommand('copy') ? 'Command copied' : 'Press Ctrl-C to copy') // `clipboard` needs TLS
+    say(document.execCommand('copy') ? 'Command copied' : 'Press Ctrl-C to copy') // the Clipboard API requires TLS
   }
   return h('section', { key: 'hold', class: 'callout is-hold', 'aria-label': 'Paused on failure' },
     task.holds.map((hold) => h('p', { key: hold.number }, inParts`“${hold.step_name}” failed. `, hold.reason && h('bdi', {}, sentence(hold.reason)))),
@@ -55,7 +61,10 @@ function shellCommand({ name, number, project }, task) {
   return ['pistage', 'debug', ...flags, ...(name.startsWith('-') ? ['--'] : []), `${name}#${number}/${task.name}`].map(quoted).join(' ')
 }
 
-/** How the last hold of an attempt ended, if it had any. @param {import('./types.js').Attempt | undefined} attempt */
+/**
+ * Describe how an attempt's last pause ended, or return null if none has ended.
+ * @param {import('./types.js').Attempt | undefined} attempt
+ */
 export function endedHold(attempt) {
   const ended = attempt?.holds?.filter(({ outcome }) => outcome) ?? []
   const last = ended.at(-1)
@@ -64,7 +73,10 @@ export function endedHold(attempt) {
   return `Paused on failure${times}${inText` at “${last.step_name}”: ${OUTCOMES[last.outcome] ?? last.outcome}`}${last.by ? inText` by ${personOf(last.by)}` : ''}.`
 }
 
-/** The mark of a run that somebody had a shell in. @param {{debugged?: import('./types.js').Debugged?}} run */
+/**
+ * Render the badge of a run in which a debug shell was opened.
+ * @param {{debugged?: import('./types.js').Debugged?}} run
+ */
 export const debuggedBadge = ({ debugged }) => debugged && badge('debugged', 'waiting', `${debuggedText(debugged)} The run gets no bound secrets and writes no caches.`)
 
 /** @param {import('./types.js').Debugged} debugged */

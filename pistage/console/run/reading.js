@@ -1,5 +1,5 @@
 // @ts-check
-// Reads a run for its pages, and again whenever it changes.
+// Loads a run for its pages, and reloads it whenever it changes.
 
 import { get } from '../api.js'
 import { live } from '../live.js'
@@ -11,11 +11,11 @@ import { textOf } from './name.js'
 
 /** @typedef {import('./types.js').Run} Run */
 
-const READ_MS = 1000 // between two reads of a run that changes
-const UNTOLD_MS = 5000 // between reads while no events come, as behind a proxy that holds streams back
-const SHARE = 4 // a large run is read less often: its reads take at most a fourth of the time
+const READ_MS = 1000 // minimum interval between reloads of a changing run
+const UNTOLD_MS = 5000 // polling interval without an event stream, such as behind a buffering proxy
+const SHARE = 4 // large runs reload less often, so that loading takes at most a quarter of the time
 
-/** @param {string} id @param {import('./types.js').Frame} frame @param {(run: Run) => void} changed Follows each read. */
+/** @param {string} id @param {import('./types.js').Frame} frame @param {(run: Run) => void} changed Called after each load. */
 export function readingOf(id, frame, changed) {
   const request = new AbortController()
   const self = { run: /** @type {Run?} */ (null), isGone: false, signal: request.signal, take, read, close }
@@ -24,7 +24,7 @@ export function readingOf(id, frame, changed) {
 
   /** @param {Run} answer */
   function take(answer) {
-    if (request.signal.aborted) return // the page is closed
+    if (request.signal.aborted) return // the page was closed
     if (self.run && self.run.state !== answer.state) frame.say(`${textOf(answer)}: ${wordOf(answer.state)}`)
     self.run = { ...answer, tasks: inOrder(answer.tasks.map(withHeld)) }
     showInTab(answer.state)

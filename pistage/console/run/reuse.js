@@ -1,5 +1,5 @@
 // @ts-check
-// Tasks that did not run in their run: those that reuse an earlier result, and those that a retry kept.
+// Tasks that did not execute in their run, because they reused an earlier result or a retry kept their result.
 
 import { h } from '../dom.js'
 import { address, link } from '../router.js'
@@ -12,17 +12,24 @@ import { sentence } from './words.js'
 /** @param {Task} task */
 export const isHit = (task) => Boolean(task.reuse?.is_hit)
 
-/** The state whose icon and word stand for a task. @param {Task} task */
+/**
+ * Return the state to display for a task.
+ * @param {Task} task
+ */
 export const stateOfTask = (task) => (isHit(task) ? 'reused' : task.state)
 
-/** What stands in place of the duration of such a task. @param {Task} task */
+/**
+ * Return the word that replaces the duration of a task that did not execute.
+ * @param {Task} task
+ */
 export const originOf = (task) => task.kept_from && (isHit(task) ? 'reused' : 'kept')
 
 /** @param {Task[]} hits */
 export const savedBy = (hits) => duration(hits.reduce((sum, { reuse }) => sum + (reuse?.saved_s ?? 0), 0) * 1000)
 
 /**
- * Whether the log of `task`, or of all tasks, has reused lines. They follow the run's own, once these are complete.
+ * Check whether the log of `task`, or of all tasks, includes reused lines. These are appended after the run's own lines
+ * are complete.
  * @param {import('./types.js').Run?} run @param {string} [task]
  */
 export function hasReusedLogs(run, task) {
@@ -31,13 +38,19 @@ export function hasReusedLogs(run, task) {
   return shown.some(isHit) && shown.every(({ state }) => isOver(state))
 }
 
-/** For the head of a run. @param {Task[]} tasks */
+/**
+ * Render the number of reused tasks and the time saved, for the run's header.
+ * @param {Task[]} tasks
+ */
 export function hitsLine(tasks) {
   const hits = tasks.filter(isHit)
   return hits.length > 0 && h('p', {}, `${hits.length} ${hits.length === 1 ? 'task' : 'tasks'} reused, ${savedBy(hits)} saved`)
 }
 
-/** The run that a task comes from, or why it was not reused. Visitors get no reasons. @param {Task} task */
+/**
+ * Render the run that a task's result comes from, or why no result was reused. Visitors get no reasons.
+ * @param {Task} task
+ */
 export function originView(task) {
   const { name, reason, reuse, kept_from: source } = task
   /** @param {unknown[]} content */

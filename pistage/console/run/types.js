@@ -1,5 +1,5 @@
 // @ts-check
-// The answers about a run, as far as its pages read them. What an older master does not send is optional.
+// Types of the API responses about a run, limited to the fields in use. Fields that older masters omit are optional.
 
 /**
  * @typedef {{cpu_s: number, memory_bytes: number?, cpus_reserved: number?, memory_reserved_bytes: number?, hint: string}} Usage
@@ -20,9 +20,9 @@
  * @typedef {{by: string[], run: string, task: string}} Debugged
  * @typedef {{message: string, hint: string?, line: number?, action: string?}} Warning
  * @typedef {Timed & {id: string, name: string, number: number, project: string, tasks: Task[], warnings?: Warning[]}} Run
- * @typedef {{task?: string, step?: string, attempt?: string, stream?: string, kept?: string}} Selection A part of the output.
+ * @typedef {{task?: string, step?: string, attempt?: string, stream?: string, kept?: string}} Selection A part of the logs.
  * @typedef {{path: string[], query: URLSearchParams, hash: string}} Place
- * @typedef {object} Frame What every page gets.
+ * @typedef {object} Frame The services that every page receives.
  * @property {() => void} draw
  * @property {(text: string) => void} say
  * @property {(error: unknown) => void} miss

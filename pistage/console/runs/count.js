@@ -1,5 +1,5 @@
 // @ts-check
-// How many runs of the project wait for a person. They are read once, and then followed in the stream of events.
+// Counts the project's runs that are waiting for a user. They are loaded once, then tracked through the event stream.
 
 import { get } from '../api.js'
 import { live } from '../live.js'
@@ -8,14 +8,14 @@ const COUNT_MAX = 99
 
 /** @type {Set<string>} */
 let ids = new Set()
-/** @type {Map<string, boolean>?} What the stream has told since the read began that is on its way. */
+/** @type {Map<string, boolean>?} The changes that the event stream has reported during the current request. */
 let told = null
 let hasMore = false
 let isKnown = false
 let changed = () => {}
 
 export const waitingRuns = {
-  /** Such as "3" or "99+"; null if none waits. */
+  /** Return a count such as "3" or "99+", or null if no run is waiting. */
   count: () => (ids.size === 0 ? null : `${Math.min(ids.size, COUNT_MAX)}${hasMore || ids.size > COUNT_MAX ? '+' : ''}`),
   /** @param {() => void} listener */
   onChange(listener) { changed = listener },
@@ -25,7 +25,8 @@ async function load() {
   const mine = (told = new Map())
   isKnown = true
   /** @type {{items: {id: string, awaits_person?: boolean}[], next: string?}?} */
-  const page = await get('/runs', { waiting: 'true', limit: COUNT_MAX }).catch(() => null) // the page says what is wrong
+  // the page reports errors itself
+  const page = await get('/runs', { waiting: 'true', limit: COUNT_MAX }).catch(() => null)
   if (mine !== told) return
   told = null
   isKnown = page !== null

@@ -1,5 +1,5 @@
 // @ts-check
-// The days of a schedule as a grid, a row for each month. A day opens a dialog from which it is run again.
+// A calendar grid of a schedule's results, with one row per month. Clicking a day opens a dialog to run it again.
 
 import { may } from '../access.js'
 import { get } from '../api.js'
@@ -11,7 +11,10 @@ import { watched } from '../watched.js'
 
 /** @typedef {{date: string, counts: Record<string, number>, run: string | null}} Day */
 
-/** The results of times, with the state whose icon each has. A day shows the first one that it has. @type {Record<string, [string, string]>} */
+/**
+ * The icon state and label for each result of an occurrence, in order of priority: a day shows the first that applies.
+ * @type {Record<string, [string, string]>}
+ */
 const RESULTS = {
   failed: ['failed', 'failed'], lost: ['lost', 'lost'], cancelled: ['cancelled', 'cancelled'], running: ['running', 'running'],
   missing: ['dot', 'not run'], unknown: ['pending', 'unknown'], removed: ['pending', 'ran, result unknown'], succeeded: ['succeeded', 'succeeded'],
@@ -26,12 +29,15 @@ const timesOf = (day) => Object.values(day.counts).reduce((sum, count) => sum + 
 const wordsOf = (day) => resultsOf(day).map((result) => `${timesOf(day) > 1 ? `${day.counts[result]} ` : ''}${RESULTS[result][1]}`).join(', ')
 
 /**
- * The day to which a key moves the focus, if any.
+ * Return the date to which a key moves the focus, if any.
  * @param {string[]} dates Oldest first. @param {string} date @param {string} key
  */
 function dateAfterKey(dates, date, key) {
   const at = dates.indexOf(date)
-  /** The nearest day in the month of another one. @param {string | undefined} other */
+  /**
+   * Return the date in the month of `other` that is closest to the current day of the month.
+   * @param {string | undefined} other
+   */
   const inMonthOf = (other) => {
     const month = dates.filter((one) => one.slice(0, 7) === other?.slice(0, 7))
     return month.find((one) => one.slice(8) >= date.slice(8)) ?? month.at(-1)
@@ -44,9 +50,12 @@ function dateAfterKey(dates, date, key) {
   return moves[key]
 }
 
-/** @param {import('../listed.js').Frame} frame @param {string} path Of the schedule. */
+/** @param {import('../listed.js').Frame} frame @param {string} path The schedule's API path. */
 export function dayGrid(frame, path) {
-  /** The last date of each page before the one that is shown. @type {string[]} */
+  /**
+   * The last date of each page that precedes the current page.
+   * @type {string[]}
+   */
   const cursors = []
   let focused = ''
   /** @type {{value: {items: Day[], next: string | null} | null, refresh: () => void, close: () => void}} */
@@ -56,7 +65,7 @@ export function dayGrid(frame, path) {
   async function change(...request) {
     dialog.close()
     if (await frame.act(...request)) known.refresh()
-    document.getElementById(`day-${focused}`)?.focus() // a dialog that is taken away does not give the focus back
+    document.getElementById(`day-${focused}`)?.focus() // removing a dialog does not restore the focus
   }
   /** @param {Day} day */
   function openDay(day) {

@@ -1,5 +1,5 @@
 // @ts-check
-// Runs a schedule now, after asking for parameters if its pipeline has any. The schedule stays as it is.
+// Runs a schedule immediately, prompting for parameters if its pipeline has any. The schedule itself is not changed.
 
 import { may } from '../access.js'
 import { dialog } from '../dialog.js'
@@ -9,12 +9,12 @@ import { ask } from '../listed.js'
 import { address, go } from '../router.js'
 
 /**
- * @param {import('../listed.js').Frame} frame @param {string} path Of the schedule.
+ * @param {import('../listed.js').Frame} frame @param {string} path The schedule's API path.
  * @param {{inputs?: any, with: Record<string, any>}} source @param {boolean} isOfRepository
  */
 export function runNow(frame, path, source, isOfRepository) {
   const mayGive = source.inputs?.additionalProperties === false || (may('editor') && !isOfRepository)
-  // A field that nobody touches is not sent, so it shows what the schedule gives.
+  // An untouched field is not sent, so it shows the schedule's own value as its default.
   const fields = (mayGive ? fieldsOf(source.inputs) : []).map((field) => (Object.hasOwn(source.with, field.name) ? { ...field, default: source.with[field.name] } : field))
   const values = new Map()
   const start = async () => {

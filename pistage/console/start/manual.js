@@ -1,5 +1,5 @@
 // @ts-check
-// The form that starts a pipeline of a repository by hand: at which ref, and with which inputs.
+// The form for starting a repository's pipeline manually, with a choice of ref and inputs.
 
 import { get, Problem, randomKey, send } from '../api.js'
 import { h } from '../dom.js'
@@ -19,7 +19,10 @@ import { watched } from '../watched.js'
 /** @param {string} repository */
 export const pathOfRepository = (repository) => `/repositories/${encodeURIComponent(repository)}`
 
-/** The address of the form for the commit of a run, with its inputs. @param {{id: string, git: Git}} run */
+/**
+ * Return the URL of the form, prefilled with a run's commit and inputs.
+ * @param {{id: string, git: Git}} run
+ */
 export const addressAgain = ({ id, git: { repository, file, branch, tag, commit } }) => address('start', { repository, file, branch, tag, commit, inputs: id })
 
 /** @param {URLSearchParams} query @param {import('../listed.js').Frame} frame */
@@ -66,12 +69,15 @@ export function manualSheet(query, frame) {
 
   const chosen = () => state.files?.items.find((one) => one.file === file)
   const fields = () => fieldsOf(chosen()?.schema)
-  /** It starts the commit that the page shows, even if the ref has moved since. @param {Event} event */
+  /**
+   * Start a run at the commit that the page shows, even if the ref has moved since.
+   * @param {Event} event
+   */
   async function start(event) {
     event.preventDefault()
     if (state.isBusy) return
     state.isBusy = true
-    await state.reading // Enter in the field of the ref changes and submits at once
+    await state.reading // Enter in the ref field fires both change and submit
     if (state.files) {
       const { branch, tag, commit } = state.files.git
       const body = { pipeline: file, ...(tag ? { tag } : { branch }), commit, with: valuesToSend(fields(), values) }

@@ -1,5 +1,5 @@
 // @ts-check
-// The project's own pipelines, at the top of what can be started.
+// The project's own pipelines, listed first on the start page.
 
 import { may } from '../access.js'
 import { get } from '../api.js'
@@ -9,9 +9,12 @@ import { pathOfRepository } from './manual.js'
 
 /** @typedef {{name: string, about: string, to: string}} Choice */
 
-const REPOSITORIES_MAX = 20 // each is read from its server; the pipelines of others are started from their own pages
+const REPOSITORIES_MAX = 20 // each needs a request to its Git server; other repositories start from their own pages
 
-/** Those that have run, and those of repositories that can be started by hand. @param {import('../listed.js').Frame} frame */
+/**
+ * List the pipelines that have run before, and the repository pipelines that can be started manually.
+ * @param {import('../listed.js').Frame} frame
+ */
 export function ownPipelines(frame) {
   const request = new AbortController()
   const options = { signal: request.signal }
@@ -20,7 +23,10 @@ export function ownPipelines(frame) {
   /** @type {{repositories: string[], ran: {name: string, next_at: string?, runs: {id: string}[]}[]}} */
   const known = { repositories: [], ran: [] }
 
-  /** One that cannot be read keeps the links to the pages of its pipelines, which say why. @param {string} repository */
+  /**
+   * Load a repository's manual pipelines. On failure, the links to its pipeline pages remain, and these show the error.
+   * @param {string} repository
+   */
   async function read(repository) {
     /** @type {import('./manual.js').Files?} */
     const files = await get(`${pathOfRepository(repository)}/pipelines`, {}, options).catch(() => null)
@@ -43,7 +49,7 @@ export function ownPipelines(frame) {
   }
   return {
     close: () => request.abort(),
-    /** @param {string[]} elsewhere The names that the page lists as actions or examples. */
+    /** @param {string[]} elsewhere Names that the page already lists as actions or examples. */
     view(elsewhere) {
       const first = [...manual.values()].sort((one, other) => one.name.localeCompare(other.name))
       const listed = new Set([...elsewhere, ...first.map(({ name }) => name)])

@@ -1,5 +1,5 @@
 // @ts-check
-// Add or change a webhook. Each key of the request has a field of its name.
+// The form for adding or editing a webhook. Each field is named after its key in the API request.
 
 import { Problem, get, randomKey, send } from '../api.js'
 import { h } from '../dom.js'
@@ -15,7 +15,7 @@ import { FRESH, bodyOf, textsOf } from './settings.js'
  * @typedef {import('./settings.js').Webhook} Webhook
  * @typedef {import('./settings.js').Source} Source
  * @typedef {import('../listed.js').Frame & {fail: (error: unknown) => void}} Frame
- * @typedef {{name: string, secret: string?, warnings: unknown[]}} Saved `secret` is one that was made here.
+ * @typedef {{name: string, secret: string?, warnings: unknown[]}} Saved `secret` is set if the form generated it.
  */
 
 const RUNS = [['action', 'a registered action'], ['definition', 'an inline pipeline']]
@@ -26,12 +26,12 @@ const TRUST = [
 
 export const pathOf = (/** @type {string} */ name) => `/webhooks/${encodeURIComponent(name)}`
 
-/** @param {Frame} frame @param {{webhook: Webhook, source: Source}?} before Null for a new one. @param {(saved: Saved) => void} onSaved */
+/** @param {Frame} frame @param {{webhook: Webhook, source: Source}?} before Null for a new webhook. @param {(saved: Saved) => void} onSaved */
 export function webhookForm(frame, before, onSaved) {
   const key = before ? `webhook ${before.webhook.name}` : 'new webhook'
   /** @type {import('./settings.js').Texts} */
   const texts = kept.get(key) ?? (before ? textsOf(before.webhook, before.source) : { ...FRESH })
-  let secret = '' // not with the texts, which the browser keeps
+  let secret = '' // separate from `texts`, which is saved in browser storage
   /** @type {{name: string}[]} */
   let actions = []
   get('/actions').then(({ items }) => { actions = items; frame.draw() }, frame.fail)
@@ -43,7 +43,8 @@ export function webhookForm(frame, before, onSaved) {
     const name = before?.webhook.name ?? texts.name.trim()
     const body = bodyOf(texts, before)
     if (!before) await refuseIfTaken(name)
-    const made = (before && !before.webhook.stopped) || secret ? null : randomKey() + randomKey() // here, so that it is not lost with an answer
+    // Generate the secret in the browser, so that a lost response cannot lose it.
+    const made = (before && !before.webhook.stopped) || secret ? null : randomKey() + randomKey()
     const { warnings } = await send('PUT', pathOf(name), { ...body, secret: made ?? (secret || null) })
     onSaved({ name, secret: made, warnings })
     frame.say(inText`Saved ${name}`)
@@ -67,7 +68,10 @@ export function webhookForm(frame, before, onSaved) {
   }
 }
 
-/** The request would replace that one, and its secret. @param {string} name */
+/**
+ * Reject a name that is taken, because the PUT request would replace the existing webhook and its secret.
+ * @param {string} name
+ */
 async function refuseIfTaken(name) {
   const known = await get(pathOf(name)).catch((error) => { if (error.code !== 'not_found') throw error })
   if (known) throw new Problem({ code: 'conflict', detail: `webhook ${name} already exists`, hint: 'choose another name, or edit the existing webhook' })
@@ -77,7 +81,7 @@ async function refuseIfTaken(name) {
 
 /**
  * @param {import('./settings.js').Texts} texts @param {(name: string, value: string) => void} set
- * @param {{actions: {name: string}[], isNew: boolean, findings: any[]}} known @param {object} ofSecret The properties of that field.
+ * @param {{actions: {name: string}[], isNew: boolean, findings: any[]}} known @param {object} ofSecret The properties of the secret field.
  */
 function fields(texts, set, { actions, isNew, findings }, ofSecret) {
   /** @param {string} tag @param {string} name @param {string} label @param {string} hint @param {object} props @param {string[][]} options */

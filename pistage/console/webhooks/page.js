@@ -1,5 +1,5 @@
 // @ts-check
-// One webhook: all of its settings, and its latest deliveries.
+// The page of a webhook: its settings and its latest deliveries.
 
 import { may } from '../access.js'
 import { get } from '../api.js'
@@ -25,7 +25,7 @@ import { conditionLines } from './settings.js'
  * @typedef {import('./settings.js').Source} Source
  */
 
-/** @type {import('./form.js').Saved?} From a form to the page that follows it, which shows it once. */
+/** @type {import('./form.js').Saved?} Passes the result of saving the form to the next page, which shows it once. */
 let handedOn = null
 const handOn = (/** @type {import('./form.js').Saved} */ saved) => { handedOn = saved }
 

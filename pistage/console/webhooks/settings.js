@@ -1,11 +1,11 @@
 // @ts-check
-// The settings of a webhook as the texts of a form, and back.
+// Converts a webhook's settings to the strings of its form fields, and back.
 
 import { Problem } from '../api.js'
 import { duration } from '../time.js'
 
 /**
- * @typedef {Record<string, unknown[]>} Conditions For each path in a payload, the values of which it must have one.
+ * @typedef {Record<string, unknown[]>} Conditions The allowed values for each path in a payload.
  * @typedef {object} Webhook As in the API.
  * @property {string} name @property {string} path @property {string} owner @property {string} stopped @property {string} changed_at
  * @property {string?} action @property {string?} definition @property {Record<string, string>} inputs
@@ -13,7 +13,7 @@ import { duration } from '../time.js'
  * @property {string[]} changes @property {number} window_s
  * @property {{at: string, run: {id: string, name: string, number: number, state: string}}[]} deliveries
  * @typedef {{action: string?, definition: string?, with: string}} Source As in the API.
- * @typedef {Record<string, string>} Texts By the keys of the request; `runs` and `trust` say which of them count.
+ * @typedef {Record<string, string>} Texts Field values by request key; `runs` and `trust` select which apply.
  */
 
 const FORKS = { 'pull_request.head.repo.fork': [true] }
@@ -51,8 +51,8 @@ const READERS = {
 }
 
 /**
- * The body of the request, without a secret. A text cannot say all that a setting can, so a setting whose text is
- * unchanged is sent as it is. Throws a `Problem` for a text that makes no sense.
+ * Build the request body, without the secret. The form cannot express every setting exactly, so an unedited field sends
+ * the stored setting. Throws a `Problem` if a field is invalid.
  * @param {Texts} texts @param {{webhook: Webhook, source: Source}?} before
  */
 export function bodyOf(texts, before) {
@@ -65,12 +65,18 @@ export function bodyOf(texts, before) {
   }
 }
 
-/** A line for each value; a number stands for its text, too. @param {Conditions} conditions */
+/**
+ * Return one line per value. A number also covers its string form, which is omitted.
+ * @param {Conditions} conditions
+ */
 export const conditionLines = (conditions) => Object.entries(conditions).flatMap(([path, values]) => values
   .filter((value) => !values.some((other) => typeof other === 'number' && String(other) === value))
   .map((value) => `${path} = ${typeof value === 'string' && /^[a-z][\w./-]*$/i.test(value) && valuesOf(value)[0] === value ? value : asJson(value)}`))
 
-/** With escapes for what is not seen, such as marks that turn text. @param {unknown} value */
+/**
+ * Serialize as JSON, escaping invisible characters such as bidirectional controls.
+ * @param {unknown} value
+ */
 const asJson = (value) => JSON.stringify(value).replace(/[\u200b-\u200f\u202a-\u202e\u2060-\u2069]/g, (mark) => `\\u${mark.charCodeAt(0).toString(16)}`)
 
 /** @param {string} text */
@@ -79,7 +85,10 @@ function conditionsIn(text) {
   return Object.fromEntries(Array.from(byPath, ([path, pairs]) => [path, pairs.flatMap(([, value]) => valuesOf(value))]))
 }
 
-/** As on the command line: a number may be a text in the payload, and what stands in double quotes is only a text. @param {string} text */
+/**
+ * Parse a value as the CLI does: a number also matches its string form, and a double-quoted value is only a string.
+ * @param {string} text
+ */
 function valuesOf(text) {
   try {
     const value = JSON.parse(text)

@@ -10,7 +10,7 @@ from pistage.value import Hidden, Tagged
 
 
 class AddUser(Tagged, tag="add_user", since=4):
-    """Add a user. Rejected if the name is taken, unless an earlier command with the same `request_key` added that user."""
+    """Add a user. Rejected if the name is taken, unless a command with the same `request_key` added that user."""
 
     at: int = 0
     name: str

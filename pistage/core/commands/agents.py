@@ -10,7 +10,7 @@ from pistage.value import Tagged
 
 
 class RegisterAgent(Tagged, tag="register_agent"):
-    """Register an agent. The result contains the agent's epoch, which increases with each new incarnation of the agent."""
+    """Register an agent. The result contains its epoch, which increases with each new incarnation of the agent."""
 
     at: int = 0
     info: AgentInfo
@@ -49,7 +49,7 @@ class SetAgentDrain(Tagged, tag="set_agent_drain"):
 
 
 class AssignAgent(Tagged, tag="assign_agent", since=4):
-    """Restrict an agent to the tasks of `projects`, or share it among projects if that is None. Running tasks continue."""
+    """Restrict an agent to the tasks of `projects`, or make it shared if that is None. Running tasks continue."""
 
     at: int = 0
     agent_id: str

@@ -79,7 +79,7 @@ class MoveHeads(Tagged, tag="move_heads", since=4):
 
 
 class BeginHeads(Tagged, tag="begin_heads", since=4):
-    """Record the initial refs of a repository without creating runs. Rejected under the same conditions as `MoveHeads`."""
+    """Record a repository's initial refs without creating runs. Rejected under the same conditions as `MoveHeads`."""
 
     at: int = 0
     repository_id: str

@@ -1,4 +1,4 @@
-"""Raft commands for the retention of finished runs and their logs: retention limits, pinning, archiving and deletion."""
+"""Raft commands for the retention of finished runs and their logs: limits, pinning, archiving and deletion."""
 
 from __future__ import annotations
 

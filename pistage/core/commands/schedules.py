@@ -111,7 +111,7 @@ class FireSchedules(Tagged, tag="fire_schedules"):
     def __post_init__(self) -> None:
         # Checked before the command is proposed, since it would stop every master that applies it.
         if not all(fire.plan is None or 0 <= fire.plan < len(self.plans) for fire in self.fires):
-            raise ValueError("a fire has no plan")
+            raise ValueError("an occurrence refers to a plan that is not in the command")
 
 
 class StartBackfill(Tagged, tag="start_backfill", since=5):

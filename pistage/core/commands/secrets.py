@@ -38,7 +38,7 @@ class DeleteSecret(Tagged, tag="delete_secret", since=2):
 
 
 class SealAnew(Tagged, tag="seal_anew", since=2):
-    """Replace the ciphertexts of secrets after re-encryption. A secret that changed in the meantime is left as it is."""
+    """Replace the ciphertexts of secrets after re-encryption. A secret that changed in the meantime is skipped."""
 
     at: int = 0
     secrets: tuple[SealedSecret, ...]
@@ -59,7 +59,10 @@ class KeepGiven(Tagged, tag="keep_given", since=3):
 
 
 class ForgetGiven(Tagged, tag="forget_given", since=3):
-    """Delete secret values stored by `KeepGiven`, by project and name, unless they were supplied again after `since`."""
+    """Delete secret values that `KeepGiven` stored, by project and name.
+
+    Values are retained if they were supplied again after `since`.
+    """
 
     at: int = 0
     names: tuple[tuple[str, str], ...]

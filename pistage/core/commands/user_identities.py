@@ -17,7 +17,7 @@ class LinkAccount(Tagged, tag="link_account", since=5):
 
 
 class UnlinkAccount(Tagged, tag="unlink_account", since=5):
-    """Remove a user's linked accounts at a provider: those with this id or login, or all of them if neither is given."""
+    """Remove a user's linked accounts at a provider: those with this id or login, or all if neither is given."""
 
     at: int = 0
     user: str

@@ -51,7 +51,7 @@ def accept(tx: Transaction, command: c.AcceptAction) -> dict[str, object]:
         raise _not_registered(command.name)
     if newest[1] != command.sha256:
         message = f"the newest version of the action {command.name!r}, {newest[0]}, has another text than this one"
-        raise PistageError(Code.CONFLICT, message, hint="read the newest version, and accept that")
+        raise PistageError(Code.CONFLICT, message, hint="review the newest version, and accept that one")
     tx.db.execute(_ACCEPT, (command.project, command.name, newest[0]))
     return {"version": newest[0]}
 

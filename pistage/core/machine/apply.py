@@ -1,4 +1,4 @@
-"""The entry point of the state machine: applies each Raft command in its own savepoint by dispatching it to its module."""
+"""The entry point of the state machine: dispatches each Raft command to its module, inside a savepoint."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def apply(db: sqlite3.Connection, index: int, command: c.Command, audited: c.Aud
     )
 
 
-def _carry_out(tx: Transaction, command: c.Command) -> dict[str, object]:  # noqa: PLR0911, PLR0912 - one arm a command
+def _carry_out(tx: Transaction, command: c.Command) -> dict[str, object]:  # noqa: PLR0911, PLR0912 - one branch per command
     if isinstance(command, c.RetentionCommand):
         return _carry_out_retention(tx, command)
     if isinstance(command, c.PersonCommand | c.SyncSsoUser):
@@ -149,7 +149,7 @@ def _carry_out(tx: Transaction, command: c.Command) -> dict[str, object]:  # noq
             return _carry_out_other(tx, command)
 
 
-def _carry_out_retention(tx: Transaction, command: c.RetentionCommand) -> dict[str, object]:  # noqa: PLR0911 - one arm a command
+def _carry_out_retention(tx: Transaction, command: c.RetentionCommand) -> dict[str, object]:  # noqa: PLR0911 - one branch per command
     match command:
         case c.PinRun():
             return logs.pin(tx, command)
@@ -169,7 +169,7 @@ def _carry_out_retention(tx: Transaction, command: c.RetentionCommand) -> dict[s
             assert_never(command)
 
 
-def _carry_out_other(  # noqa: PLR0911, PLR0912 - one arm a family
+def _carry_out_other(  # noqa: PLR0911, PLR0912 - one branch per command group
     tx: Transaction,
     command: ScheduleCommand
     | c.TriggerCommand

@@ -125,7 +125,7 @@ def changes_between(before: Settings, after: Settings) -> Iterator[tuple[str, st
 
 
 def merged(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str, Any]:
-    """Merge the changes made by two commands of one request, keeping each setting's first old value and last new value."""
+    """Merge the changes of two commands in one request, keeping each setting's first old value and last new value."""
     kept = {name: value for name, value in earlier.items() if name.startswith((BEFORE, AFTER))}
     known = {BEFORE + name.partition(".")[2] for name in kept}
     return kept | {name: value for name, value in later.items() if name not in known}

@@ -16,7 +16,7 @@ class Subject(Frozen, kw_only=False):
     is_gone: bool = False
 
 
-def subjects_of(command: c.Command) -> tuple[Subject, ...]:  # noqa: PLR0911, PLR0912 - one arm a kind
+def subjects_of(command: c.Command) -> tuple[Subject, ...]:  # noqa: PLR0911, PLR0912 - one branch per kind
     """Return the objects that a command changes.
 
     Runs, agents and triggered schedules are reported in other fields of the `Outcome`.

@@ -180,7 +180,7 @@ def _is_by_ref(tx: Transaction) -> bool:
 
 
 def _claim_alone(tx: Transaction, row: dict[str, object]) -> None:
-    """Claim a commit status as command version 4 does: a status has a single run, the newest one of the highest rank."""
+    """Claim a commit status as command version 4 does: a status has one run, the newest of the highest rank."""
     tx.db.execute(f"DELETE FROM commit_status WHERE {_OF_STATUS} AND rank <= :rank", row)
     if tx.db.execute(f"SELECT 1 FROM commit_status WHERE {_OF_STATUS}", row).fetchone() is None:
         tx.db.execute(_CLAIM, row)

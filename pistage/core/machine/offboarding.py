@@ -112,7 +112,9 @@ def _refuse_for_leaver(tx: Transaction, command: c.Command) -> None:
             is_orphan = is_submitted and _lacks(tx, starter, project, Role.RUNNER)
             if is_orphan and _lacks(tx, command.owner, project, Role.EDITOR):
                 message = f"this run is of {starter}, who has lost their role, so only an editor may retry it"
-                raise PistageError(Code.FORBIDDEN, message, hint="ask an editor to read its definition first")
+                raise PistageError(
+                    Code.FORBIDDEN, message, hint="ask an editor to review the pipeline file and retry it"
+                )
             sender, is_refused = command.owner, _lacks(tx, command.owner, project, Role.RUNNER)
         case _:
             return

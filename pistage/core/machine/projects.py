@@ -131,7 +131,7 @@ def _remove(tx: Transaction, command: c.RemoveProject) -> dict[str, object]:
         raise PistageError(
             Code.CONFLICT,
             f"project {name} has {_counted(count, 'unfinished run')}",
-            hint=f"wait, or end them with `pistage cancel`; `pistage ps --project {shlex.quote(name)}` lists them",
+            hint=f"wait, or stop them with `pistage cancel`; `pistage ps --project {shlex.quote(name)}` lists them",
         )
     if not command.is_purged:
         _refuse_unless_empty(tx, name)
@@ -151,7 +151,7 @@ def _refuse_unless_empty(tx: Transaction, name: str) -> None:
         raise PistageError(
             Code.CONFLICT,
             f"project {name} still has {', '.join(left)}",
-            hint=f"`pistage project rm {shlex.quote(name)} --purge`, or ?purge=1, removes all of that for good",
+            hint=f"`pistage project rm {shlex.quote(name)} --purge`, or ?purge=1, deletes all of that permanently",
         )
 
 

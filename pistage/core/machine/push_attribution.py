@@ -1,4 +1,4 @@
-"""Attributes a commit to the accounts that pushed it, using all pushes to the ref since the last commit that had a run."""
+"""Attributes a commit to the accounts that pushed it, using all pushes to the ref since its last run."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def of_last_push(db: sqlite3.Connection, repository_id: str, ref: str, commit: s
 
 
 def joined(own: Causes, earlier: Causes) -> Causes:
-    """Merge two `Causes`. Spans of `earlier` that are fully traced are dropped, because only their accounts are needed."""
+    """Merge two `Causes`. Fully traced spans of `earlier` are dropped, because only their accounts are needed."""
     spans = tuple(dict.fromkeys((*own.spans, *(span for span in earlier.spans if not span.is_traced))))
     has_gap = own.has_gap or earlier.has_gap or len(spans) > _SPANS_MAX
     accounts = tuple(sorted({*own.accounts, *earlier.accounts}))

@@ -34,7 +34,7 @@ def _known(db: sqlite3.Connection) -> int:
         raise PistageError(
             Code.STORAGE,
             "this state was written by an earlier version of Pistage, which was never released",
-            hint="begin with an empty data_dir",
+            hint="start with an empty data_dir",
         )
     if schema > SCHEMA:
         raise PistageError(

@@ -121,7 +121,7 @@ class _Backup:
                 self._note(f"the artifact {title}", flaws[bundle])
                 self._taken.artifacts += 1
             for run in backup_queries.runs_with_output(db):
-                self._note(f"the output of {run.title}", await self._save_output(run, is_known=run.id in ended))
+                self._note(f"the logs of {run.title}", await self._save_output(run, is_known=run.id in ended))
                 self._taken.runs += 1
         return self._taken
 
@@ -141,7 +141,7 @@ class _Backup:
                 raise PistageError(
                     Code.CONFLICT,
                     f"{self._previous} is a backup of another cluster",
-                    hint="if the masters have lost their data, restore it; else name another directory",
+                    hint="if the masters have lost their data, restore it; otherwise choose another directory",
                 )
             return backup_queries.ended_runs(db)
         return set()  # the previous snapshot is corrupt

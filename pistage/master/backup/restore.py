@@ -53,7 +53,7 @@ def find_backup(path: Path) -> BackupSource:
         raise PistageError(
             Code.USAGE,
             f"{path} holds no backup",
-            hint="name what `pistage cluster backup` or `pistage cluster snapshot` has written",
+            hint="give a path that `pistage cluster backup` or `pistage cluster snapshot` has written",
         )
     return BackupSource(found / STATE, found)
 
@@ -103,7 +103,7 @@ class RestoredContents:
                 for run, (flaw, place) in zip(some, results, strict=True):
                     self.runs += not flaw
                     if flaw:
-                        self.unreadable.append(Unreadable(f"the output of {run.title}", flaw))
+                        self.unreadable.append(Unreadable(f"the logs of {run.title}", flaw))
                     if place:
                         restores.note_archived(db, run.id, self._url, place)
 

@@ -34,11 +34,11 @@ def undone(db: sqlite3.Connection) -> Iterator[str]:
     if count := effects.due_count:
         yield f"- notifications and downstream runs that were pending then are repeated: {count}"
     if count := effects.skipping_schedule_count:
-        yield f"- schedules skip their times until now, since they may have fired for them: {count}"
+        yield f"- schedules skip their occurrences until now, because these may have run already: {count}"
     if names := effects.unseen_repositories:
         yield (
-            "- what was pushed to these repositories until the masters have read them again gets cancelled runs,"
-            f" since it may have run already; retry what is to run: {_listed(names)}"
+            "- commits pushed to these repositories before the masters read them again get cancelled runs,"
+            f" because they may have run already; retry the runs that you need: {_listed(names)}"
         )
     if agents := effects.admitted_agents:
         yield f"- these agents are admitted; revoke any that you revoked since: {_listed(agents)}"
@@ -58,7 +58,7 @@ def undone(db: sqlite3.Connection) -> Iterator[str]:
         "then: repeat later changes"
     )
     if number := meta.counted_from(db):
-        yield f"runs, and versions of actions and secrets, are counted on from {number + 1}"
+        yield f"runs, and versions of actions and secrets, are numbered from {number + 1}"
 
 
 def _listed(names: Sequence[str]) -> str:

@@ -113,7 +113,7 @@ class PageSums:
                 if number in in_log:
                     continue
                 if number > pages or zlib.crc32(page) != self._sums[number - 1]:
-                    raise damaged(self.path, f"its page {number} is not what was written")
+                    raise damaged(self.path, f"page {number} does not match its checksum")
         return mark
 
     def opened(self, *, timeout_s: float = 5.0, cached_statements: int = 128) -> ChecksummedConnection:
@@ -213,12 +213,12 @@ class PageSums:
         raw = self._sums_path.read_bytes()
         body, check = raw[:-4], raw[-4:]
         if len(raw) < _HEAD.size + 4 or zlib.crc32(body).to_bytes(4, "little") != check or body[:8] != _MAGIC:
-            raise damaged(self._sums_path, "it is not what was written")
+            raise damaged(self._sums_path, "its header or checksum is invalid")
         _, self._page_size, mark, pages = _HEAD.unpack_from(body)
         self._sums = array("I")
         self._sums.frombytes(body[_HEAD.size :])
         if len(self._sums) != pages:
-            raise damaged(self._sums_path, "it is cut off")
+            raise damaged(self._sums_path, "it is truncated")
         return int(mark)
 
     def _write(self, mark: int) -> None:

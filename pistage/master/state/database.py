@@ -75,7 +75,9 @@ class StateDatabase:
             if mark := self._sums.verify():
                 with closing(open_read_only(path)) as db:
                     if (known := machine.position(db).index) < mark:
-                        raise damaged(path.with_name(f"{path.name}-wal"), f"it has lost what came after {known}")
+                        raise damaged(
+                            path.with_name(f"{path.name}-wal"), f"the entries after index {known} are missing"
+                        )
             # No timeout: there is no other writer, and a checkpoint must not wait for a reader.
             self._db = self._sums.opened(timeout_s=0, cached_statements=512)
             self._db.execute("PRAGMA journal_mode = WAL")
@@ -106,7 +108,7 @@ class StateDatabase:
         Raise DamagedError if the file is missing, instead of creating it.
         """
         if not path.exists():
-            raise damaged(path, "it was fetched, and is gone")
+            raise damaged(path, "it was fetched from another master, but the file is missing")
         return cls(path)
 
     def prepare(self, entries: Sequence[raft.Entry], slice_s: float) -> bool:
@@ -224,7 +226,7 @@ class StateDatabase:
         except (OSError, sqlite3.OperationalError) as error:
             if not is_disk_full(error, self.path):
                 raise
-            log.warning("the disk is full: the state stays in its write-ahead log for now")
+            log.warning("the disk is full: the state checkpoint failed and will be retried")
 
     def _checkpoint_if_due(self) -> None:
         # Raft log entries can be deleted only once the state is durable.
@@ -244,7 +246,7 @@ class StateDatabase:
                 os.fsync(file.fileno())
             sync_directory(self.path.parent)
         except OSError as error:  # this master stops anyway, and the others will detect the divergence again
-            log.error("%s is damaged, but that could not be recorded beside it: %s", self.path, error)
+            log.error("%s is damaged, but the marker file for that could not be written: %s", self.path, error)
 
     def stop_waiting_for_space(self) -> None:
         """Interrupt an `apply` call that is waiting for disk space. Thread-safe."""
@@ -280,7 +282,7 @@ def _digest(before: bytes, entry: raft.Entry, outcome: Outcome) -> bytes:
 
 
 def connect_reader(path: Path) -> sqlite3.Connection:
-    """Open a blocking read-only connection for use in a thread. Like the connections of `Reader`, it never checkpoints."""
+    """Open a blocking read-only connection for use in a thread. Like those of `Reader`, it never checkpoints."""
     db = open_read_only(path)
     db.execute("PRAGMA wal_autocheckpoint = 0")
     return db

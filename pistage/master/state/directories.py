@@ -55,7 +55,7 @@ def disk_full() -> PistageError:
     return PistageError(
         Code.STORAGE,
         "the master's disk is full",
-        hint="free some space on it; a change that was under way may take effect then",
+        hint="free some space on it; a change that was in progress may then still take effect",
     )
 
 

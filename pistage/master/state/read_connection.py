@@ -26,7 +26,7 @@ class LoopTurn:
         self._spent_s: float | None = None  # None until the first query of this iteration
 
     async def until_time_is_left(self) -> None:
-        while (self._spent_s or 0.0) > _TURN_S:  # noqa: ASYNC110 - the next turn is what it waits for
+        while (self._spent_s or 0.0) > _TURN_S:  # noqa: ASYNC110 - waits for the next loop iteration
             await asyncio.sleep(0)
 
     def spend(self, seconds: float) -> None:

@@ -94,7 +94,7 @@ def _copy_checked(state_path: Path, to: Path) -> int:
         to.unlink(missing_ok=True)  # the partial copy may have filled the disk
         if error.sqlite_errorcode in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}:
             raise damaged(state_path, str(error)) from None
-        raise PistageError(Code.STORAGE, f"no snapshot can be made: {error}", hint="is the disk full?") from None
+        raise PistageError(Code.STORAGE, f"cannot create a snapshot: {error}", hint="is the disk full?") from None
     try:
         return read_position(to).base.index
     except PistageError as error:
@@ -148,7 +148,7 @@ def manifest_of(path: Path, index: int) -> Manifest:
 def check_part(manifest: Manifest, number: int, part: bytes) -> None:
     """Raise PistageError `storage` unless a snapshot chunk matches its checksum in the manifest."""
     if hashlib.sha256(part).hexdigest() != manifest.sha256[number]:
-        raise PistageError(Code.STORAGE, f"part {number} of the snapshot is damaged", hint="it is fetched again")
+        raise PistageError(Code.STORAGE, f"part {number} of the snapshot is damaged", hint="it will be fetched again")
 
 
 def manifest_to_json(manifest: Manifest) -> object:

@@ -81,7 +81,9 @@ def known_account(tx: Transaction, name: str) -> Account:
 
 def no_user(name: str) -> PistageError:
     """Return the error for an unknown user name."""
-    return PistageError(Code.NOT_FOUND, f"no user {name[:70]!r}", hint="an operator adds one: pistage user add NAME")
+    return PistageError(
+        Code.NOT_FOUND, f"no user {name[:70]!r}", hint="a cluster administrator can run pistage user add NAME"
+    )
 
 
 def add_user(tx: Transaction, command: c.AddUser) -> bool:
@@ -116,7 +118,7 @@ def claim_name(tx: Transaction, name: str) -> None:
         raise PistageError(Code.CONFLICT, f"there is a user {name!r} already; nothing was changed", hint=hint)
     if row := tx.db.execute("SELECT user FROM former_user WHERE name = ? AND user IS NOT NULL", (name,)).fetchone():
         message = f"{name!r} was the name of {row[0] or 'a removed user'} before a rename, and is given to nobody else"
-        raise PistageError(Code.CONFLICT, message, hint="choose another name: definitions may still name this one")
+        raise PistageError(Code.CONFLICT, message, hint="choose another name: pipeline files may still use this one")
     _remove_logins(tx, name)  # a session may have been created while an earlier user with this name was being removed
     if command_version(tx.db) >= versions.DEPARTURES_SINCE:
         owners.disown(tx, name)
@@ -185,7 +187,9 @@ def _create_token(tx: Transaction, command: c.CreateToken) -> int:
     rows.remove_tokens(tx, "user = ? AND ends_at <= ?", (user, tx.at))
     if tx.db.execute(_IS_MADE, (command.id, user, command.owner)).fetchone():
         message = f"this request has made the token {command.id} already, whose secret is shown only once"
-        raise PistageError(Code.CONFLICT, message, hint="revoke it, and make another", details={"token_id": command.id})
+        raise PistageError(
+            Code.CONFLICT, message, hint="revoke it and create another", details={"token_id": command.id}
+        )
     if tx.db.execute("SELECT COUNT(*) FROM token WHERE user = ?", (user,)).fetchone()[0] >= limits.USER_TOKENS_MAX:
         message = f"{user!r} has {limits.USER_TOKENS_MAX:,} tokens already"
         raise PistageError(Code.CONFLICT, message, hint="revoke some: pistage token rm ID")

@@ -89,7 +89,7 @@ def note(tx: Transaction, user: str, provider: str, account_id: str, login: str)
     count = tx.db.execute("SELECT COUNT(*) FROM linked_account WHERE user = ?", (user,)).fetchone()[0]
     if count > limits.USER_LINKS_MAX:
         message = f"{user} has {limits.USER_LINKS_MAX} linked accounts and logins already"
-        raise PistageError(Code.CONFLICT, message, hint=f"an operator removes some: pistage user unlink {user}")
+        raise PistageError(Code.CONFLICT, message, hint=f"a cluster administrator can run pistage user unlink {user}")
 
 
 def unlink(tx: Transaction, command: c.UnlinkAccount) -> None:

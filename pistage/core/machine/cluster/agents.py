@@ -49,7 +49,7 @@ def register(tx: Transaction, command: c.RegisterAgent) -> dict[str, object]:
 
 
 def lose(tx: Transaction, command: c.LoseAgent) -> dict[str, object]:
-    """Declare an agent lost, and mark its attempts as lost. Rejected if the agent has reconnected with a later epoch."""
+    """Declare an agent and its attempts lost. Rejected if the agent has reconnected with a later epoch."""
     changed = tx.db.execute(
         "UPDATE agent SET state = 'lost', reason = ?, at = ? WHERE id = ? AND epoch = ? AND state = 'up'",
         (command.reason, command.at, command.agent_id, command.epoch),
@@ -147,7 +147,7 @@ def remove(tx: Transaction, command: c.RemoveAgent) -> dict[str, object]:
         raise PistageError(
             Code.CONFLICT,
             f"agent {row[0]} is at work on {len(live)} task{'s' * (len(live) != 1)}",
-            hint=f"pistage agent drain {row[0]} first, or give its work up with --force",
+            hint=f"run pistage agent drain {row[0]} first, or abandon its tasks with --force",
         )
     if command.keeps_gangs and tx.db.execute(_IS_NEEDED, (command.agent_id,)).fetchone():
         raise PistageError(Code.CONFLICT, f"agent {row[0]} has networks or volumes that unfinished tasks need")

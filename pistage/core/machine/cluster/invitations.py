@@ -58,7 +58,7 @@ WHERE digest IN (SELECT digest FROM agent_invitation ORDER BY ends_at DESC, dige
 """
 
 
-def carry_out(tx: Transaction, command: c.AdmissionCommand) -> dict[str, object]:  # noqa: PLR0911 - one arm each
+def carry_out(tx: Transaction, command: c.AdmissionCommand) -> dict[str, object]:  # noqa: PLR0911 - one branch per command
     """Apply a command for join tokens or agent credentials."""
     match command:
         case c.InviteAgents():
@@ -168,8 +168,8 @@ def _take_id(tx: Transaction, agent_id: str, former: str) -> None:
         raise PistageError(
             Code.CONFLICT,
             f"another agent has the id {agent_id}",
-            hint="remove the file `id` in data_dir to join as a new agent. If this machine takes the place of the other"
-            " one, `pistage agent revoke` that first, or `pistage agent rm` it if it has the cluster's token",
+            hint="remove the file `id` in data_dir to join as a new agent. If this machine replaces the other agent,"
+            " first run `pistage agent revoke` for that agent, or `pistage agent rm` if it uses the cluster token",
         )
     tx.db.execute(
         "UPDATE agent_credential SET revoked_at = ? WHERE agent_id = ? AND revoked_at IS NULL", (tx.at, agent_id)
@@ -181,6 +181,6 @@ def used_invitation() -> PistageError:
     return PistageError(
         Code.UNAUTHENTICATED,
         "this line of `pistage agent token` was used already, or is too old",
-        hint="make a new one; a line also ends when it is revoked, with the token or the session that made it, and when"
-        " its maker is no operator any more",
+        hint="create a new join token; a join token also becomes invalid when it is revoked, when the token or session"
+        " that created it expires, or when its creator loses cluster administrator rights",
     )

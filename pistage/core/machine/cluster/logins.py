@@ -1,4 +1,4 @@
-"""Stores browser sessions, login links and passwords. At the session limit, the least recently used session is evicted."""
+"""Stores browser sessions, login links and passwords. At the limit, the least recently used session is evicted."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def used_link() -> PistageError:
     return PistageError(
         Code.UNAUTHENTICATED,
         "this link has been used, or is too old",
-        hint="log in with your password if you have set one; else `pistage user invite` or `pistage open` makes a link",
+        hint="log in with your password if you have one, or get a link from `pistage user invite` or `pistage open`",
     )
 
 
@@ -122,7 +122,9 @@ def _set_password(tx: Transaction, command: c.SetPassword) -> dict[str, object]:
 
 def _refuse_unless_local(tx: Transaction, user: str) -> None:
     if (kind := known_account(tx, user).kind) is not UserKind.LOCAL:
-        hint = "a service account has only tokens" if kind is UserKind.SERVICE else "they log in by single sign-on"
+        hint = (
+            "a service account has only tokens" if kind is UserKind.SERVICE else "this user logs in with single sign-on"
+        )
         raise PistageError(Code.CONFLICT, f"{user} can have no password", hint=hint)
 
 

@@ -1,4 +1,4 @@
--- From schema 9. Statements end with a semicolon at the end of a line.
+-- Migrates from schema 9. Each statement must end with a semicolon at the end of a line.
 ALTER TABLE repository ADD COLUMN is_lost INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE repository ADD COLUMN is_restored INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE repository ADD COLUMN status_scope TEXT NOT NULL DEFAULT '';

@@ -1,4 +1,4 @@
--- From schema 10. Statements end with a semicolon at the end of a line.
+-- Migrates from schema 10. Each statement must end with a semicolon at the end of a line.
 ALTER TABLE task_key ADD COLUMN files_key TEXT NOT NULL DEFAULT '';
 ALTER TABLE task_key ADD COLUMN patterns TEXT NOT NULL DEFAULT '[]';
 ALTER TABLE task_result ADD COLUMN files_key TEXT NOT NULL DEFAULT '';

@@ -1,4 +1,4 @@
--- From schema 8. Statements end with a semicolon at the end of a line.
+-- Migrates from schema 8. Each statement must end with a semicolon at the end of a line.
 CREATE INDEX artifact_by_bundle ON artifact (bundle);
 CREATE TABLE user (
   name TEXT PRIMARY KEY,

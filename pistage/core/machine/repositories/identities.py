@@ -1,4 +1,4 @@
-"""Records identity data from Git providers: a repository's id, who pushed to its refs, and which branches were deleted."""
+"""Records identity data from Git providers: a repository's id, who pushed to its refs, and deleted branches."""
 
 from __future__ import annotations
 

@@ -99,7 +99,7 @@ def hold_back(tx: Transaction, key: TaskKey, first: TaskKey) -> bool:
 
 
 def ask_again(tx: Transaction, key: TaskKey, change: str) -> None:
-    """Replace a task's pending approval request with a new one whose message starts with a description of the change."""
+    """Replace a task's pending approval request with a new one whose message starts by describing the change."""
     [(message,)] = tx.db.execute(_FORGET, key.id).fetchall()
     task = _planned(tx.db, key.id)
     if task is None or task.approval is None:

@@ -48,7 +48,7 @@ WHERE run_id = ?2 AND position = ?3 AND state = 'waiting' AND until <= ?1 RETURN
 """
 _OF_SAME_COMMIT: Final = f"SELECT run.id, position, task {approval_requests.OF_SAME_COMMIT}"
 _TOO_LATE: Final = "nobody approved it in time"
-_AGAIN: Final = "once the run has ended, pistage retry asks again"
+_AGAIN: Final = "once the run has finished, pistage retry requests approval again"
 
 
 def carry_out(tx: Transaction, command: c.ApprovalCommand) -> dict[str, object]:
@@ -67,7 +67,7 @@ def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
     row = tx.db.execute(_ASKED, (command.run_id, command.task)).fetchone()
     if row is None:
         message = f"the task {command.task!r} does not wait for an approval"
-        raise PistageError(Code.CONFLICT, message, hint="pistage approve lists what does; pistage why says more")
+        raise PistageError(Code.CONFLICT, message, hint="pistage approve lists the waiting tasks; see also pistage why")
     asked, inputs = _Asked(*row), codec.canonical_json(dict(command.inputs))
     verdict = ApprovalState.APPROVED if command.is_approved else ApprovalState.REJECTED
     if (asked.state, asked.decided_by, asked.inputs) == (verdict, command.owner, inputs):
@@ -102,14 +102,14 @@ def _lacks_another(tx: Transaction, command: c.DecideApproval, asked: _Asked, re
     With two approvers, at least one is not the unknown initiator. Both must therefore approve the same inputs.
     """
     if tx.at < review.starters.awaited_until:
-        raise PistageError(Code.CONFLICT, "the forge has not told yet who pushed", hint="try again in some seconds")
+        raise PistageError(Code.CONFLICT, "the forge has not told yet who pushed", hint="try again in a few seconds")
     if not review.takes_two:
         return False
     if asked.first_approver in {None, command.owner, *review.terms.starters}:
         return True
     if asked.inputs != codec.canonical_json(dict(command.inputs)):
         message = f"{asked.first_approver} has approved the task {command.task!r} with other inputs"
-        raise PistageError(Code.CONFLICT, message, hint="give the same ones, which pistage show lists, or reject it")
+        raise PistageError(Code.CONFLICT, message, hint="give the same inputs (see pistage show), or reject the task")
     return False
 
 

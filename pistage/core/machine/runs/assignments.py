@@ -44,7 +44,7 @@ SELECT id, state FROM agent WHERE id = (SELECT {GANG_AGENT} FROM (SELECT ? AS ru
 
 
 def assign(tx: Transaction, command: c.AssignTasks) -> dict[str, object]:
-    """Apply each assignment that is still valid. The result maps each rejected attempt to its reason under `refused`."""
+    """Apply each assignment that is still valid. In the result, `refused` maps rejected attempts to reasons."""
     rooms: dict[str, _Room] = {}
     gangs: dict[tuple[str, str], str | None] = {}
     projects: dict[str, ProjectRoom] = {}

@@ -58,7 +58,7 @@ def hand_to_retry(tx: Transaction, command: c.RetryRun) -> None:
 
 
 def hand_to_later(tx: Transaction, run_id: str, earlier_id: str) -> None:
-    """Copy a run's debug mark to a downstream run, because the debug shell may have changed the upstream run's result."""
+    """Copy a run's debug mark to a downstream run, because the shell may have changed the upstream run's result."""
     if (known := load_mark(tx.db, earlier_id)) is not None:
         _write(tx, run_id, replace(known, is_of_cause=True))
 

@@ -114,7 +114,7 @@ def resume(tx: Transaction, command: c.ResumeTask) -> dict[str, object]:
     chosen = [hold for hold in held if command.step in {None, hold.step}]
     if not chosen:
         message = f"step {command.step} of {title}/{command.task} is not held"
-        raise PistageError(Code.CONFLICT, message, hint=f"held is step {', '.join(hold.step for hold in held)}")
+        raise PistageError(Code.CONFLICT, message, hint=f"paused steps: {', '.join(hold.step for hold in held)}")
     outcome = HoldOutcome.FAILED if command.is_failed else HoldOutcome.RESUMED
     for hold in chosen:
         _order(tx, hold, outcome, by=command.owner, request_key=command.request_key or None)
@@ -124,7 +124,7 @@ def resume(tx: Transaction, command: c.ResumeTask) -> dict[str, object]:
 def _hint(tx: Transaction, run_id: str, title: str, state: str) -> str:
     """Return the hint for a task that is not paused. It may be a matrix whose jobs are paused."""
     if (other := tx.db.execute(_FIRST_HELD, (run_id,)).fetchone()) is not None:
-        return f"name one that is: pistage resume {shlex.quote(f'{title}/{other[0]}')}"
+        return f"to resume a paused task: pistage resume {shlex.quote(f'{title}/{other[0]}')}"
     return hint_without_hold(title, state)
 
 

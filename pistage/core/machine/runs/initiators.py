@@ -113,7 +113,7 @@ def note_schedule(tx: Transaction, run_id: str, name: str) -> None:
 
 
 def note_manual_start(tx: Transaction, run_id: str) -> None:
-    """Record the accounts that pushed a manual run's commit as initiators, in addition to the user who started the run."""
+    """Record the accounts that pushed a manual run's commit as initiators, as well as the user who started it."""
     _, _, repository_id, ref, commit, _ = tx.db.execute(_CAUSES, (run_id,)).fetchone()
     note_causes(tx, run_id, pushes.of_past_commit(tx.db, repository_id, ref, commit))
 

@@ -115,7 +115,7 @@ def _free_name(name: str, taken: dict[str, int]) -> str:
 
 
 class _Demands:
-    """Computes and caches the agent requirements of matrix jobs: those of the matrix, plus each job's own constraints."""
+    """A cache of the agent requirements of matrix jobs: those of the matrix, plus each job's own constraints."""
 
     def __init__(self, db: sqlite3.Connection, key: TaskKey) -> None:
         row = db.execute("SELECT demand, may_fail FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()

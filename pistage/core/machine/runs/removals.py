@@ -57,7 +57,7 @@ def remove(tx: Transaction, command: c.RemoveRuns) -> dict[str, object]:
     return {"removed": list(tx.dropped), "refused": refused}
 
 
-def _reason_to_keep(tx: Transaction, run_id: str) -> tuple[str, str] | None:  # noqa: PLR0911 - one return a reason
+def _reason_to_keep(tx: Transaction, run_id: str) -> tuple[str, str] | None:  # noqa: PLR0911 - one return per reason
     row = tx.db.execute(_RUN, (tx.at, run_id)).fetchone()
     if row is None:
         return "it is not there", "see pistage ps"

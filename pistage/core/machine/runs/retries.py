@@ -104,7 +104,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
         raise PistageError(
             Code.CONFLICT,
             f"{name}#{old_number} has nothing to try again: {plan.refusal}",
-            hint=f"once that is mended: {again}",
+            hint=f"once that is fixed: {again}",
         )
     stranger = untrusted.stranger_of(tx, is_untrusted=bool(is_untrusted), known=stranger, run_id=command.retry_of)
     space = untrusted.group_space(project, stranger, repository_id)

@@ -40,12 +40,12 @@ _RUN_COLUMNS = """
 id project name number owner started_by schedule_id nominal state reason priority queue concurrency concurrency_limit
 notes is_pinned output_dropped_reason created_at finished_at output_bytes is_untrusted stranger repository git_event
 git_file git_ref git_commit pull_request plan source timezone caption is_backfill
-""".split()  # noqa: SIM905 - a line for each would take a page
+""".split()  # noqa: SIM905 - one line per column would fill a page
 _TASK_COLUMNS = """
 run_id ready_at finished_at position name state reason needs run_when is_skip_planned gang has_volumes demand
 queue_timeout_ms cpus_milli memory_bytes gpus attempts failures legs_max fails_fast may_fail late_state
 reuse_state spec
-""".split()  # noqa: SIM905 - the same
+""".split()  # noqa: SIM905 - as above
 _INSERT_RUN = f"""
 INSERT INTO run ({", ".join(_RUN_COLUMNS)}, identity)
 SELECT *, {IDENTITY_OF_ACTION} FROM (SELECT {", ".join(f"? AS {name}" for name in _RUN_COLUMNS)}) AS run

@@ -174,7 +174,7 @@ def _refuse_circles(tx: Transaction, command: c.PutAfter) -> None:
             raise PistageError(
                 Code.CONFLICT,
                 f"each would come after the other without end: {names} → {command.definition}",
-                hint="take one of them out of the circle; pistage after ls shows what comes after what",
+                hint="remove one `after` trigger to break the cycle; pistage after ls lists them",
             )
         following = tx.db.execute(_NEXT, (command.project, name, command.definition)).fetchall()
         for (after,) in following:

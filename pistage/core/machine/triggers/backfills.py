@@ -35,7 +35,7 @@ def start(tx: Transaction, command: c.StartBackfill) -> dict[str, object]:
         raise PistageError(Code.CONFLICT, "the schedule was changed just now", hint="try again")
     if last is not None and not last.is_over:
         message = f"the backfill by {last.owner} from {last.first_day} to {last.last_day} has not ended"
-        raise PistageError(Code.CONFLICT, message, hint="a schedule has one at a time: wait for it, or use --cancel")
+        raise PistageError(Code.CONFLICT, message, hint="only one backfill can run at a time: wait, or use --cancel")
     backfill_rows.save(tx, new)
     return {"is_new": True}
 

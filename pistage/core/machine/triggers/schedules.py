@@ -166,7 +166,7 @@ def _refuse_too_many(tx: Transaction, command: c.PutSchedules, known: Collection
 
 def delete(tx: Transaction, command: c.DeleteSchedule) -> dict[str, object]:
     """Delete a schedule, unless it is declared in a repository's pipeline file."""
-    hint = "take it out of that file on the default branch, or use pistage cron pause"
+    hint = "remove it from that file on the default branch, or use pistage cron pause"
     _refuse_if_of_repository(tx, command.project, command.name, hint)
     drop(tx, _required(tx, command.project, command.name))
     return {}

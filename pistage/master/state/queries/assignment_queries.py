@@ -65,7 +65,9 @@ async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun 
         return Result(state=State.FAILED, failure=FailureClass.REFUSED, reason=str(refusal))
     except PistageError as error:  # one unreadable row must not block the other assignments
         log.error("attempt=%s cannot be assigned: %s", row["id"], error)
-        return Result(state=State.FAILED, failure=FailureClass.REFUSED, reason=f"it cannot be read: {error}")
+        return Result(
+            state=State.FAILED, failure=FailureClass.REFUSED, reason=f"the stored task cannot be read: {error}"
+        )
 
 
 @lru_cache(maxsize=1024)
@@ -80,7 +82,7 @@ def _mismatch(demand: str, info: str, *, is_untrusted: bool) -> str | None:
 
 @lru_cache(maxsize=1024)
 def _has(info: str, feature: Feature) -> bool:
-    """Return whether an agent supports a feature. Older agents reject an assignment that has a field they do not know."""
+    """Return whether an agent supports a feature. Older agents reject an assignment with an unknown field."""
     return feature in codec.from_json(AgentInfo, info).features
 
 

@@ -95,7 +95,7 @@ def cache_bundles(db: sqlite3.Connection) -> list[str]:
 
 
 class RestoreEffects(Frozen):
-    """The parts of a restored state that may have changed since the backup. Runs and agents are given by display name."""
+    """The parts of a restored state that may have changed since the backup. Runs and agents have display names."""
 
     unfinished_runs: list[str]
     cancelled_runs: list[str]

@@ -149,7 +149,7 @@ WHERE attempt.id = ?1 AND attempt.fence = ?2 AND attempt.agent_id = COALESCE(?3,
 
 
 async def artifact_bytes(snapshot: Snapshot, attempt: StoringAttempt, name: str) -> int:
-    """Return the total size of a run's artifacts, excluding the one that this attempt's artifact `name` will replace."""
+    """Return the total size of a run's artifacts, except the one that this attempt's artifact `name` replaces."""
     return int(await snapshot.value(_OTHER_BYTES, (attempt.run_id, attempt.position, name)))
 
 

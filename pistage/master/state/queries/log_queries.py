@@ -45,7 +45,7 @@ class AttemptOrigin(NamedTuple):
     matrix: str | None = None
 
     def is_of(self, task: str | None) -> bool:
-        """Return whether the attempt belongs to the named task or to one of its matrix jobs. None matches every task."""
+        """Return whether the attempt belongs to the named task or its matrix jobs. None matches every task."""
         return task is None or task in {self.task, self.matrix}
 
 

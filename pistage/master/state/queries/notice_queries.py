@@ -110,7 +110,7 @@ def _receiver(row: Row) -> Receiver:
         receiver: Receiver = codec.from_json(Receiver, row["spec"])
         return replace(receiver, body=notify.body or receiver.body) if notify is not None else receiver
     if notify is None or not notify.url:
-        raise PistageError(Code.INTERNAL, "it has no receiver")
+        raise PistageError(Code.INTERNAL, "it has no notification channel or URL")
     return Receiver(url=notify.url, body=notify.body, format=format_at(notify.url, is_new=False))
 
 
@@ -137,7 +137,7 @@ ORDER BY state IN ('succeeded', 'skipped'), position LIMIT ?
 async def _told(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent:
     run = await snapshot.row(_RUN, (run_id,))
     if run is None:
-        raise PistageError(Code.INTERNAL, "its run is not there")
+        raise PistageError(Code.INTERNAL, "its run does not exist")
     trigger: Trigger = codec.from_json(Trigger, run["started_by"])
     rows = await snapshot.rows(_TASKS, (run_id, limits.NOTICE_TASKS_MAX))
     count = int(await snapshot.value("SELECT COUNT(*) FROM task WHERE run_id = ?", (run_id,)))
@@ -192,7 +192,7 @@ def _with_approval(told: NoticeContent, row: Row | None) -> NoticeContent:
     The run's `reason` describes the request, so that body templates written for finished runs still work.
     """
     if row is None:
-        raise PistageError(Code.INTERNAL, "its approval is not there")
+        raise PistageError(Code.INTERNAL, "its approval request does not exist")
     view = approval_queries.approval_view(row)
     asked = {key: view[key] for key in ("task", "by", "command", "asked_at", "until")}
     asked["message"] = _printable(view["message"], limits.APPROVAL_TEXT_CHARS_MAX)
@@ -235,7 +235,9 @@ async def receiver(snapshot: Snapshot, project: str, name: str) -> Row:
     """Return the named notification channel, or raise PistageError `not_found`."""
     row = await snapshot.row(f"{_RECEIVERS} AND name = ?", (project, name))
     if row is None:
-        raise PistageError(Code.NOT_FOUND, f"no receiver {name[:100]!r}", hint="pistage notification ls lists them")
+        raise PistageError(
+            Code.NOT_FOUND, f"no notification channel {name[:100]!r}", hint="see pistage notification ls"
+        )
     return row
 
 

@@ -74,7 +74,7 @@ async def source_of(snapshot: Snapshot, schedule_id: str) -> str:
 
 
 async def commit_of(snapshot: Snapshot, schedule_id: str) -> Commit | None:
-    """Return the commit that a repository's schedule runs, or None for a deleted schedule or one without a repository."""
+    """Return the commit that a repository's schedule runs, or None if the schedule is deleted or has no repository."""
     if (row := await snapshot.row(_COMMIT, (schedule_id,))) is None:
         return None
     stored: StoredCommit = codec.from_json(StoredCommit, row["spec"])
@@ -123,7 +123,7 @@ def _readable(rows: Iterable[Row]) -> Iterator[EnabledSchedule]:
         try:
             schedule = codec.from_json(Schedule, fields.pop("spec"))
         except PistageError as error:  # one unreadable row must not block the other schedules
-            log.error("schedule=%s does not fire: %s", row["name"], error)
+            log.error("schedule=%s cannot be read and will not run: %s", row["name"], error)
         else:
             yield EnabledSchedule(schedule=schedule, **fields)
 

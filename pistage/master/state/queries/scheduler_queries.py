@@ -127,7 +127,7 @@ def _agent(row: Row) -> AgentChanged | None:
     try:
         return agent_in(tuple(row))
     except PistageError as error:  # one unreadable row must not block the other agents
-        log.error("an agent gets no work: %s", error)
+        log.error("an agent's record cannot be read, so it will get no tasks: %s", error)
         return None
 
 

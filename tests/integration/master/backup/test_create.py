@@ -50,7 +50,7 @@ async def test_the_next_backup_links_what_is_whole_and_fetches_what_is_new_or_da
     damaged = {path.relative_to(first) for path in (block, stream)}
     assert fetched == {Path("state.backup"), Path(f"logs/{rotten}/index"), *damaged}
     lost = [one.what for one in restore(tmp_path / "1", first).unreadable]
-    assert lost == ["the output of Hello#2", "the artifact Hello#2 main/out"]
+    assert lost == ["the logs of Hello#2", "the artifact Hello#2 main/out"]
     shutil.rmtree(first)
     assert restore(tmp_path / "2", tmp_path / "backups").unreadable == []
 
@@ -64,7 +64,7 @@ async def test_a_backup_lists_what_the_masters_have_lost_and_keeps_the_rest(tmp_
         taken = await back_up(api, tmp_path / "backups")
     assert list(map(str, taken.unreadable)) == [
         "the artifact Hello#1 main/out: no master has 1 of its 3 blocks",
-        f"the output of Hello#1: {len(printed('lost')):,} bytes are missing",
+        f"the logs of Hello#1: {len(printed('lost')):,} bytes are missing",
     ]
     contents = restore(tmp_path / "new", taken.path)
     assert (contents.runs, contents.artifacts, len(contents.unreadable)) == (1, 1, 2)
@@ -101,7 +101,7 @@ async def test_a_file_of_a_backup_that_cannot_be_read_costs_only_its_run(tmp_pat
     sealed.unlink()
     sealed.symlink_to("nothing")
     contents = restore(tmp_path / "new", taken.path)
-    assert (contents.runs, [one.what for one in contents.unreadable]) == (1, ["the output of Hello#1"])
+    assert (contents.runs, [one.what for one in contents.unreadable]) == (1, ["the logs of Hello#1"])
 
 
 async def test_the_snapshot_that_a_killed_backup_left_is_in_no_backup(tmp_path: Path) -> None:

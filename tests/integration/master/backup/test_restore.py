@@ -69,7 +69,7 @@ async def test_what_an_archive_did_not_give_is_listed_and_fetched_once_it_answer
     (tmp_path / "archive").write_text("no directory")
     lost = restore(tmp_path / "new", tmp_path / "snapshot", archive).unreadable
     assert [(one.what, archive in one.why) for one in lost] == [
-        ("the output of Hello#1", True),
+        ("the logs of Hello#1", True),
         ("the artifact Hello#1 main/out", True),
     ]
     (tmp_path / "archive").unlink()
@@ -88,7 +88,7 @@ async def test_output_that_a_backup_leaves_to_the_archive_is_looked_for_there(tm
     assert taken.unreadable == restore(tmp_path / "1", taken.path, archive).unreadable == []
     shutil.rmtree(next(tmp_path.glob(f"archive/*/{run_id}")))
     [lost] = restore(tmp_path / "2", taken.path, archive).unreadable
-    assert str(lost).startswith(f"the output of Hello#1: the archive {archive} has lost")
+    assert str(lost).startswith(f"the logs of Hello#1: the archive {archive} has lost")
 
 
 @pytest.mark.parametrize("source", ["backups", "snapshot"])
@@ -176,12 +176,12 @@ async def test_a_restore_lists_what_it_undoes_and_cannot_read(
     assert await restored_by_verb(tmp_path / "new", tmp_path / "snapshot") == 0
     out, said = capsys.readouterr()
     assert [line.partition(":")[0] for line in out.splitlines()] == [
-        "cannot read the output of Hello#1",
+        "cannot read the logs of Hello#1",
         "cannot read the artifact Hello#1 main/out",
     ]
     assert "may repeat work that they did since: Hello#2\n" in said
     assert f"revoke any that you revoked since: {joins['agent_id']}\n" in said
-    assert "schedules skip their times until now" in said
+    assert "schedules skip their occurrences until now" in said
     assert "pistage cluster confirm" in said
     assert await restored_by_verb(tmp_path / "trial", tmp_path / "snapshot", "--trial") == 7
     assert f"--role master --data-dir {tmp_path / 'trial'}" in capsys.readouterr().err

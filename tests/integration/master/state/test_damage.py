@@ -350,6 +350,6 @@ def test_a_snapshot_on_a_full_disk_leaves_no_file_behind(tmp_path: Path, monkeyp
         raise error
 
     monkeypatch.setattr("pistage.master.state.snapshots.copy_state", full)
-    with pytest.raises(PistageError, match="no snapshot can be made"):
+    with pytest.raises(PistageError, match="cannot create a snapshot"):
         Snapshots(tmp_path / "snapshots").offer(tmp_path / "state.db", 1)
     assert not any((tmp_path / "snapshots").iterdir())

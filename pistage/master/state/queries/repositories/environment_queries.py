@@ -41,7 +41,7 @@ ORDER BY name LIMIT ?3
 
 
 async def page(snapshot: Snapshot, project: str, after: str, count: int, *, pipeline: str | None) -> list[Row]:
-    """Return a page of environments, ordered by name. With `pipeline`, return only those that it has deployments for."""
+    """Return a page of environments, ordered by name. With `pipeline`, return only those that it deploys to."""
     return await snapshot.rows(_PAGE, (project, after, count, pipeline))
 
 

@@ -141,7 +141,7 @@ async def pull_request_runs(snapshot: Snapshot, repository: Row, commit: str) ->
 
 
 def due_files(head: Row) -> dict[str, bool]:
-    """Map each pipeline file to whether the ref's commit required a run of it. The result is empty if that is unknown."""
+    """Map each pipeline file to whether the ref's commit required a run of it. Empty if that is unknown."""
     if head["skips"] is None:
         return {}
     skips = json.loads(head["skips"])

@@ -1,4 +1,4 @@
-"""API response types for users, API tokens and project members. A token's secret is returned only when it is created."""
+"""API response types for users, API tokens and project members. A token's secret is returned only on creation."""
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@ from typing import TypedDict
 
 
 class Hold(TypedDict, total=False):
-    """A current or past pause of a failed step. While the step is paused, its container stays available for debugging."""
+    """A current or past pause of a failed step. A paused step's container stays available for debugging."""
 
     number: int  # sequence number within the attempt
     step: str

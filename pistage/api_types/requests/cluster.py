@@ -24,7 +24,7 @@ _TARGET: Final = r"(/([A-Za-z0-9_.~!$+&'()*,;=:@%?-][A-Za-z0-9_.~!$+&'()*,;=:@%?
 def _can_be_asked_for(labels: dict[str, str]) -> dict[str, str]:
     for key, value in labels.items():
         if not (is_label(key) and is_label_value(value)):
-            raise ValueError(f"no task could ask for {f'{key}={value}'[:200]!r}; expected one such as zone=prod")
+            raise ValueError(f"invalid label {f'{key}={value}'[:200]!r}; expected a label such as zone=prod")
     return labels
 
 

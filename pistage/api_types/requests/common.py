@@ -53,7 +53,7 @@ Parameters = Annotated[
 
 def _one_line(text: str) -> str:
     if not text.isprintable() or text != text.strip():
-        raise ValueError("expected one line of text, without spaces at its ends")
+        raise ValueError("expected one line of text, without leading or trailing spaces")
     return text
 
 

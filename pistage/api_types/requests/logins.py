@@ -19,7 +19,7 @@ class PasswordBody(Body):
 
 
 class DeviceLoginBody(Body):
-    """The project to restrict a terminal's API token to. By default the token is valid in all of the user's projects."""
+    """The project to restrict a terminal's API token to. By default it is valid in all of the user's projects."""
 
     project: Annotated[str, Meta(min_length=1, max_length=limits.NAME_CHARS_MAX)] | None = None
 

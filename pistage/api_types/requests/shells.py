@@ -17,9 +17,11 @@ _NO_TEXT: Final = re.compile(r"[\0\ud800-\udfff]")
 
 def _checked(words: list[str]) -> list[str]:
     if any(_NO_TEXT.search(word) for word in words):
-        raise ValueError("the words of a command are UTF-8 without a zero byte: send other bytes as its input")
+        raise ValueError("command arguments must be UTF-8 without NUL bytes; send other bytes on standard input")
     if sum(len(word.encode()) + 1 for word in words) > limits.SHELL_COMMAND_BYTES_MAX:
-        raise ValueError(f"a command has at most {limits.SHELL_COMMAND_BYTES_MAX:,} bytes: send more as its input")
+        raise ValueError(
+            f"a command is limited to {limits.SHELL_COMMAND_BYTES_MAX:,} bytes; use standard input for more"
+        )
     return words
 
 
@@ -34,7 +36,7 @@ class TerminalBody(Body):
 
 
 class ShellBody(Body):
-    """The task and step in which to open a debug shell. `step` is an id or a name. The default `command` is bash or sh."""
+    """The task and step to open a debug shell in. `step` is an id or a name. The default `command` is bash or sh."""
 
     task: Annotated[str, Meta(max_length=limits.REASON_CHARS_MAX)]
     step: Annotated[str, Meta(max_length=limits.REASON_CHARS_MAX)] | None = None

@@ -25,14 +25,14 @@ def _with_parameters(schedule: object) -> object:
 
 
 class ScheduleBody(RunSource):
-    """The action or pipeline file that a schedule runs, and when. `schedule` has the same format as in a pipeline file."""
+    """The action or pipeline file that a schedule runs, and when. `schedule` uses the pipeline file syntax."""
 
     start_node: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
     schedule: Annotated[dict[str, Any], BeforeValidator(_with_parameters)]
 
 
 class ScheduleRunBody(Body):
-    """A manual run of a schedule: the past scheduled time that it is for, and parameters that override the schedule's."""
+    """A manual run of a schedule: the past occurrence that it is for, and parameters that override the schedule's."""
 
     at: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
     parameters: Parameters = field(default_factory=dict, name="with")

@@ -67,7 +67,7 @@ def refuse_if_used(request: web.Request, what: str, dependents: list[Dependent])
         raise PistageError(
             Code.CONFLICT,
             f"{what} is used by {named}{more}",
-            hint="change or remove these first, or remove it all the same with --force",
+            hint="change or remove these first, or use --force to remove it anyway",
             details={"used_by": dependents},
         )
 

@@ -83,7 +83,7 @@ async def _answer_without_waiting(context: Masters, request: web.Request, handle
             async with running(raise_once_deposed(context, url)):
                 answer = await _send(context, request, url, b"")
         except (*_NO_ANSWER, PistageError) as error:
-            log.info("the leader at %s does not answer: %s", url, error or type(error).__name__)
+            log.info("the leader at %s is not responding: %s", url, error or type(error).__name__)
         else:
             return await _relay(request, answer, url)
     return await handler(request)
@@ -137,7 +137,7 @@ async def leader_url(context: Masters) -> str | None:
 
 def no_leader(reason: str) -> PistageError:
     """Build the error for a request that needs a leader when none is available."""
-    return PistageError(Code.UNAVAILABLE, reason, hint="try again; a majority of them must be up and reach each other")
+    return PistageError(Code.UNAVAILABLE, reason, hint="try again; a majority of masters must be up and connected")
 
 
 async def _forward_to_leader(context: Masters, request: web.Request, url: str, body: bytes) -> web.StreamResponse:
@@ -186,7 +186,7 @@ async def fetch_from_leader(context: Masters, request: web.Request) -> Any:
 
 
 async def fetch_from_master(context: Masters, request: web.Request, url: str) -> Any:
-    """Repeat the request on the master at `url` and return its JSON response, or None if it does not respond quickly."""
+    """Repeat the request on the master at `url` and return its JSON response, or None on error or timeout."""
     try:
         unconditional = _HOP_BY_HOP | {"if-none-match"}
         async with (
@@ -234,7 +234,7 @@ async def forward(context: Masters, request: web.Request, url: str, body: bytes)
 
 
 def _unreachable(url: str, error: Exception) -> PistageError:
-    log.info("the leader at %s does not answer: %s", url, error or type(error).__name__)
+    log.info("the leader at %s is not responding: %s", url, error or type(error).__name__)
     return no_leader(f"the leader at {url} does not answer")
 
 
@@ -290,6 +290,8 @@ async def _relay(request: web.Request, answer: aiohttp.ClientResponse, url: str)
         except (aiohttp.ClientError, TimeoutError) as error:
             # The client already has part of the response. Closing the connection signals that it is incomplete.
             request.protocol.force_close()
-            raise ConnectionError(f"the leader at {url} broke off: {error or type(error).__name__}") from None
+            raise ConnectionError(
+                f"the leader at {url} aborted its response: {error or type(error).__name__}"
+            ) from None
         await response.write_eof()
     return response

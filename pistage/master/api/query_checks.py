@@ -37,7 +37,7 @@ def with_query_check(route: Route, handler: Handler) -> Handler:
         if request.query_string:
             for name, value in request.query.items():
                 if hint := _hint_for(name, value, route):
-                    message = f"?{name[:100]}= means nothing here; nothing was changed"
+                    message = f"?{name[:100]}= is not a parameter of this route; nothing was changed"
                     raise PistageError(Code.USAGE, message, hint=hint)
         return await handler(request)
 
@@ -64,4 +64,4 @@ def _hint_for(name: str, value: str, route: Route) -> str:
         return "omit it to make the change; POST /api/v1/plan shows what a pipeline would run"
     if name in route.not_in_query.split():
         return "send it in the JSON body"
-    return "this route is for the whole; leave it out if that is meant" if name in _NARROWING else ""
+    return "this route has no such filter; omit it to affect everything" if name in _NARROWING else ""

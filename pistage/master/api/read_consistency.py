@@ -83,5 +83,7 @@ async def _wait_for_index(context: Masters, index: int) -> None:
             await context.replica.until_applied(index)
     except TimeoutError:
         raise PistageError(
-            Code.UNAVAILABLE, f"this master is at {context.replica.applied_index}, not at {index}", hint="try again"
+            Code.UNAVAILABLE,
+            f"this master is at index {context.replica.applied_index} and has not reached {index}",
+            hint="try again",
         ) from None

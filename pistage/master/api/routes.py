@@ -85,7 +85,7 @@ class OpenApiHandlers(Frozen):
     @declaration.Route(
         "GET", "/openapi.json", Permission.USER, By.THIS_MASTER, answers={200: dict[str, Any], 304: None}
     )
-    @summary("This API as an OpenAPI document.")
+    @summary("Get the OpenAPI document of this API.")
     async def document(self, request: web.Request) -> web.Response:
         return http.answer_cached(request, await asyncio.to_thread(_document))
 
@@ -98,8 +98,8 @@ ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
     "Approvals": (ApprovalHandlers,),
     "Environments": (EnvironmentHandlers,),
     "Artifacts and caches": (ArtifactHandlers, ShownFileHandlers, CacheHandlers, AgentFileHandlers, PeerBlockHandlers),
-    "Output and events": (OutputHandlers, SearchHandlers, EventHandlers, FeedHandlers),
-    "Definitions and actions": (ActionHandlers,),
+    "Logs and events": (OutputHandlers, SearchHandlers, EventHandlers, FeedHandlers),
+    "Pipeline files and actions": (ActionHandlers,),
     "Triggers": (ScheduleHandlers, BackfillHandlers, WebhookHandlers, HookHandlers, AfterHandlers),
     "Repositories": (
         ForgeHandlers,
@@ -109,7 +109,7 @@ ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
         ForgeDeliveryHandlers,
         BadgeHandlers,
     ),
-    "Notices": (NoticeHandlers,),
+    "Notifications": (NoticeHandlers,),
     "Projects": (ProjectHandlers,),
     "Secrets and identity": (SecretHandlers, AgentSecretHandlers, RegistryHandlers, CheckoutHandlers, IssuerHandlers),
     "Users, members and tokens": (UserHandlers, MemberHandlers, TokenHandlers),
@@ -205,6 +205,6 @@ def _for_any_name(path: str) -> str:
 
 @cache
 def _document() -> dict[str, Any]:
-    from pistage.master.api.openapi.document import openapi  # noqa: PLC0415 - few masters are asked for it
+    from pistage.master.api.openapi.document import openapi  # noqa: PLC0415 - rarely needed
 
     return openapi(declared_routes())

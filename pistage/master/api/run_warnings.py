@@ -48,13 +48,13 @@ async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str)
     warnings = {}
     for (name, shared, has_approval), (pipeline, task, repository) in asking.items():
         if name not in rules:
-            message = f"there is no secret {name!r}, without which the task {task!r} fails"
-            warnings[name] = ("no-secret", message, f"set it before that starts: pistage secret set {name}")
+            message = f"there is no secret {name!r}, so the task {task!r} will fail"
+            warnings[name] = ("no-secret", message, f"set it before the task starts: pistage secret set {name}")
         elif not repository and (rule := codec.from_json(SecretRule, rules[name])).repositories:
             message = f"{repositories_text(name, rule)}, so the task {task!r} will fail"
-            warnings[name] = ("no-secret", message, "push the commit; a run that is submitted never gets it")
+            warnings[name] = ("no-secret", message, "push the commit; submitted runs never get this secret")
         elif not has_approval and (by := codec.from_json(SecretRule, rules[name]).approved_by):
-            message = f"{demand_text(name, by)}, and the task {task!r} asks for none, so it will fail"
+            message = f"{demand_text(name, by)}, but the task {task!r} requests no approval, so it will fail"
             warnings[name] = ("no-approval", message, ASK_FOR_APPROVAL)
         elif shared and (actions := codec.from_json(SecretRule, rules[name]).actions) and pipeline not in actions:
             message = f"the task {task!r} will not get the secret {name!r}, which is bound to an action: {shared}"
@@ -100,7 +100,7 @@ def _no_pipeline(name: str, known: Collection[str], path: str) -> Finding:
     return Finding(
         severity="warning",
         code="no-pipeline",
-        message=f"no pipeline {name!r} is known here, so this has no effect until one of just this name runs",
+        message=f"unknown pipeline {name!r}; this has no effect until a pipeline with exactly this name runs",
         hint=f"did you mean {near!r}?" if near else "`pistage ps` lists names",
         path=path,
     )

@@ -78,7 +78,7 @@ def require_token(
         if hmac.compare_digest(digest, expected) | hmac.compare_digest(digest, masters):
             if (needed is Permission.PEER) is not hmac.compare_digest(digest, masters):
                 hint = "only masters use /raft/; give agents and commands the token, and URLs without a path"
-                raise PistageError(Code.FORBIDDEN, "this credential is not for this route", hint=hint)
+                raise PistageError(Code.FORBIDDEN, "this credential is not valid for this route", hint=hint)
             return Credential(CredentialKind.CLUSTER_TOKEN)
         if is_of_user:
             return Credential(CredentialKind.USER_TOKEN, shown)
@@ -143,7 +143,7 @@ async def _agent_of(
     if needed is not Permission.AGENT:
         raise PistageError(
             Code.FORBIDDEN,
-            "this credential is an agent's, and only for its own routes",
+            "this is an agent's credential, which is valid only for agent routes",
             hint="commands and masters need the cluster's token: set token_file",
         )
     return agent_id

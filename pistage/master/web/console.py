@@ -81,7 +81,7 @@ class _File(Frozen, kw_only=False):
 
 
 class _Console(Frozen, kw_only=False):
-    """The console's static files, by name. Their URLs include `version`, so that browsers can cache them indefinitely."""
+    """The console's static files, by name. Their URLs include `version`, so browsers can cache them indefinitely."""
 
     version: str
     files: dict[str, _File]

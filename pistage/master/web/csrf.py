@@ -94,8 +94,8 @@ def refuse_foreign_page(request: web.Request, *, is_by_cookie: bool = False) -> 
         sender = request.headers.get(hdrs.ORIGIN, "another site")
         raise PistageError(
             Code.FORBIDDEN,
-            f"a page of {sender[:100]} may not do this at {host_of(request)[:100]}",
-            hint="use the page of this master; behind a proxy, let it pass the Host header on",
+            f"a page of {sender[:100]} may not send this request to {host_of(request)[:100]}",
+            hint="use this master's own console; behind a proxy, have it forward the Host header",
         )
     if page is PageOrigin.UNKNOWN and is_change and is_by_cookie:
         raise PistageError(
@@ -121,7 +121,7 @@ def refuse_unknown_name(request: web.Request, names: Collection[str]) -> None:
     if not is_ours and _is_from_browser(request):
         raise PistageError(
             Code.FORBIDDEN,
-            f"this master has no token, and does not answer browsers as {name[:100]!r}",
+            f"this master has no token, so it rejects browser requests for the host {name[:100]!r}",
             hint="open it as 127.0.0.1 or localhost; or set a token, or advertise to a URL with this name",
         )
 
@@ -175,7 +175,7 @@ def is_at_public_url(request: web.Request) -> bool:
 
 
 def top_of(request: web.Request) -> str:
-    """Return the prefix to put before this master's paths in a response. It is relative unless a proxy reports its own."""
+    """Return the prefix for this master's paths in a response. It is relative unless a proxy reports its prefix."""
     return _prefix_of(request) or "/".join([".."] * (request.rel_url.raw_path.count("/") - 1)) or "."
 
 

@@ -32,7 +32,7 @@ _PART_BYTES: Final = 256 * limits.KIB
 LAST_EVENT: Final = 1 << 53
 
 
-class HeadSent(Exception):  # noqa: N818 - no error, but the end of an answer
+class HeadSent(Exception):  # noqa: N818 - control flow, not an error
     """Raised to stop a streaming handler after it has sent the headers for a HEAD request, which gets no body."""
 
     def __init__(self, response: web.StreamResponse) -> None:
@@ -79,7 +79,7 @@ async def explain_errors(request: web.Request, handler: Handler) -> web.StreamRe
         return web.Response(status=499)  # the client disconnected, so this is never read
     except Exception:
         log.exception("%s %s failed", request.method, request.path)
-        return problem(PistageError(Code.INTERNAL, "the master failed to answer; its log has the reason"))
+        return problem(PistageError(Code.INTERNAL, "the master failed to handle the request; its log has the reason"))
 
 
 def problem(error: PistageError, *, status: int | None = None) -> web.Response:
@@ -136,7 +136,7 @@ async def read_body(
                 pieces.append(await request.content.readany())
         except TimeoutError:
             request.protocol.force_close()
-            raise PistageError(Code.TIMEOUT, "the request's body came too slowly") from None
+            raise PistageError(Code.TIMEOUT, "the request's body arrived too slowly") from None
         size += len(pieces[-1])
         if size > bytes_max:
             request.protocol.force_close()
@@ -155,7 +155,7 @@ def error_in(body: bytes) -> PistageError:
     try:
         return PistageError.from_problem(json.loads(body))
     except (ValueError, AttributeError):
-        return PistageError(Code.UNAVAILABLE, f"unexpected answer {body[:200]!r}")
+        return PistageError(Code.UNAVAILABLE, f"unexpected response {body[:200]!r}")
 
 
 async def in_parts(raw: bytes | memoryview) -> AsyncIterator[memoryview]:

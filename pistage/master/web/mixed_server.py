@@ -72,7 +72,7 @@ class MixedServer:
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:
-                log.error("no connection can be accepted now: %s", error.strerror)
+                log.error("cannot accept connections; will retry: %s", error.strerror)
                 self._loop.remove_reader(listener)
                 self._loop.call_later(_AGAIN_S, self._resume, listener)
                 return
@@ -120,7 +120,7 @@ class MixedServer:
         try:
             await self._loop.connect_accepted_socket(factory, connection, ssl=self._tls if is_tls else None, **more)
         except (OSError, TimeoutError) as error:  # includes SSLError, from a browser that distrusts the certificate
-            log.debug("a connection was given up before its first request: %s", error)
+            log.debug("a connection failed before its first request: %s", error)
             connection.close()
 
 
@@ -130,7 +130,9 @@ class _PlainRefusal(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         error = PistageError(
-            Code.USAGE, "this master speaks TLS alone", hint="write https:// in its URL, and set tls_ca of the cluster"
+            Code.USAGE,
+            "this master accepts only TLS",
+            hint="use https:// in its URL, and set tls_ca to the cluster's CA",
         )
         body = json.dumps(error.to_problem()).encode()
         head = (

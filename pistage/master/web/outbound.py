@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 _ANSWER_S: Final = 2.0  # time to read the rest of a response, so that the server sees a clean close
 #: DNS lookups have their own threads, two per request, because a silent name server blocks one beyond the timeout.
 _LOOKUPS_AT_ONCE: Final = 2 * limits.NOTICES_AT_ONCE
-_RULE_HINT: Final = "the masters' notice_allow says which addresses are allowed"
+_RULE_HINT: Final = "the masters' notice_allow setting lists the allowed addresses"
 
 #: A function that resolves a host name to its IP addresses.
 Lookup = Callable[[str], Awaitable[Sequence[str]]]
@@ -51,7 +51,7 @@ class PostResult(Frozen):
 
 
 class _ForbiddenAddressError(Exception):
-    """A host name resolves to a forbidden address. This is not an OSError, which aiohttp treats as a network failure."""
+    """A host name resolves to a forbidden address. It is not an OSError, which aiohttp treats as a network failure."""
 
 
 #: The reason to report for each error class, most specific first. The error's own text may leak the URL or an address.
@@ -61,10 +61,10 @@ _FAULTS: Final[tuple[tuple[type[Exception] | tuple[type[Exception], ...], str], 
         TimeoutError,
         f"no answer within {limits.NOTICE_TOTAL_S:g} s, or no connection within {limits.NOTICE_CONNECT_S:g} s",
     ),
-    (aiohttp.ClientConnectorDNSError, "the name of its host is not known now"),
-    ((aiohttp.ClientConnectorCertificateError, aiohttp.ClientSSLError), "its host could not prove by TLS to be itself"),
-    (aiohttp.ClientConnectorError, "its host could not be connected to"),
-    (Exception, "the connection broke, or what came was no HTTP"),
+    (aiohttp.ClientConnectorDNSError, "its host name could not be resolved"),
+    ((aiohttp.ClientConnectorCertificateError, aiohttp.ClientSSLError), "TLS verification of its host failed"),
+    (aiohttp.ClientConnectorError, "the connection to its host failed"),
+    (Exception, "the connection broke, or the response was not HTTP"),
 )
 
 

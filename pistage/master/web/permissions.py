@@ -91,7 +91,7 @@ def refuse_unless_permitted(caller: Caller, needed: Permission, project: str, pr
         raise no_project(project, caller, projects)
     if role is None or not role.includes(least):
         has = "no role" if role is None else f"the role {role}"
-        asked = f"an admin gives it: pistage member add {caller.name} --role {least} --project {project}"
+        asked = f"an admin can grant it: pistage member add {caller.name} --role {least} --project {project}"
         hint = f"{narrowing}; else {asked}" if (narrowing := _narrowing(caller, of_role=True)) else asked
         message = f"this needs the role {least} in project {project!r}, and {caller.name} has {has} there"
         raise PistageError(Code.FORBIDDEN, message, hint=hint)
@@ -105,7 +105,7 @@ def visible_projects(caller: Caller, projects: Mapping[str, Project]) -> list[Pr
 def no_project(name: str, caller: Caller, projects: Mapping[str, Project]) -> PistageError:
     """Build the error for a project that does not exist or is hidden from the caller."""
     known = ", ".join(project.name for project in visible_projects(caller, projects)[:_NAMED_MAX])
-    choose = f"known: {known}; name one by --project, PISTAGE_PROJECT or `project:` in client.yaml"
+    choose = f"known: {known}; select one with --project, PISTAGE_PROJECT or `project:` in client.yaml"
     hint = choose if known else "ask an admin of the project for a role: pistage member add"
     return PistageError(Code.NOT_FOUND, f"no project {name[:50]!r}", hint=hint)
 
@@ -115,7 +115,7 @@ def no_credential() -> PistageError:
     return PistageError(
         Code.UNAUTHENTICATED,
         "the cluster token is missing or wrong",
-        hint="set PISTAGE_TOKEN or token_file to the cluster's token; users log in by `pistage login`",
+        hint="set PISTAGE_TOKEN or token_file to the cluster's token; users log in with `pistage login`",
     )
 
 

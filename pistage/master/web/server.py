@@ -78,7 +78,7 @@ async def _close(server: asyncio.Server) -> None:
     try:
         for listener in server.sockets:
             asyncio.get_running_loop().remove_reader(listener.fileno())
-        for _ in ("their transports are made", "their protocols are told"):
+        for _ in ("create their transports", "notify their protocols"):
             await asyncio.sleep(0)
     finally:
         server.close()

@@ -46,7 +46,7 @@ class AuditHandlers(ClientHandlers, kw_only=False):
         answers={200: PageOf(AuditRow)},
     )
     @summary("""List the audit log of the project, newest first; ?since= &until= &user= &action= &outcome= &limit=
-    &cursor=. A cluster administrator who names no project gets all rows.""")
+    &cursor=. A cluster administrator who specifies no project gets the entries of all projects.""")
     async def list(self, request: web.Request) -> web.Response:
         is_operator = self.callers.caller_of(request).is_operator
         project = None if is_operator and "project" not in request.query else self.callers.project_of(request)
@@ -61,7 +61,7 @@ class AuditHandlers(ClientHandlers, kw_only=False):
             return await page(snapshot, [_view(row) for row in rows[:limit]], cursor)
 
     @Route("POST", AUDIT_PATH, Permission.PEER, By.LEADER)
-    @summary("Add the rows of another master to the audit log.")
+    @summary("Add entries from another master to the audit log.")
     async def take(self, request: web.Request) -> web.Response:
         entries = codec.from_json(tuple[AuditEntry, ...], await http.read_body(request))
         await self.replica.propose(RecordAudit(entries=tuple(replace(one, replaces=0) for one in entries)))

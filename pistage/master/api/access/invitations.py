@@ -59,7 +59,7 @@ class AdmissionHandlers(Mutable, kw_only=False):
         needs_body=False,
         answers={201: AgentToken},
     )
-    @summary("""Create a join token (`line` in the answer) that {"agents"} agents can use within {"age_s"} seconds.
+    @summary("""Create a join token (`line` in the response) that {"agents"} agents can use within {"age_s"} seconds.
     These agents get the {"name"} and the {"labels"}, and are assigned to the {"projects"}. With {"is_once"}, each
     gets one task and is then retired. The token expires with the token or session that created it, or
     when its creator is no longer a cluster administrator.""")
@@ -109,7 +109,7 @@ class AdmissionHandlers(Mutable, kw_only=False):
         query="all",
         answers={200: PageOf(ListedInvitation)},
     )
-    @summary("List valid invitations. ?all=1 adds invalid ones with which agents have joined.")
+    @summary("List valid join tokens. ?all=1 adds invalid ones that agents have joined with.")
     async def list(self, request: web.Request) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             rows = await invitation_queries.invitations(
@@ -132,13 +132,13 @@ class AdmissionHandlers(Mutable, kw_only=False):
         query="agents",
         answers={200: RevokedInvitation},
     )
-    @summary("Revoke an invitation. Agents that joined with it stay; with ?agents=1 they are revoked.")
+    @summary("Revoke a join token. Agents that joined with it keep their access, unless ?agents=1 is set.")
     async def revoke_invitation(self, request: web.Request) -> web.Response:
         wanted = request.match_info["id"]
         async with self.replica.reader.single() as snapshot:
             digest = await invitation_queries.invitation_with_id(snapshot, wanted)
         if digest is None:
-            raise PistageError(Code.NOT_FOUND, f"no invitation {wanted[:50]!r}", hint="see `pistage invitation ls`")
+            raise PistageError(Code.NOT_FOUND, f"no join token {wanted[:50]!r}", hint="see `pistage invitation ls`")
         command = RevokeInvitation(digest=digest, with_agents=http.is_set(request, "agents"))
         revoked: Any = (await self.replica.propose(command)).value["revoked"]
         for agent_id in revoked:
@@ -172,10 +172,10 @@ class AdmissionHandlers(Mutable, kw_only=False):
             if await invitation_queries.is_anothers(snapshot, agent_id, agent_id):
                 raise PistageError(Code.CONFLICT, "this id is the name of another agent", hint="remove the file `id`")
             if await invitation_queries.is_revoked_with_work(snapshot, agent_id):
-                raise PistageError(Code.UNAVAILABLE, "the tasks of the revoked agent with this id are not given up yet")
+                raise PistageError(Code.UNAVAILABLE, "a revoked agent with this id still has tasks assigned")
 
     @Route("POST", "/api/v1/agents/{id}/revoke", Permission.OPERATOR, By.LEADER, answers={200: RevokedAgent})
-    @summary("Revoke an agent that joined with a join token. What it runs is retried elsewhere.")
+    @summary("Revoke an agent that joined with a join token. Its running tasks are retried elsewhere.")
     async def revoke(self, request: web.Request) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             agent_id, name = await _admitted_agent(snapshot, request.match_info["id"])
@@ -183,8 +183,8 @@ class AdmissionHandlers(Mutable, kw_only=False):
         if not revoked["is_revoked"]:
             raise PistageError(
                 Code.CONFLICT,
-                f"agent {name} has the cluster's token, not an invitation",
-                hint="give the cluster another token: see docs/concepts/security.md",
+                f"agent {name} joined with the cluster token, not with a join token",
+                hint="replace the cluster token: see docs/concepts/security.md",
             )
         self.sessions.drop(agent_id)
         return http.answer(RevokedAgent(id=agent_id, name=name))

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 _SECRET_BYTES: Final = 32
 _NOT_STORED: Final = {"Cache-Control": "no-store"}
-_SHOWN: Final = '{"user", "password"}, {"token": the cluster\'s} or {"code": of a link}'
+_SHOWN: Final = '{"user", "password"}, {"token": cluster token} or {"code": login link code}'
 
 
 class LoginHandlers(ClientHandlers, kw_only=False):
@@ -106,8 +106,8 @@ class LoginHandlers(ClientHandlers, kw_only=False):
         is_in_trial=True,
         before=refuse_until_upgraded,
     )
-    @summary("""Log in a browser by {"user"} and {"password"}, the cluster's {"token"} or a link's {"code"}: the
-    answer sets a cookie.""")
+    @summary("""Log in a browser with {"user"} and {"password"}, the cluster {"token"}, or the {"code"} of a login link.
+    The response sets a session cookie.""")
     async def log_in(self, request: web.Request) -> web.Response:
         csrf.refuse_foreign_page(request)
         body = await http.read_body(request, bytes_max=limits.LOGIN_BODY_BYTES_MAX)
@@ -138,7 +138,7 @@ class LoginHandlers(ClientHandlers, kw_only=False):
                 link = self.logins.digest_of(code)
                 owner = request[CLAIMED_USER] = await verification.load_link_owner(self.replica, link)
             case _:
-                raise PistageError(Code.INVALID, f"expected one of {_SHOWN}", hint="`pistage open` makes a link")
+                raise PistageError(Code.INVALID, f"expected one of {_SHOWN}", hint="`pistage open` creates a link")
         if owner == CLUSTER:
             await self.directory.until_current()
             self.gate.caller_of(Credential(CredentialKind.CLUSTER_TOKEN))  # raises if the cluster token is retired
@@ -149,7 +149,7 @@ class LoginHandlers(ClientHandlers, kw_only=False):
             return
         if token.startswith(TOKEN_PREFIX):  # a session would have more rights than the token, and outlive it
             hint = "log in with your name and password, or by single sign-on"
-            raise PistageError(Code.UNAUTHENTICATED, "a user's token logs in no browser", hint=hint)
+            raise PistageError(Code.UNAUTHENTICATED, "an API token cannot be used to log in a browser", hint=hint)
         raise PistageError(
             Code.UNAUTHENTICATED,
             "this is not the token of the cluster",
@@ -223,7 +223,7 @@ class LoginHandlers(ClientHandlers, kw_only=False):
         before=refuse_until_upgraded,
     )
     @summary("""Create a link that logs in a browser once, within ten minutes, and opens the page {"path"}. Needs
-    the cluster's token; with a user's, the link is the plain address.""")
+    the cluster token; with a user's API token, the response is a plain link that does not log in.""")
     async def make_link(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, LoginLinkBody, expected='{"path": page to open, such as "/runs"}')
         if csrf.LOGIN in request:  # otherwise a session could extend itself forever

@@ -86,9 +86,9 @@ class MemberHandlers(ClientHandlers, kw_only=False):
         query="transfer_to",
         answers={204: None, 200: ProjectMember, 201: UserDependents},
     )
-    @summary("""Remove a user's role in the project. A role from an SSO group remains: the answer is then 200 with
-    that role, or 409 if the user had no other. With ?transfer_to= whatever depends on the user moves to that user,
-    and the answer is 201 with the new secrets.""")
+    @summary("""Remove a user's role in the project. A role from an SSO group remains: the response is then 200 with
+    that role, or 409 if the user had no other. With ?transfer_to=USER, the resources that depend on the member are
+    transferred to that user, and the response is 201 with the new secrets.""")
     async def delete(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         async with self.replica.reader.single() as snapshot:

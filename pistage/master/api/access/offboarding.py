@@ -69,7 +69,9 @@ class DependentTransfer(Frozen, kw_only=False):
         """
         leaver, heir = self.request.match_info["name"], self.request.query["transfer_to"]
         if not heir:
-            raise PistageError(Code.USAGE, "transfer_to: expected the name of a user", hint="is a variable not set?")
+            raise PistageError(
+                Code.USAGE, "transfer_to: expected the name of a user", hint="check for an unset shell variable"
+            )
         if leaver in self.request[CALLER].witnesses:
             message = f"{leaver} would see the new credentials, or has seen the token of this request"
             raise PistageError(Code.CONFLICT, message, hint="ask another user to do this with their own token")
@@ -118,7 +120,7 @@ class DependentTransfer(Frozen, kw_only=False):
 
     async def _renew_token(self, former: Row | None, heir: str, known_by: tuple[str, ...]) -> UserDependent:
         if former is None:
-            return {"problem": "it was made just now, and is revoked"}
+            return {"problem": "it was created during the transfer and has been revoked"}
         token_id, text = new_token()
         kept = {key: former[key] for key in ("user", "project", "ends_at", "name")}
         role = None if former["role"] is None else Role(former["role"])

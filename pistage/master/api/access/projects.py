@@ -1,4 +1,4 @@
-"""API routes for projects: listing, adding, changing and removing them, with their quotas and strict project settings."""
+"""API routes that list, add, change and remove projects, including their quotas and strict project settings."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class ProjectHandlers(ClientHandlers, kw_only=False):
     settings: MasterConfig
 
     @Route("GET", "/api/v1/projects", Permission.USER, By.READ, answers={200: PageOf(ListedProject)})
-    @summary("List the projects in which the caller has a role, each with its quota and what it uses.")
+    @summary("List the projects in which the caller has a role, each with its quota and usage.")
     async def list(self, request: web.Request) -> web.Response:
         caller = self.callers.caller_of(request)
         await self.directory.until_current()
@@ -97,7 +97,7 @@ class ProjectHandlers(ClientHandlers, kw_only=False):
         if name in self.settings.projects and name != DEFAULT_PROJECT:
             raise PistageError(
                 Code.CONFLICT,
-                f"the setting `projects` of the masters names project {name}",
+                f"project {name} is listed in the masters' `projects` setting",
                 hint="see docs/operations/projects.md for how to remove such a project",
             )
         removed = 0
@@ -109,7 +109,7 @@ class ProjectHandlers(ClientHandlers, kw_only=False):
         return http.answer(PurgedRuns(runs_removed=removed), status=202)
 
     @Route("GET", "/api/v1/strictness", Permission.ADMIN, By.READ, answers={200: Strictness})
-    @summary("List what the permissive defaults leave open in the project, and what strictness does to each item.")
+    @summary("List the risks that the permissive defaults allow in the project, and how strict mode changes each.")
     async def strictness(self, request: web.Request) -> web.Response:
         name = self.callers.project_of(request)
         async with self.replica.reader.snapshot() as snapshot:

@@ -74,7 +74,7 @@ class RegistryHandlers(ClientHandlers, kw_only=False):
             return http.answer(await self._view(snapshot, row))
 
     @Route("DELETE", "/api/v1/registries/{name}", Permission.KEEPER, By.LEADER, answers={204: None})
-    @summary("Forget the login of a registry. If it is for untrusted runs, that takes an admin.")
+    @summary("Delete a registry login. Only an admin can delete a login that untrusted runs may use.")
     async def delete(self, request: web.Request) -> web.Response:
         project, registry = self.callers.project_of(request), registry_host(request.match_info["name"])
         check = partial(check_change_of_rule, self.callers, request, SecretRule())

@@ -82,7 +82,7 @@ class AgentSecretHandlers(Mutable, kw_only=False, dict=True):
         self._sources = SecretSources(self.settings)
 
     @Route("POST", SECRETS_PATH, Permission.AGENT, By.READ)
-    @summary("Give an agent the secrets of an attempt that it is about to begin.")
+    @summary("Give an agent the secrets of an attempt that it is about to start.")
     async def give(self, request: web.Request) -> web.Response:
         asked = unpack_fields(SecretsRequest, await http.read_body(request, bytes_max=limits.MIB))
         # A transaction would cost two more thread switches, and a concurrent change to a secret is harmless.
@@ -97,7 +97,7 @@ class AgentSecretHandlers(Mutable, kw_only=False, dict=True):
         return web.Response(body=pack_fields(given), content_type="application/msgpack")
 
     @Route("POST", SECRETS_OF_MANY_PATH, Permission.AGENT, By.READ)
-    @summary("Give an agent the secrets of attempts that it is about to begin, as far as the state has them.")
+    @summary("Give an agent the secrets of several attempts, omitting attempts that need external secret sources.")
     async def give_many(self, request: web.Request) -> web.Response:
         asked = unpack_fields(ManySecretsRequest, await http.read_body(request, bytes_max=limits.MIB))
         agent_id = request.get(AGENT)
@@ -127,12 +127,12 @@ class IssuerHandlers(Mutable, kw_only=False):
     id_tokens: IdTokenSigner
 
     @Route("GET", DISCOVERY_PATH, Permission.PUBLIC, By.THIS_MASTER, answers={200: dict[str, Any]})
-    @summary("Say where the keys of identity tokens are (OpenID Connect Discovery).")
+    @summary("Get the OpenID Connect Discovery document, which points to the keys of identity tokens.")
     async def discovery(self, request: web.Request) -> web.Response:
         return http.answer(self.id_tokens.discovery())
 
     @Route("GET", KEYS_PATH, Permission.PUBLIC, By.THIS_MASTER, answers={200: dict[str, Any]})
-    @summary("The public keys of identity tokens, as a JSON Web Key Set.")
+    @summary("Get the public keys of identity tokens, as a JSON Web Key Set.")
     async def public_keys(self, request: web.Request) -> web.Response:
         return http.answer(await self.id_tokens.load_public_keys())
 
@@ -174,7 +174,7 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         if sent.source is not None:
             self.callers.require(request, Permission.OPERATOR)  # external sources are shared by all projects
             if value is not None:
-                raise PistageError(Code.INVALID, "a secret has a value or a source, not both", hint="leave one out")
+                raise PistageError(Code.INVALID, "a secret has a value or a source, not both", hint="omit one of them")
             await self._sources.read(sent.source)
             value = _IS_ELSEWHERE
         await self._refuse_predefined(sent.actions or (), project)
@@ -225,7 +225,7 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         """Reject binding a secret to a predefined action, because its callers choose where it sends the secret."""
         for action in (name for name in actions if name in predefined_actions()):
             if (await self.planner.find_action(action, project)).is_predefined:
-                hint = "register an action that uses it, with the address in its text, and name that one"
+                hint = "register an action that calls it with a fixed address, and bind the secret to that action"
                 reason = f"{action} is a predefined action: any caller could have it send the secret elsewhere"
                 raise PistageError(Code.INVALID, reason, hint=hint)
 
@@ -288,14 +288,14 @@ def _constraint(text: str) -> Constraint:
     found = constraint_of(text)
     if found is None:
         raise PistageError(
-            Code.INVALID, f"{text[:100]!r} is not a demand on an agent's labels", hint="write zone=prod, or ssd"
+            Code.INVALID, f"{text[:100]!r} is not a valid agent label selector", hint="write zone=prod, or ssd"
         )
     return found
 
 
 def _approver(text: str) -> str:
     if not is_approver(text):
-        raise PistageError(Code.INVALID, f"{text[:100]!r} names nobody who can approve", hint=f"write {APPROVERS}")
+        raise PistageError(Code.INVALID, f"{text[:100]!r} is not a valid approver", hint=f"write {APPROVERS}")
     return text
 
 

@@ -75,7 +75,7 @@ class SsoHandlers(Mutable, kw_only=False):
         before=refuse_unless_ready,
     )
     @summary("""Redirect a browser to the SSO provider, which returns it to the path ?next= after the login. A
-    request to another host than that of `public_url` is first redirected there, with ?moved=1.""")
+    request to a host other than the `public_url` host is first redirected there, with ?moved=1.""")
     async def begin(self, request: web.Request) -> web.Response:
         page = flows.checked_page(request.query.get("next") or "/")
         if not (csrf.is_at_public_url(request) or http.is_set(request, "moved")):
@@ -106,7 +106,7 @@ class SsoHandlers(Mutable, kw_only=False):
         before=refuse_unless_ready,
     )
     @summary(
-        "Where the provider sends a browser back to, with ?code= and ?state=: the answer sets the session's cookie."
+        "Complete an SSO login. The provider redirects here with ?code= and ?state=; the response sets the cookie."
     )
     async def finish(self, request: web.Request) -> web.Response:
         provider = self._provider()
@@ -144,7 +144,7 @@ class SsoHandlers(Mutable, kw_only=False):
             groups = groups or beginning_of(", ".join(command.groups), 300) or "none"
             raise PistageError(
                 Code.FORBIDDEN,
-                f"the provider knows you, but you have no role in this cluster (your groups: {groups})",
+                f"you are authenticated, but have no role in this cluster (your groups: {groups})",
                 hint=f"ask a cluster administrator which group has a role, or to {by_hand}",
             )
         return name
@@ -156,7 +156,7 @@ class SsoHandlers(Mutable, kw_only=False):
         """
         account = self.directory.accounts.get(name)
         if account is not None and account.groups:
-            hint = "try again later; else let the provider put them into the ID token, and set sso.userinfo to false"
+            hint = "try again later, or have the provider add groups to the ID token and set sso.userinfo to false"
             raise PistageError(Code.UNAVAILABLE, f"your groups are unknown: {user.why_no_groups}", hint=hint)
         if account is not None:
             log.warning("the groups of %s are unknown: %s", name, user.why_no_groups)
@@ -169,7 +169,7 @@ class SsoHandlers(Mutable, kw_only=False):
         if self.identity_provider is None:
             raise PistageError(
                 Code.NOT_FOUND,
-                "this master has no single sign-on",
+                "single sign-on is not configured on this master",
                 hint="every master needs the settings sso and public_url; a test restore ignores them",
             )
         return self.identity_provider
@@ -186,7 +186,7 @@ def _no_name(user: ProviderUser) -> PistageError:
     if taken := roles.names_for(user):
         reason = f"the name {taken[0]!r} belongs, or belonged, to another user"
         hint += f". If you have a user here already: `pistage user link NAME --sso {subject}`"
-    return PistageError(Code.FORBIDDEN, f"the provider knows you, but you get no name here: {reason}", hint=hint)
+    return PistageError(Code.FORBIDDEN, f"you are authenticated, but need a user name: {reason}", hint=hint)
 
 
 def _redirect(url: str) -> web.Response:

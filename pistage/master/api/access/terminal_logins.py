@@ -96,8 +96,8 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
         body_bytes_max=limits.LOGIN_BODY_BYTES_MAX,
         changes_nothing=True,
     )
-    @summary("""Get a code that a person confirms in a browser within ten minutes, for a token of their {"project"},
-    or of all. Only the leader's memory has it.""")
+    @summary("""Start a device login: get a code that the user confirms in a browser within ten minutes. The token is
+    for the {"project"}, by default for all of the user's projects. The code is stored only in the leader's memory.""")
     async def begin(self, request: web.Request) -> web.Response:
         sent = await self._read(request, DeviceLoginBody, '{"project": name}, or nothing')
         made, secret = self._codes.add(self.callers.address_of(request), sent.project)
@@ -125,12 +125,12 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
     @summary("""Get the token of a login code by its {"secret"}: 204 until the code is confirmed, 404 once it has
     expired.""")
     async def fetch_token(self, request: web.Request) -> web.Response:
-        sent = await self._read(request, DeviceSecretBody, '{"secret": of the code}')
+        sent = await self._read(request, DeviceSecretBody, '{"secret": the login code\'s secret}')
         token = self._codes.of_secret(sent.secret).token
         return web.Response(status=204) if token is None else http.answer(token, headers=_NOT_STORED)
 
     @Route("GET", "/api/v1/device-logins/{code}", Permission.USER, By.LEADER, answers={200: DeviceLogin})
-    @summary("Show from where a code was asked for, and for which project. Needs a user's session.")
+    @summary("Show the address that requested a login code, and the requested project. Needs a user's browser session.")
     async def show(self, request: web.Request) -> web.Response:
         waiting = self._waiting_for(request)
         shown: DeviceLogin = {
@@ -143,7 +143,7 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
         return http.answer(shown, headers=_NOT_STORED)
 
     @Route("POST", "/api/v1/device-logins/{code}/confirm", Permission.USER, By.LEADER, answers={204: None})
-    @summary("Confirm a code: its terminal gets a token of this user. Needs a user's session.")
+    @summary("Confirm a login code, so that its terminal gets a token for this user. Needs a user's browser session.")
     async def confirm(self, request: web.Request) -> web.Response:
         waiting = self._waiting_for(request)
         waiting.is_taken = True
@@ -163,8 +163,8 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
         if caller.session is None or caller.name not in self.directory.accounts:
             raise PistageError(
                 Code.FORBIDDEN,
-                "a code is confirmed in a browser that is logged in as a user",
-                hint="log out if you came with the cluster's token, and log in with your own name",
+                "a login code must be confirmed in a browser that is logged in as a user",
+                hint="if you logged in with the cluster token, log out and log in with your own name",
             )
         return self._codes.unconfirmed(request.match_info["code"])
 
@@ -173,7 +173,7 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
         body = await http.read_body(request, bytes_max=limits.LOGIN_BODY_BYTES_MAX)
         sent = bodies.parse(body, kind, expected=expected)
         if not self.callers.has_token:
-            raise PistageError(Code.CONFLICT, "this master asks for no login", hint="send requests without a token")
+            raise PistageError(Code.CONFLICT, "this master requires no login", hint="send requests without a token")
         return sent
 
     async def _make_token(self, user: str, project: str | None) -> TerminalToken:

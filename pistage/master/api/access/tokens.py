@@ -78,7 +78,7 @@ class TokenHandlers(ClientHandlers, kw_only=False):
     )
     @summary("""Create a token of {"user"} for {"project"} or {"all_projects"}, limited to {"role"} and valid for
     {"age_s"} seconds. Users can create their own tokens, cluster administrators anyone's, and admins those of the
-    project's service accounts. Only this answer contains the secret. A repeated Idempotency-Key gets 409 with the
+    project's service accounts. Only this response contains the secret. A repeated Idempotency-Key gets 409 with the
     `token_id`.""")
     async def create(self, request: web.Request) -> web.Response:
         asked = await bodies.read(request, TokenBody, expected=_EXPECTED)
@@ -132,7 +132,7 @@ class TokenHandlers(ClientHandlers, kw_only=False):
             await self._revoke_cluster_token(request)
             return web.Response(status=204)
         if http.is_set(request, "end_joins"):
-            raise PistageError(Code.USAGE, "only the cluster's token lets agents join", hint="use the id `cluster`")
+            raise PistageError(Code.USAGE, "end_joins applies only to the cluster token", hint="use the id `cluster`")
         async with self.replica.reader.single() as snapshot:
             row = await account_queries.token(snapshot, self.callers.caller_of(request), token_id)
         if row is None:

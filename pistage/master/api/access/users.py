@@ -94,7 +94,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
         refuse_bad_user_name(name)
         sent = await bodies.read(request, UserBody, expected=_EXPECTED)
         if sent.password is not None and sent.kind == "service":
-            raise PistageError(Code.INVALID, "a service account has no password", hint="make a token for it")
+            raise PistageError(Code.INVALID, "a service account has no password", hint="create a token for it")
         command = AddUser(
             name=name,
             user_kind=UserKind(sent.kind),
@@ -125,8 +125,8 @@ class UserHandlers(ClientHandlers, kw_only=False):
         query="transfer_to",
         answers={204: None, 201: UserDependents},
     )
-    @summary("""Remove a user with their roles, tokens and sessions. Their dependents stop, or go to the user
-    ?transfer_to=; then the answer is 201, and only it has the new secrets.""")
+    @summary("""Remove a user with their roles, tokens and sessions. Resources that depend on the user stop, or are
+    transferred to the user ?transfer_to=. The response is then 201, and has the only copy of the new secrets.""")
     async def remove(self, request: web.Request) -> web.Response:
         self._refuse_lockout(request)
         command = RemoveUser(name=request.match_info["name"])
@@ -137,11 +137,11 @@ class UserHandlers(ClientHandlers, kw_only=False):
         return web.Response(status=204)
 
     @Route("PUT", "/api/v1/users/{name}/operator", Permission.OPERATOR, By.LEADER, answers={200: User})
-    @summary("Create a user an operator.")
+    @summary("Make a user a cluster administrator.")
     async def make_operator(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
         # Rejects a body such as {"is_operator": false}.
-        await bodies.read(request, Body, expected="nothing; DELETE takes it away")
+        await bodies.read(request, Body, expected="no body; use DELETE to remove the flag")
         await self.replica.propose(SetOperator(name=name, is_operator=True))
         return http.answer(_shown(await self._load(name)))
 
@@ -161,8 +161,8 @@ class UserHandlers(ClientHandlers, kw_only=False):
         return http.answer(_shown(await self._load(name)))
 
     @Route("POST", "/api/v1/users/{name}/rename", Permission.OPERATOR, By.LEADER, body=RenameBody, answers={200: User})
-    @summary("""Give a user another {"name"}. Their roles, credentials, triggers and approvals follow. 409 if it is
-    taken, or if another user was renamed from it.""")
+    @summary("""Rename a user to {"name"}. They keep their roles, credentials, triggers and approvals. 409 if the name
+    is taken, or if another user was renamed from it.""")
     async def rename(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, RenameBody, expected='{"name": text}')
         await self.replica.propose(RenameUser(name=request.match_info["name"], new_name=sent.name))
@@ -170,8 +170,8 @@ class UserHandlers(ClientHandlers, kw_only=False):
 
     # Account links apply to all projects and decide who may not approve in them, so project admins cannot change them.
     @Route("POST", "/api/v1/users/{name}/link", Permission.OPERATOR, By.LEADER, body=LinkBody, answers={200: User})
-    @summary("""Link an account to a user: one of the {"forge"} with that URL, by its {"account_id"}, its {"login"} or
-    both; or the {"subject"} with which they log in by single sign-on.""")
+    @summary("""Link an external account to a user. For a Git provider, give its URL as {"forge"}, and the
+    {"account_id"}, the {"login"} or both. For single sign-on, give the user's {"subject"}.""")
     async def link(self, request: web.Request) -> web.Response:
         name, sent = request.match_info["name"], await bodies.read(request, LinkBody, expected=_LINK)
         provider, account_id = self._account_in(sent)
@@ -185,8 +185,8 @@ class UserHandlers(ClientHandlers, kw_only=False):
         return http.answer(_shown(await self._load(name)))
 
     @Route("POST", "/api/v1/users/{name}/unlink", Permission.OPERATOR, By.LEADER, body=LinkBody, answers={200: User})
-    @summary("""Remove a user's links at the {"forge"}: all, or those with the {"account_id"} or the {"login"}. Without
-    their {"subject"} they lose single sign-on, their sessions and the roles of groups.""")
+    @summary("""Unlink a user's accounts at the Git provider {"forge"}: all, or those with the {"account_id"} or
+    {"login"}. Unlinking the {"subject"} removes the user's single sign-on, sessions and roles from SSO groups.""")
     async def unlink(self, request: web.Request) -> web.Response:
         name, sent = request.match_info["name"], await bodies.read(request, LinkBody, expected=_LINK)
         provider, account_id = self._account_in(sent)
@@ -235,7 +235,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
         if sent.kind != "sso" and sent.subject is None:
             return None
         if sent.kind != "sso" or sent.subject is None or sent.password is not None:
-            hint = "the page that refuses their login shows it"
+            hint = "the error page of the user's failed login shows the subject"
             raise PistageError(Code.INVALID, "a user of the kind sso needs a subject, and has no password", hint=hint)
         return subject_of(self._sso(), sent.subject)
 
@@ -249,7 +249,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
 
     def _sso(self) -> SingleSignOn:
         if self.identity_provider is None:
-            raise PistageError(Code.CONFLICT, "the masters have no single sign-on", hint="set sso of every master")
+            raise PistageError(Code.CONFLICT, "single sign-on is not configured", hint="set `sso` on every master")
         return self.identity_provider.settings
 
     async def _load(self, name: str) -> Row:
@@ -267,7 +267,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
         if self.gate.is_cluster_token_revoked and request.match_info["name"] == self.callers.owner_of(request):
             raise PistageError(
                 Code.CONFLICT,
-                "the cluster's token is revoked, so no cluster administrator might be left",
+                "the cluster token is revoked, so this could leave the cluster without an administrator",
                 hint="ask another cluster administrator to do this",
             )
 

@@ -41,7 +41,7 @@ class AgentHandlers(Mutable, kw_only=False):
 
     @Route("GET", "/api/v1/agents", Permission.OPERATOR, By.LEADER_READ, query="tasks", answers={200: PageOf(Agent)})
     @summary("""List every agent that has registered and was not removed: state, labels, capacity, reserved
-    resources. ?tasks=1 adds what each of them runs.""")
+    resources. ?tasks=1 adds each agent's running tasks.""")
     async def list(self, request: web.Request) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             items = await list_agents(snapshot, self._presence_of)
@@ -67,7 +67,7 @@ class AgentHandlers(Mutable, kw_only=False):
         return await self._set_drain(request, is_draining=True, until=until)
 
     @Route("POST", "/api/v1/agents/{id}/resume", Permission.OPERATOR, By.LEADER, answers={200: Agent})
-    @summary("Give the agent work again.")
+    @summary("Resume a drained agent, so that it gets work again.")
     async def resume(self, request: web.Request) -> web.Response:
         return await self._set_drain(request, is_draining=False)
 
@@ -79,7 +79,7 @@ class AgentHandlers(Mutable, kw_only=False):
         body=AgentProjectsBody,
         answers={200: Agent},
     )
-    @summary('Give the agent to {"projects"}: it takes only their tasks. null shares it again.')
+    @summary('Assign the agent to {"projects"}, so that it runs only their tasks. null makes it shared again.')
     async def assign(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, AgentProjectsBody, expected='{"projects": [name, …] or null}')
         refuse_unknown_projects(self.directory, sent.projects or ())
@@ -101,7 +101,7 @@ class AgentHandlers(Mutable, kw_only=False):
             raise PistageError(
                 Code.CONFLICT,
                 f"agent {name} is connected",
-                hint="stop it first, or it registers again by itself; to remove it all the same: ?force=1, or --force",
+                hint="stop it first, or it will register again; to remove it anyway, use --force or ?force=1",
             )
         outcome = await self.replica.propose(RemoveAgent(agent_id=agent_id, is_forced=is_forced))
         self.sessions.drop(agent_id)
@@ -110,12 +110,12 @@ class AgentHandlers(Mutable, kw_only=False):
         return http.answer({"id": agent_id, "name": name, "was_connected": was_connected, "attempts_lost": given_up})
 
     @Route("GET", "/agent/v1/session", Permission.AGENT, By.REDIRECT)
-    @summary("The WebSocket of an agent: msgpack messages of the session protocol.")
+    @summary("Open an agent's session: a WebSocket that carries msgpack messages.")
     async def session(self, request: web.Request) -> web.WebSocketResponse:
         return await self.sessions.serve(request)
 
     @Route("POST", ORPHANS_PATH, Permission.AGENT, By.READ)
-    @summary("Tell an agent which containers, networks and volumes of lost agents it can remove from its machine.")
+    @summary("Report which containers, networks and volumes of lost agents an agent can remove from its machine.")
     async def orphans(self, request: web.Request) -> web.Response:
         asked = unpack_fields(WorkOwners, await http.read_body(request, bytes_max=limits.MIB)).owners
         # A restored state may not know about running work.

@@ -54,11 +54,11 @@ class BackupHandlers(Mutable, kw_only=False):
         ignored="min_index",
         answers={200: TAR, 204: None},
     )
-    @summary("Download the files with the logs of a run, for a backup, as a tar archive. 204 if it was dropped.")
+    @summary("Download a run's log files as a tar archive, for a backup. 204 if the logs were deleted.")
     async def output(self, request: web.Request) -> web.StreamResponse:
         run_id = request.match_info["id"]
         if not ids.is_id(run_id):
-            raise PistageError(Code.USAGE, f"expected the whole id of a run, got {run_id[:50]!r}")
+            raise PistageError(Code.USAGE, f"expected a full run id, got {run_id[:50]!r}")
         await self.replica.read_barrier()
         async with self.replica.reader.single() as snapshot:
             if await log_queries.output_dropped(snapshot, [run_id]):
@@ -105,14 +105,14 @@ class BackupHandlers(Mutable, kw_only=False):
         return web.Response(status=204)
 
     @Route("GET", RESTORE_PATH, Permission.AGENT, By.READ)
-    @summary("Tell an agent of a restore that is not confirmed: it keeps the volumes of unknown runs. 204 without one.")
+    @summary("Report an unconfirmed restore to an agent, so that it keeps the volumes of unknown runs. 204 if none.")
     async def restore(self, request: web.Request) -> web.Response:
         mark = await unconfirmed_restore(self.replica.reader)
         return web.Response(status=204) if mark is None else http.answer(restore_view(mark))
 
     @Route("POST", _CONFIRM, Permission.OPERATOR, By.LEADER, query="new_environments", answers={200: ConfirmedRestore})
-    @summary("""Confirm a restore or a recovery: from then on, what is old or unknown is deleted again.
-    With ?new_environments=true, the first deployment to a new environment needs no admin any more.""")
+    @summary("""Confirm a restore or a recovery, which resumes the deletion of expired and unknown data.
+    With ?new_environments=true, the first deployment to a new environment no longer needs an admin.""")
     async def confirm(self, request: web.Request) -> web.Response:
         is_new = await unconfirmed_restore(self.replica.reader) is not None
         if (knows_environments := http.is_set(request, "new_environments")) or is_new:

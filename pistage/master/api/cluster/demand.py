@@ -32,7 +32,7 @@ class DemandHandlers(Mutable, kw_only=False):
         found = await self.dispatcher.load_shortages(is_detailed=True)
         if found is None:  # reporting zero would scale the fleet down
             raise PistageError(
-                Code.UNAVAILABLE, "only a leader that has loaded the queue knows the demand", hint="try again"
+                Code.UNAVAILABLE, "the demand is unknown until a leader has loaded the queue", hint="try again"
             )
         if "labels" in request.query:
             labels = _labels_of(request)

@@ -51,8 +51,8 @@ _ORDINARY: Final = {"": "accepting", STARTING: "starting", STOPPING: "stopping"}
 _STATUSES: Final = (*_ORDINARY.values(), "draining", "spent", "disconnected", "refusing")
 
 FLEET_METRICS: Final = {
-    _TIMES["wait"]: Metric("Time that tasks waited for a place.", "A rising 90th percentile", _OF_TASK, _BUCKETS_S),
-    _TIMES["duration"]: Metric("Time from getting a place to the end of the attempt.", "", _OF_TASK, _BUCKETS_S),
+    _TIMES["wait"]: Metric("Time that tasks waited for an agent.", "A rising 90th percentile", _OF_TASK, _BUCKETS_S),
+    _TIMES["duration"]: Metric("Time from assignment to an agent until the attempt ended.", "", _OF_TASK, _BUCKETS_S),
     **{
         f"pistage_{use}_{resource}": Metric(f"{words} {meaning}.", labels=labels)
         for use, (meaning, labels) in _USES.items()

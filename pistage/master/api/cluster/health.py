@@ -68,12 +68,12 @@ class HealthHandlers(Mutable, kw_only=False):
         self._fleet = FleetMetrics(self.replica, self.sessions)
 
     @Route("GET", "/livez", Permission.PUBLIC, By.THIS_MASTER, answers={200: TEXT})
-    @summary("Answer 200 while the process runs.")
+    @summary("Return 200 while the process is running.")
     async def livez(self, request: web.Request) -> web.Response:
         return web.Response(text="ok\n")
 
     @Route("GET", "/readyz", Permission.PUBLIC, By.THIS_MASTER, answers={200: TEXT})
-    @summary("Answer 200 while changes can be made, else 503.")
+    @summary("Return 200 if this master can accept changes, otherwise 503.")
     async def readyz(self, request: web.Request) -> web.Response:
         if not self.replica.is_serving:
             raise PistageError(Code.UNAVAILABLE, "this master cannot make changes now")

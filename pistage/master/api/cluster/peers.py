@@ -39,7 +39,7 @@ class PeerHandlers(Mutable, kw_only=False):
     _offering: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @Route("GET", HELLO_PATH, Permission.PEER, By.THIS_MASTER)
-    @summary("Answer with the hello of this master: its id, its group and its versions.")
+    @summary("Get this master's handshake: its id, Raft group and versions.")
     async def hello(self, request: web.Request) -> web.Response:
         replica = self.replica
         members = replica.membership.members if replica.leader is not None else ()
@@ -47,12 +47,12 @@ class PeerHandlers(Mutable, kw_only=False):
         return web.Response(body=pack_hello(hello), content_type="application/octet-stream")
 
     @Route("GET", STREAM_PATH, Permission.PEER, By.THIS_MASTER)
-    @summary("Accept the link of another master, a WebSocket: its hello, then Raft messages in msgpack.")
+    @summary("Accept a WebSocket from another master, which carries its handshake and then Raft messages in msgpack.")
     async def stream(self, request: web.Request) -> web.StreamResponse:
         return await self.peers.accept(request)
 
     @Route("POST", OUTPUT_PATH, Permission.PEER, By.THIS_MASTER)
-    @summary("Answer the leader about output: list what is here, store a copy, or return what the leader lacks.")
+    @summary("Replicate step logs for the leader: list the local logs, store a copy, or return logs that it lacks.")
     async def output(self, request: web.Request) -> web.Response:
         group_id, question = unpack_copy_question(await http.read_body(request, bytes_max=BODY_BYTES_MAX))
         if group_id != self.replica.identity.group_id:
@@ -61,29 +61,33 @@ class PeerHandlers(Mutable, kw_only=False):
         return web.Response(body=answer, content_type="application/octet-stream")
 
     @Route("POST", JOIN_PATH, Permission.PEER, By.LEADER)
-    @summary("Add the master of this hello to the cluster, as a learner that votes once it has caught up.")
+    @summary("Add the master that sends this handshake to the cluster, as a learner that votes once it has caught up.")
     async def join(self, request: web.Request) -> web.Response:
         hello = unpack_hello(await http.read_body(request, bytes_max=limits.MIB))
         await self.members.join(hello)
         return http.answer({})
 
     @Route("POST", USES_PATH, Permission.PEER, By.THIS_MASTER)
-    @summary("Note which logins of browsers another master has seen in use.")
+    @summary("Record which browser sessions were recently used on another master.")
     async def note_logins(self, request: web.Request) -> web.Response:
         digests = codec.from_json(list[str], await http.read_body(request, bytes_max=limits.MIB))
         self.logins.note_used(digests)
         return http.answer({})
 
     @Route("GET", SNAPSHOT_PATH, Permission.PEER, By.THIS_MASTER, query="index")
-    @summary("Show the manifest of a snapshot at ?index= or later; makes one if there is none.")
+    @summary("Show the manifest of a snapshot at ?index= or later, creating the snapshot if necessary.")
     async def snapshot(self, request: web.Request) -> web.Response:
         index = http.number_in(request, "index", 0)
         # The requesting master is too old for this state.
         if http.number_in(request, "schema", _FIRST_SCHEMA) < machine.SCHEMA:
-            raise PistageError(Code.UNAVAILABLE, "that master cannot read this state", hint="upgrade it first")
+            raise PistageError(
+                Code.UNAVAILABLE, "the joining master is too old for this state", hint="upgrade it first"
+            )
         replica, offered = self.replica, self.snapshots
         if replica.applied_index < index:
-            raise PistageError(Code.UNAVAILABLE, f"this master is at {replica.applied_index} itself", hint="try again")
+            raise PistageError(
+                Code.UNAVAILABLE, f"this master is only at index {replica.applied_index}", hint="try again"
+            )
         try:
             async with self._offering:  # concurrent requests wait here instead of blocking threads
                 manifest = await asyncio.to_thread(offered.offer, replica.reader.path, index)
@@ -93,7 +97,7 @@ class PeerHandlers(Mutable, kw_only=False):
         return http.answer(snapshots.manifest_to_json(manifest))
 
     @Route("GET", SNAPSHOT_PATH + "/{index}", Permission.PEER, By.THIS_MASTER, query="part")
-    @summary("Download one MiB of a snapshot, number ?part=.")
+    @summary("Download the 1 MiB part of a snapshot with the number ?part=.")
     async def snapshot_part(self, request: web.Request) -> web.Response:
         index, number = request.match_info["index"], http.number_in(request, "part", 0, most=1 << 20)
         if not (index.isascii() and index.isdigit()) or len(index) > 18:

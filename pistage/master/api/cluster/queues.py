@@ -28,7 +28,9 @@ class QueueHandlers(ClientHandlers, kw_only=False):
     """The routes under /api/v1/queues, which list and configure queues."""
 
     @Route("GET", "/api/v1/queues", Permission.USER, By.READ, answers={200: PageOf(Queue)})
-    @summary("List queues that have settings or runs, and how many runs of the caller's projects run and wait in them.")
+    @summary(
+        "List queues that have settings or runs, with counts of running and waiting runs in the caller's projects."
+    )
     async def list(self, request: web.Request) -> web.Response:
         caller = self.callers.caller_of(request)
         projects = None if caller.is_operator else caller.roles.keys()
@@ -47,7 +49,7 @@ class QueueHandlers(ClientHandlers, kw_only=False):
         answers={200: Queue},
     )
     @summary("""Set a queue: {"priority", "limit" for each project, "placing"}; a key that is omitted gets its
-    default. "allows_untrusted" stays as it is unless it is given, and is false at first.""")
+    default. "allows_untrusted" is initially false, and keeps its value if omitted.""")
     async def put(self, request: web.Request) -> web.Response:
         name = _name_in(request)
         expected = (

@@ -163,7 +163,7 @@ class ClusterHandlers(Mutable, kw_only=False):
         needs_body=False,
         answers={200: Leader},
     )
-    @summary('Make another master the leader: the one named in {"master": …}, or the most advanced one.')
+    @summary('Make another master the leader: the one named in {"master": …}, or the most up-to-date one.')
     async def transfer(self, request: web.Request) -> web.Response:
         reference = _reference_in(await http.read_body(request, bytes_max=limits.MIB))
         replica, members = self.replica, self.members
@@ -213,14 +213,14 @@ class ClusterHandlers(Mutable, kw_only=False):
         replica = self.replica
         others = [voter for voter in replica.membership.voters if voter != replica.node_id]
         if not replica.is_leading:
-            raise PistageError(Code.UNAVAILABLE, "this master leads no longer", hint="try again")
+            raise PistageError(Code.UNAVAILABLE, "this master is no longer the leader", hint="try again")
         if not others:
             raise PistageError(Code.CONFLICT, "the leader is the only master that votes", hint="add another one first")
         there = {voter: match for voter, match in replica.live_followers.items() if voter in others}
         if not there or (is_leader_removed and len(there) <= len(others) // 2):
             raise PistageError(
                 Code.CONFLICT,
-                "without that master too few of the others would be left to decide anything",
+                "too few of the other masters are available to form a quorum without this one",
                 hint="bring the others back first, or add one",
             )
         return max(there, key=lambda voter: (there[voter], voter))

@@ -82,10 +82,12 @@ class ClusterFeed:
 
     @contextmanager
     def listening(self, *, is_visitor: bool = False, project: str = DEFAULT_PROJECT) -> Iterator[None]:
-        """Register a listener for the duration of the block. Raises PistageError `unavailable` if there are too many."""
+        """Register a listener while the block runs. Raises PistageError `unavailable` if there are too many."""
         most = limits.LISTENERS_MAX // 2 if is_visitor else limits.LISTENERS_MAX  # reserve capacity for members
         if self._listeners >= most:
-            raise PistageError(Code.UNAVAILABLE, f"{most} others listen here", hint="try again")
+            raise PistageError(
+                Code.UNAVAILABLE, f"{most} other clients are following events on this master", hint="try again"
+            )
         self._listeners += 1
         try:
             with self._places.taken(project, limits.LISTENERS_MAX):

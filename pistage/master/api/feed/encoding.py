@@ -50,7 +50,7 @@ def event_text(kind: str, data: Mapping[str, object]) -> bytes:
 
 
 def for_visitor(event: bytes) -> bytes:
-    """Reduce a run event to the fields that visitors may see. Removal events have only a kind and id, and pass as is."""
+    """Reduce a run event to the fields that visitors may see. Removal events, with only a kind and id, pass as is."""
     if not event.startswith(b"event: run\n"):
         return event
     return event_text("run", anonymous_fields.RUN(json.loads(event.partition(b"\ndata: ")[2])))

@@ -33,7 +33,7 @@ class ChangedThing(NamedTuple):
 
 
 class RecentChange(Mutable, kw_only=False):
-    """The latest change to one object. `event` is None until a listener needs it, and b"" if there is nothing to send."""
+    """The latest change to one object. `event` is None until a listener needs it, or b"" if none is to be sent."""
 
     number: int
     index: int

@@ -42,7 +42,7 @@ class FeedHandlers(Mutable, kw_only=False):
     @summary("""Stream changes of the cluster as server-sent events; each id is the Raft log index of the change.
     `run` has a run as in the list of runs. `changed` and `removed` have the kind and the name or id of any other
     object. `status` names the leader and whether this master may be behind. `reset` means that changes were missed:
-    read the state again. To resume, send `Last-Event-ID` or ?after=. Any master answers, even without a leader.
+    read the state again. To resume, send `Last-Event-ID` or ?after=. Any master responds, even without a leader.
     ?project= selects the project. Only cluster administrators get events about agents, masters, queues and users,
     and anonymous visitors get only runs.""")
     async def events(self, request: web.Request) -> web.StreamResponse:

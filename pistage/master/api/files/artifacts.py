@@ -42,8 +42,8 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
     tickets: FileTickets
 
     @Route("GET", "/api/v1/runs/{id}/artifacts", Permission.VISITOR, By.READ, answers={200: PageOf(Artifact)})
-    @summary("""List the artifacts of a run, in the order of its tasks, with files, size, and until when they are
-    kept. `kept_until` is null for those that stay as long as the logs of the run.""")
+    @summary("""List the artifacts of a run, in the order of its tasks, with their file count, size and expiry.
+    `kept_until` is null for artifacts that are retained as long as the run's logs.""")
     async def list(self, request: web.Request) -> web.Response:
         limit = limit_in(request)
         async with self.replica.reader.snapshot() as snapshot:
@@ -133,7 +133,7 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
 
     @Route("GET", "/api/v1/runs/{id}/tests", Permission.VISITOR, By.READ, answers={200: PageOf(TestReport)})
     @summary("""Show the test results of a run, for each attempt that has reports. `flaky` lists tests that passed
-    after a failure, also one in an earlier attempt.""")
+    after a failure, including a failure in an earlier attempt.""")
     async def tests(self, request: web.Request) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             items = await artifact_queries.test_reports(snapshot, await self.callers.run_of(request, snapshot))

@@ -48,14 +48,14 @@ class AgentFileHandlers(Mutable, kw_only=False):
     files: FileStorage
 
     @Route("POST", "/agent/v1/uploads", Permission.AGENT, By.LEADER_READ)
-    @summary("Answer whether an attempt may store an artifact or a cache of this size: 204, or 413 with the reason.")
+    @summary("Check whether an attempt may store an artifact or a cache of this size: 204, or 413 with the reason.")
     async def upload(self, request: web.Request) -> web.Response:
         asked = unpack_fields(UploadRequest, await http.read_body(request))
         await self.files.quotas.check(asked, request.get(AGENT))
         return web.Response(status=204)
 
     @Route("POST", "/agent/v1/blocks/missing", Permission.AGENT, By.THIS_MASTER)
-    @summary("Answer which of these blocks have to be sent. The others are kept for `upload_grace`.")
+    @summary("List which of the given blocks must be uploaded. The others are retained for `upload_grace`.")
     async def missing(self, request: web.Request) -> web.Response:
         if (agent := invited_in(request)) is not None:
             await self.own_files.refuse_unless_storing(agent)
@@ -66,7 +66,7 @@ class AgentFileHandlers(Mutable, kw_only=False):
         return web.Response(body=wire.pack_value(missing), content_type=_PACKED)
 
     @Route("PUT", "/agent/v1/blocks/{digest}", Permission.AGENT, By.THIS_MASTER)
-    @summary("Store a block on the disks of two masters, or of the only one. 507 while those are full.")
+    @summary("Store a block on two masters, or on the only master. 507 if their disks are full.")
     async def put(self, request: web.Request) -> web.Response:
         digest = _digest_in(request)
         if (agent := invited_in(request)) is not None:
@@ -87,7 +87,7 @@ class AgentFileHandlers(Mutable, kw_only=False):
             return await _send(request, await self.files.blocks.get(digest))
 
     @Route("POST", "/agent/v1/caches/find", Permission.AGENT, By.LEADER_READ)
-    @summary("Find the cache that a step begins with: that of the same files, else the newest of its key.")
+    @summary("Find the cache to restore for a step: the one with the same file hash, or else the newest for its key.")
     async def find_cache(self, request: web.Request) -> web.Response:
         wanted = unpack_fields(CacheRequest, await http.read_body(request))
         async with self.replica.reader.snapshot() as snapshot:
@@ -112,14 +112,14 @@ class PeerBlockHandlers(Mutable, kw_only=False):
     files: FileStorage
 
     @Route("POST", BLOCKS_PATH, Permission.PEER, By.THIS_MASTER)
-    @summary("Answer which of these blocks are here.")
+    @summary("List which of the given blocks this master has.")
     async def held(self, request: web.Request) -> web.Response:
         self._refuse_foreign(request)
         held = await self.files.blocks.held_here(unpack_digests(await http.read_body(request)))
         return web.Response(body=wire.pack_value(held), content_type=_PACKED)
 
     @Route("PUT", BLOCKS_PATH + "/{digest}", Permission.PEER, By.THIS_MASTER)
-    @summary("Store a block here.")
+    @summary("Store a block on this master.")
     async def put(self, request: web.Request) -> web.Response:
         self._refuse_foreign(request)
         async with self.files.blocks.peer_slots:
@@ -127,7 +127,7 @@ class PeerBlockHandlers(Mutable, kw_only=False):
         return web.Response(status=204)
 
     @Route("GET", BLOCKS_PATH + "/{digest}", Permission.PEER, By.THIS_MASTER)
-    @summary("Download a block that is here.")
+    @summary("Download a block from this master's disk.")
     async def get(self, request: web.Request) -> web.StreamResponse:
         self._refuse_foreign(request)
         async with self.files.blocks.peer_slots:

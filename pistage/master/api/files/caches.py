@@ -60,8 +60,8 @@ class CacheHandlers(ClientHandlers, kw_only=False):
     @Route(
         "DELETE", "/api/v1/caches/{name}", Permission.EDITOR, By.LEADER, query="key ref", answers={200: RemovedCaches}
     )
-    @summary("""Remove the caches and results of the pipeline {name}, or with ?key= those of one key or task, with &ref=
-    of one ref.""")
+    @summary("""Remove the caches and results of the pipeline {name}. ?key= limits this to one key or task, and &ref=
+    to one ref.""")
     async def remove(self, request: web.Request) -> web.Response:
         project, pipeline, key = self.callers.project_of(request), request.match_info["name"], request.query.get("key")
         removed, ref = 0, request.query.get("ref")

@@ -90,7 +90,7 @@ async def _write_all(
         await response.write_eof()
     except (PistageError, TimeoutError) as error:  # the response has started, and must not appear complete
         if isinstance(error, PistageError):
-            log.warning("a download of stored files broke off: %s", error)
+            log.warning("an artifact download was aborted: %s", error)
         request.protocol.force_close()
         raise ConnectionError(str(error)) from None
 

@@ -57,8 +57,8 @@ class ShownFileHandlers(Mutable, kw_only=False):
         By.THIS_MASTER,
         answers={200: _SHOWN, 206: _SHOWN, 302: None},
     )
-    @summary("""Show a file of an artifact in a browser, for 12 hours, until it is removed, or until the credential
-    that asked for the address may no longer read it. `view=1` gives the address.""")
+    @summary("""Show a file of an artifact in a browser. `view=1` on the artifact routes redirects to this signed URL.
+    It expires after 12 hours, when the artifact is removed, or when the credential that requested it loses access.""")
     async def show(self, request: web.Request) -> web.StreamResponse:
         bundle, holder = self.tickets.read(request.match_info["ticket"])
         if not (self._may_read(holder) and await self._is_kept(bundle, holder)):

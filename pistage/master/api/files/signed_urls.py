@@ -43,7 +43,7 @@ class TicketHolder(Frozen, kw_only=False):
 
 
 def holder_of(caller: Caller, project: str) -> TicketHolder | None:
-    """Return the holder to embed in a caller's signed URLs, or None for the cluster token or a cluster without login."""
+    """Return the holder for a caller's signed URLs, or None for the cluster token or a cluster without login."""
     if caller.token is not None:
         return TicketHolder(HolderKind.TOKEN, caller.token.digest, project)
     if caller.session is not None:
@@ -52,7 +52,7 @@ def holder_of(caller: Caller, project: str) -> TicketHolder | None:
 
 
 class FileTickets:
-    """Creates and verifies the tickets in signed URLs. A ticket from one master is valid on all masters in the cluster."""
+    """Creates and verifies the tickets in signed URLs. A ticket is valid on all masters in the cluster."""
 
     def __init__(self, token: str | None, group_id: str, now_ms: Callable[[], int]) -> None:
         self._key = hmac.digest((token or group_id).encode(), b"pistage shown files", "sha256")
@@ -94,4 +94,4 @@ class FileTickets:
 
 def ended_ticket() -> PistageError:
     """Build the error for an invalid ticket, which is the same for every cause."""
-    return PistageError(Code.FORBIDDEN, "this address of a file is not good any more", hint="open the artifact again")
+    return PistageError(Code.FORBIDDEN, "this file link is invalid or has expired", hint="open the artifact again")

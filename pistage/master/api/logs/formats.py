@@ -21,7 +21,7 @@ _PAIRS_AT_ONCE = 4096
 
 
 class JsonFormat:
-    """Encodes log chunks, gaps and lines as JSON. The fields that all objects of a stream share are encoded only once."""
+    """Encodes log chunks, gaps and lines as JSON. Fields that are constant within a stream are encoded once."""
 
     def __init__(self, selection: StreamSelection, more: str = "") -> None:
         self._selection = selection

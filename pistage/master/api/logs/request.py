@@ -151,7 +151,7 @@ def _event_id_in(request: web.Request) -> re.Match[str] | None:
 def _event_options(request: web.Request, options: OutputOptions) -> OutputOptions:
     if options.counts_lines or options.is_by_time:
         raise PistageError(
-            Code.USAGE, "events are pieces in the order in which they come: without by=line, grep and order=time"
+            Code.USAGE, "event streams send chunks in arrival order and do not support by=line, grep or order=time"
         )
     options = replace(options, is_followed=True)
     last = last_event(request)
@@ -163,9 +163,9 @@ def _event_options(request: web.Request, options: OutputOptions) -> OutputOption
 
 def _refuse_contradictions(options: OutputOptions) -> OutputOptions:
     if options.has_hits and (options.form is not AnswerFormat.JSON or options.pattern is None or options.is_by_time):
-        raise PistageError(Code.USAGE, "hits: needs grep=, an answer in JSON lines, and no order=time")
+        raise PistageError(Code.USAGE, "hits: needs grep=, a JSON Lines response, and no order=time")
     if options.is_by_time and options.is_followed:
-        raise PistageError(Code.USAGE, "order=time sorts what there is: it cannot follow")
+        raise PistageError(Code.USAGE, "order=time cannot be combined with follow")
     return options
 
 
@@ -205,6 +205,6 @@ def time_in(request: web.Request, name: str, default: int) -> int:
         raise PistageError(
             Code.USAGE,
             f"{name}: expected a time, got {text[:50]!r}",
-            hint="as 2026-10-07T08:00:00Z, or in milliseconds since 1970 UTC",
+            hint="use the format 2026-10-07T08:00:00Z, or milliseconds since 1970 UTC",
         )
     return (moment - _EPOCH) // timedelta(milliseconds=1)

@@ -50,13 +50,13 @@ _LINES_AT_ONCE: Final = 256
 
 
 class ReaderResources:
-    """The resources that all log readers on a master share: open files, search pool, event loop turns and event cache."""
+    """The resources shared by a master's log readers: open files, search pool, event loop turns and event cache."""
 
     def __init__(self, directory: Path) -> None:
         self.files = OutputFiles(directory)
         self.searchers = SearchPool()
         self.turns = FairShare()
-        self._places = SharedPlaces("readers of output")
+        self._places = SharedPlaces("log readers")
         self.event_cache = EventCache(self.files, self.turns)
 
     @contextmanager

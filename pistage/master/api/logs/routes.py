@@ -62,13 +62,13 @@ class OutputHandlers(Mutable, kw_only=False):
         ignored="min_index",
         answers={200: {**TEXT, **BYTES, JSON_LINES: PrintedPiece | PrintedGap | PrintedLine, **EVENTS}, 204: None},
     )
-    @summary("""Read the logs of a run. ?task= &step= &attempt= &stream= &kept= &stale= &since= &until= select it.
-    `Accept` sets the format: `application/octet-stream` bytes, `application/x-ndjson` pieces or lines,
-    `text/event-stream` numbered events, anything else text for people, which has &ansi= and &timestamps=. &offset=
-    and &limit= count bytes, pieces or lines, as ?by= says. &order=time sorts, and &follow= continues until the run
-    ends. ?grep= selects the lines that contain a text, or match it with &regex= or &ignore_case=; &hits= tells only
-    their numbers, how many there are, and how far the search is. ?download= gives bytes as a file, whatever
-    `Accept` says.""")
+    @summary("""Read the logs of a run. ?task= &step= &attempt= &stream= &kept= &stale= &since= &until= filter them.
+    `Accept` sets the format: `application/octet-stream` for raw bytes, `application/x-ndjson` for chunks or lines,
+    `text/event-stream` for numbered events, and anything else for readable text, which supports &ansi= and
+    &timestamps=. &offset= and &limit= count in the unit ?by=: `byte`, `piece` (chunk) or `line`. &order=time sorts by
+    time, and &follow= continues until the run finishes. ?grep= selects the lines that contain a string, and supports
+    &regex= and &ignore_case=; &hits= returns only their line numbers, their count and the search progress. ?download=
+    returns raw bytes as a file, regardless of `Accept`.""")
     async def logs(self, request: web.Request) -> web.StreamResponse:
         options = options_in(request)
         if options.form is AnswerFormat.EVENTS and last_event(request) == (http.LAST_EVENT, 0):
@@ -107,7 +107,7 @@ class OutputHandlers(Mutable, kw_only=False):
         except PistageError as refusal:
             error = _unreadable(title, refusal) if refusal.code is Code.STORAGE else refusal
             if error is not refusal:
-                log.error("run=%s output cannot be read: %s", selection.run_id, refusal.message)
+                log.error("run=%s cannot read the logs: %s", selection.run_id, refusal.message)
             if not sender.has_begun:
                 raise error from None
             if error is not refusal:
@@ -136,7 +136,7 @@ class OutputHandlers(Mutable, kw_only=False):
 
 def _unreadable(title: str, cause: PistageError) -> PistageError:
     hint = cause.hint or "the logs of other tasks may be complete: request them one by one"
-    return PistageError(Code.STORAGE, f"output of {title} is lost: {cause.message}", hint=hint)
+    return PistageError(Code.STORAGE, f"logs of {title} are lost: {cause.message}", hint=hint)
 
 
 def _names_of(title: str, query: OutputQuery) -> Iterator[str]:

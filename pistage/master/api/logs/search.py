@@ -89,7 +89,7 @@ class SearchHandlers(Mutable, kw_only=False):
     )
     @summary("""Search the logs of all runs, the newest first, for lines that contain ?grep=, or match it with
     &regex=. &ignore_case= ignores case; &name= &state= &since= &until= &task= &step= &stream= select runs and
-    output. An answer has at most &limit= lines, and ends after ten seconds. Its last object has `next`: the
+    logs. A response has at most &limit= lines, and ends after ten seconds. Its last object has `next`: the
     &cursor= to continue, or null.""")
     async def search(self, request: web.Request) -> web.StreamResponse:
         pattern = pattern_in(request)
@@ -239,5 +239,5 @@ def _cursor_in(request: web.Request) -> _Cursor:
     text = request.query.get("cursor", "")
     match = _CURSOR.fullmatch(text)
     if text and match is None:
-        raise PistageError(Code.USAGE, f"cursor: expected what `next` was, got {text[:50]!r}")
+        raise PistageError(Code.USAGE, f"cursor: expected the `next` of a page, got {text[:50]!r}")
     return _Cursor(match[1], int(match[2] or 0), int(match[3] or 0)) if match is not None else _Cursor("")

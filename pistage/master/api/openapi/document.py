@@ -25,8 +25,8 @@ def openapi(routes: Sequence[Route]) -> dict[str, Any]:
     for path, item in paths.items():
         if query := _query([route for route in routes if route.template == path]):
             item["parameters"] = query
-    token = {"type": "http", "scheme": "bearer", "description": "The cluster's token, where it has one."}
-    session = {"type": "apiKey", "in": "cookie", "name": COOKIE, "description": "Of a browser that is logged in."}
+    token = {"type": "http", "scheme": "bearer", "description": "An API token or the cluster token."}
+    session = {"type": "apiKey", "in": "cookie", "name": COOKIE, "description": "The browser session cookie."}
     return {
         "openapi": "3.1.0",
         "info": {"title": "Pistage", "version": __version__},
@@ -46,7 +46,7 @@ def _query(routes: Sequence[Route]) -> list[dict[str, Any]]:
         for name in route.parameters:
             methods.setdefault(name, []).append(route.method)
     return [
-        {"name": name, "in": "query", "description": f"of {', '.join(heeding)}", "schema": {"type": "string"}}
+        {"name": name, "in": "query", "description": f"for {', '.join(heeding)}", "schema": {"type": "string"}}
         for name, heeding in methods.items()
     ]
 
@@ -71,13 +71,13 @@ def _operation(route: Route, components: Components) -> dict[str, Any]:
 
 
 _STATUSES: Final = {
-    101: "it goes on as a WebSocket",
-    200: "done",
+    101: "switching to a WebSocket",
+    200: "success",
     201: "created",
     202: "accepted",
-    204: "done, without a body",
-    206: "the range that was asked for",
-    302: "go to the address in Location",
+    204: "success, without a body",
+    206: "the requested range",
+    302: "redirect to the URL in Location",
     304: "unchanged: see If-None-Match",
 }
 

@@ -64,7 +64,7 @@ class _Maker:
             else schema | {"default": codec.to_jsonable(hint, default)}
         )
 
-    def _of(self, hint: Any) -> Schema:  # noqa: PLR0911 - one arm a kind of type
+    def _of(self, hint: Any) -> Schema:  # noqa: PLR0911 - one branch per kind of type
         origin, parts = get_origin(hint), get_args(hint)
         if origin is Annotated:
             return _with_limits(self._of(parts[0]), [one for one in parts if isinstance(one, Meta)])

@@ -51,8 +51,8 @@ class BadgeHandlers(ClientHandlers, kw_only=False):
         query="project branch file key",
         answers={200: {_SVG: str}, 304: None},
     )
-    @summary("""Show the state of a repository's default branch, or of ?branch=, as an image; with &file= that of one
-    file. Unless &project= is public it needs the &key= that the `badge` of the branch has.""")
+    @summary("""Show the state of a repository's default branch, or of ?branch=, as a badge image. &file= selects one
+    pipeline file. Unless &project= is public, the &key= from the branch's `badge` is required.""")
     async def show(self, request: web.Request) -> web.Response:
         project, file = request.query.get("project", DEFAULT_PROJECT), request.query.get("file")
         async with self.replica.reader.snapshot() as snapshot:

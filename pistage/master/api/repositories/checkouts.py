@@ -41,7 +41,7 @@ class CheckoutHandlers(Mutable, kw_only=False, dict=True):
         self._for_agents = AgentRemotes(self.remotes)
 
     @Route("POST", CHECKOUT_PATH, Permission.AGENT, By.READ)
-    @summary("Give an agent the address and the credentials for the checkout of an attempt, or for a submodule of it.")
+    @summary("Give an agent the Git URL and credentials for an attempt's checkout, or for one of its submodules.")
     async def give(self, request: web.Request) -> web.Response:
         asked = unpack_fields(CheckoutRequest, await http.read_body(request, bytes_max=limits.MIB))
         async with self.replica.reader.snapshot() as snapshot:

@@ -115,7 +115,7 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
         try:
             secret = "" if repository is None else (await self.remotes.credentials_of(repository)).hook_secret
         except PistageError as error:
-            log.error("a delivery cannot be checked: %s", error)
+            log.error("cannot verify the signature of a webhook delivery: %s", error)
             message = "this master cannot check signatures now; its log has the reason"
             raise PistageError(Code.UNAVAILABLE, message) from None
         is_signed = await asyncio.to_thread(delivery.is_proven_by, secret or _DUMMY_SECRET)
@@ -154,7 +154,7 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
 
 
 def _wake_of(repository: StoredRepository, delivery: Delivery) -> _Wake | None:
-    """Build the poll request for a delivery, or return None if it cannot change a ref. Large payloads are not parsed."""
+    """Return the poll request for a delivery, or None if it cannot change a ref. Large payloads are not parsed."""
     payload = ForgePayload()
     if len(delivery.body) <= limits.WEBHOOK_SMALL_BYTES_MAX:
         with suppress(InvalidValueError):

@@ -55,7 +55,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         query="pipeline limit cursor",
         answers={200: PageOf(Environment)},
     )
-    @summary("List environments with their current deployments; with ?pipeline= those it deploys to; &limit= &cursor=.")
+    @summary("List environments with their current deployments; ?pipeline= selects a pipeline's; &limit= &cursor=.")
     async def list(self, request: web.Request) -> web.Response:
         load = partial(environment_queries.page, pipeline=request.query.get("pipeline"))
         return await answer_page(self.replica, self.callers, request, load, environment_queries.environment_view)
@@ -79,7 +79,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         body=EnvironmentBody,
         answers={200: ShownEnvironment},
     )
-    @summary('Replace the rule of who may deploy: {"repositories", "branches", "tags"}. {} removes the rule.')
+    @summary('Replace the deployment rule: {"repositories", "branches", "tags"}. {} removes the rule.')
     async def put(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, EnvironmentBody, expected='{"repositories": […], "branches": […]}')
         if not is_environment_name(name := request.match_info["name"]):
@@ -95,7 +95,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         return await self._answer(request)
 
     @Route("DELETE", _ONE, Permission.ADMIN, By.LEADER, answers={204: None})
-    @summary("Forget an environment with its rule and history. 409 while a deployment waits for it or runs.")
+    @summary("Delete an environment with its rule and history. 409 while a deployment to it is waiting or running.")
     async def delete(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         await self.replica.propose(DeleteEnvironment(project=project, name=name))
@@ -111,8 +111,8 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         needs_body=False,
         answers={201: Run, 200: Run},
     )
-    @summary("""Deploy the previous success again, or that of the run {"to"}, as a retry with that run's artifacts.
-    409 if these are gone, or while another rollback has not ended.""")
+    @summary("""Repeat the previous successful deployment, or the one in the run {"to"}, as a retry with that run's
+    artifacts. 409 if the artifacts are gone, or while another rollback is unfinished.""")
     async def roll_back(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         owner, key = self.callers.owner_of(request), idempotency_key(request)
@@ -151,7 +151,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         query="task",
         answers={200: DeploymentChanges},
     )
-    @summary("List up to 50 commits that ?task= would add to its environment, or for a rollback, would take back.")
+    @summary("List up to 50 commits that ?task= would add to its environment, or that a rollback would revert.")
     async def changes(self, request: web.Request) -> web.Response:
         task = request.query.get("task", "")
         async with self.replica.reader.snapshot() as snapshot:
@@ -160,7 +160,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
                 raise PistageError(Code.NOT_FOUND, f"no task {task[:200]!r} of this run deploys", hint="give ?task=")
             current = await environment_queries.current(snapshot, self.callers.project_of(request), own["environment"])
             repository = await deployment_queries.repository_of(snapshot, own["repository_id"])
-        found, problem = [], "the run is not of a repository"
+        found, problem = [], "the run does not belong to a repository"
         if repository is not None:
             since = current["commit_id"] if current and current["repository"] == own["repository"] else None
             span = (own["commit_id"], since) if own["is_rollback"] and since else (since, own["commit_id"])
@@ -168,7 +168,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
                 async with asyncio.timeout(_COMMITS_S):
                     found, problem = await self.watcher.history_of(repository).log(*span, _COMMITS_MAX + 1), ""
             except (PistageError, TimeoutError) as error:
-                problem = f"the repository cannot be read: {str(error) or 'that takes too long'}"
+                problem = f"the repository cannot be read: {str(error) or 'timed out'}"
         changes = DeploymentChanges(
             environment=own["environment"],
             current=environment_queries.optional_view(current),
@@ -195,7 +195,7 @@ async def _target_of(snapshot: Snapshot, project: str, name: str, run: str | Non
         raise PistageError(Code.CONFLICT, message, hint=hint)
     title = f"{target['pipeline']}#{target['number']}"
     if not target["has_run"]:
-        raise PistageError(Code.CONFLICT, f"the previous success is of {title}, which was removed", hint=hint)
+        raise PistageError(Code.CONFLICT, f"the previous success is in run {title}, which was removed", hint=hint)
     if rule.repositories:
         is_allowed, allowed = rule.allows(target["repository_id"], target["ref"] or ""), rule.text
     else:

@@ -60,11 +60,13 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
     "url", "token" or "app_id" and "app_key", "clone_token", "authority"}.""")
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
-        refuse_unless_name(name, "a forge")
+        refuse_unless_name(name, "a Git provider")
         forge, credentials = _forge_in(await bodies.read(request, ForgeBody, expected=_EXPECTED))
         own = request.headers.get("Authorization", "").partition(" ")[2]
         if own and own in {credentials.token, credentials.clone_token}:
-            raise PistageError(Code.INVALID, "that is your token for this cluster", hint="give the forge's token")
+            raise PistageError(
+                Code.INVALID, "that is your token for this cluster", hint="give the Git provider's token"
+            )
         self.secrets.refuse_unless_ready(since=versions.REPOSITORIES_SINCE)
         async with asking_forge():
             await self.remotes.api_of(forge, credentials).check()

@@ -47,8 +47,8 @@ class RepositoryPipelineHandlers(ClientHandlers, kw_only=False):
         answers={200: RepositoryPipelines},
     )
     @summary("""List the pipelines at the head of the default branch, of ?branch= or of ?tag=, or at an earlier
-    &commit= of the branch. Each has its definition, the JSON Schema of its inputs, and whether it `is_manual`. The
-    answer may be 10 seconds old.""")
+    &commit= of the branch. Each has its pipeline file, the JSON Schema of its inputs, and whether it `is_manual`. The
+    response may be up to 10 seconds old.""")
     async def every(self, request: web.Request) -> web.Response:
         given = {key: request.query[key] for key in ("branch", "tag", "commit") if request.query.get(key)}
         try:

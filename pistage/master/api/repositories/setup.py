@@ -158,7 +158,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         return http.answer(added, status=201 if known is None else 200)
 
     @Route("DELETE", "/api/v1/repositories/{name}", Permission.ADMIN, By.LEADER, answers={200: RemovedRepository})
-    @summary("Remove a repository and its hook, also if its Git provider does not answer; its runs stay.")
+    @summary("Remove a repository and its webhook, even if its Git provider does not respond. Its runs remain.")
     async def delete(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         async with self._alone_with(project, name) as known:
@@ -168,7 +168,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
 
     @asynccontextmanager
     async def _alone_with(self, project: str, name: str) -> AsyncIterator[StoredRepository | None]:
-        """Lock a repository against concurrent changes, and yield it. Two requests would otherwise create two webhooks."""
+        """Lock a repository and yield it. Without the lock, concurrent requests would create two webhooks."""
         lock = self._changing.setdefault((project, name), asyncio.Lock())
         async with lock:
             yield await self._load(project, name)
@@ -252,7 +252,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         return shown
 
     async def _store(self, addition: _Addition, settings: Repository, credentials: RepositoryCredentials | None) -> str:
-        """Save the repository through Raft, and return its id. If `credentials` is None, the stored ones are retained."""
+        """Save the repository through Raft, and return its id. `credentials=None` retains the stored ones."""
         settings = addition.with_marks(settings)
         command = PutRepository(
             id=wire.new_id(), project=addition.project, owner=addition.owner, name=addition.name, repository=settings
@@ -284,7 +284,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         return ForgeHook.of(at_forge, self.masters, self.settings.public_url, project, name, former_id=former_id)
 
     async def _about_checkouts(self, repository: StoredRepository, until: float) -> list[str]:
-        """Return a warning if the project is strict and would deny agents the credentials to check out this repository."""
+        """Return a warning if the project is strict and would deny agents the checkout credentials."""
         async with self.replica.reader.single() as snapshot:
             if not await strictness_queries.is_strict(snapshot, repository.project):
                 return []
@@ -323,7 +323,7 @@ async def _asking(at_forge: ForgeRepository) -> AsyncIterator[None]:
         async with asking_forge(), asyncio.timeout(_FORGE_S):
             yield
     except TimeoutError:
-        raise PistageError(Code.CONFLICT, f"{at_forge.url} does not answer in time", hint="try again") from None
+        raise PistageError(Code.CONFLICT, f"{at_forge.url} did not respond in time", hint="try again") from None
 
 
 def _about_scope(repository: StoredRepository) -> list[str]:
@@ -336,19 +336,25 @@ def _about_scope(repository: StoredRepository) -> list[str]:
 def _refuse_bad_marks(sent: RepositoryBody) -> None:
     for pattern in sent.untrusted_branches or ():
         if not is_ref_pattern(pattern):
-            raise PistageError(Code.INVALID, f"untrusted_branches: {pattern[:100]!r} is no pattern", hint=REF_PATTERNS)
+            raise PistageError(
+                Code.INVALID, f"untrusted_branches: {pattern[:100]!r} is not a valid pattern", hint=REF_PATTERNS
+            )
     if sent.untrusted_authors and not sent.forge:
         raise PistageError(
-            Code.INVALID, "untrusted_authors: only a Git provider reports who pushed", hint="mark branches"
+            Code.INVALID,
+            "untrusted_authors: only a Git provider reports who pushed",
+            hint="use untrusted_branches instead",
         )
 
 
 def _refuse_unless_one(sent: RepositoryBody) -> None:
     if bool(sent.url) == bool(sent.forge or sent.path) or bool(sent.forge) != bool(sent.path):
-        raise PistageError(Code.INVALID, "expected either a forge and a path, or a URL", hint=f"send {_EXPECTED}")
+        raise PistageError(
+            Code.INVALID, "expected either a Git provider and a path, or a URL", hint=f"send {_EXPECTED}"
+        )
     if sent.forge and (sent.username or sent.password or sent.authority):
         raise PistageError(
             Code.INVALID, "a repository at a Git provider uses the provider's credentials and CA certificate"
         )
     if bool(sent.username) != bool(sent.password) or ":" in sent.username:
-        raise PistageError(Code.INVALID, "a login has a user, without a colon, and a password")
+        raise PistageError(Code.INVALID, "a login needs both a user name (without a colon) and a password")

@@ -59,9 +59,9 @@ class ActionHandlers(ClientHandlers, kw_only=False):
         body={JSON: JsonDefinition, **YAML},
         answers={201: RegisteredAction, 200: RegisteredAction},
     )
-    @summary("""Register the definition in the body as the action {name}; a changed text makes a new version.
-    ?untrusted=1 lets the definitions of external contributors use it, until ?untrusted=0. The version is accepted
-    if the caller is an admin. Only an admin hides a predefined action.""")
+    @summary("""Register the pipeline file in the body as the action {name}; a changed text creates a new version.
+    ?untrusted=1 lets pipeline files of external contributors use it, until ?untrusted=0. The version is accepted
+    if the caller is an admin. Only an admin can override a predefined action.""")
     async def put(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         text = document_in(await http.read_body(request, bytes_max=limits.DOCUMENT_BYTES_MAX))
@@ -77,7 +77,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
         if found.name != name:
             raise PistageError(
                 Code.INVALID,
-                f"the document's name is {found.name!r}, not {name!r}" if found.name else "the document has no name",
+                f"the pipeline's name is {found.name!r}, not {name!r}" if found.name else "the pipeline has no name",
                 hint="register it under its own name",
             )
         owner, is_admin = self.callers.owner_of(request), self.callers.may(request, Permission.ADMIN)
@@ -86,7 +86,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
             and name in predefined_actions()
             and (await self.planner.find_action(name, project)).is_predefined
         ):
-            message = f"{name!r} is a predefined action, and only an admin hides one"
+            message = f"{name!r} is a predefined action, and only an admin can override one"
             raise PistageError(Code.FORBIDDEN, message, hint="give yours another name")
         text = await self.given_values.take_passwords(text, project, owner)
         outcome = await self.replica.propose(
@@ -112,7 +112,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
     if the newest version has another text.""")
     async def accept(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
-        sent = await bodies.read(request, AcceptanceBody, expected='{"sha256": that of the text, 64 digits}')
+        sent = await bodies.read(request, AcceptanceBody, expected='{"sha256": the 64-digit digest of the text}')
         await self.replica.propose(AcceptAction(project=project, name=name, sha256=sent.sha256))
         return web.Response(status=204)
 
@@ -121,7 +121,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
             return await action_queries.is_accepted(snapshot, project, name, version)
 
     @Route("GET", "/api/v1/actions", Permission.VIEWER, By.READ, answers={200: PageOf(ListedAction)})
-    @summary("List registered and predefined actions; a registered one hides the predefined one of the same name.")
+    @summary("List registered and predefined actions; a registered action overrides a predefined one of the same name.")
     async def list(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         async with self.replica.reader.snapshot() as snapshot:
@@ -155,7 +155,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
         return http.answer({"items": ordered, "next": None, "applied_index": applied_index})
 
     async def _describe(self, snapshot: Snapshot, project: str, rows: Sequence[Row]) -> None:
-        """Load and cache the descriptions of the actions in `rows`. A version's text never changes, so it is read once."""
+        """Load and cache the descriptions of the actions in `rows`. Each immutable version is read only once."""
         for row in rows:
             if row["sha256"] not in self._about:
                 action = await action_queries.action(snapshot, project, row["name"], row["version"])
@@ -231,7 +231,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
     @Route(
         "GET", "/api/v1/schema/definition", Permission.USER, By.THIS_MASTER, answers={200: dict[str, Any], 304: None}
     )
-    @summary("The JSON Schema (2020-12) of definitions, for editors.")
+    @summary("Get the JSON Schema (2020-12) of pipeline files, for editors.")
     async def definition_schema(self, request: web.Request) -> web.Response:
         return http.answer_cached(request, definition_schema())
 
@@ -250,8 +250,8 @@ class ActionHandlers(ClientHandlers, kw_only=False):
         query="unused",
         answers={204: None, 200: Removed},
     )
-    @summary("""Delete a registered action; runs keep their plans. {"used_by"} lists what runs it; ?unused=1 then
-    refuses.""")
+    @summary("""Delete a registered action; runs keep their plans. {"used_by"} lists the resources that use it. With
+    ?unused=1, the request fails with 409 if there are any.""")
     async def delete(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         name = request.match_info["name"]
@@ -263,8 +263,8 @@ class ActionHandlers(ClientHandlers, kw_only=False):
     @Route(
         "POST", "/api/v1/lint", Permission.VIEWER, By.READ, body=DEFINITION, answers={200: Linted}, changes_nothing=True
     )
-    @summary("""Check the definition in the body and list the diagnostics; 200 even if there are errors. `inputs` is
-    the JSON Schema of its parameters, with those that only `with` names; null if it has errors.""")
+    @summary("""Lint the pipeline file in the body and list the diagnostics; 200 even if there are errors. `inputs` is
+    the JSON Schema of its parameters, including those that appear only in `with`, or null if it has errors.""")
     async def lint(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         submission = parse_submission(await http.read_body(request), request.content_type)
@@ -290,7 +290,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
         answers={200: Planning},
         changes_nothing=True,
     )
-    @summary("Show the plan of the definition in the body; 422 with every diagnostic if a run would be refused.")
+    @summary("Show the plan of the pipeline file in the body; 422 with every diagnostic if a run would be rejected.")
     async def plan(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         submission = parse_submission(await http.read_body(request), request.content_type)

@@ -54,7 +54,7 @@ class ApprovalHandlers(ClientHandlers, kw_only=False):
         answers={200: PageOf(WaitingApproval)},
     )
     @summary("""List the tasks that wait for an approval, of all runs or of ?run=, the oldest run first; &limit=
-    &cursor=. "may_approve" says whether the caller may decide.""")
+    &cursor=. "may_approve" is true if the caller may approve or reject the task.""")
     async def list(self, request: web.Request) -> web.Response:
         run = request.query.get("run")
         limit = limit_in(request)
@@ -106,7 +106,7 @@ class ApprovalHandlers(ClientHandlers, kw_only=False):
         if command.is_approved and self.remotes is not None:
             await ask_who_pushed(self.replica, self.remotes, run_id, sent.task)
         if change := (await self.replica.propose(command)).value.get("change"):
-            hint = "if that change is right, approve the task once more; else reject it"
+            hint = "if that change is expected, approve the task again; otherwise reject it"
             raise PistageError(Code.CONFLICT, f"{change}, so the task asks again", hint=hint)
         return await answer_run(self.replica, run_id, self.why_waiting)
 
@@ -180,13 +180,15 @@ def _people_at_forge(run: RunHead) -> tuple[str | None, str | None]:
 def _inputs_in(sent: ApprovalBody, task: Task | None) -> dict[str, str]:
     """Validate and return the inputs of an approval decision. `task` is None if the request names a matrix job."""
     if task is None:
-        raise PistageError(Code.CONFLICT, f"{sent.task!r} is a leg", hint="one approval is for all: name its matrix")
+        raise PistageError(
+            Code.CONFLICT, f"{sent.task!r} is a matrix job", hint="one approval covers all jobs: name the matrix task"
+        )
     if task.approval is None:
         message = f"the task {sent.task!r} has no approval"
-        raise PistageError(Code.CONFLICT, message, hint="pistage approve lists what waits for one")
+        raise PistageError(Code.CONFLICT, message, hint="pistage approve lists the pending approvals")
     if sent.reject:
         if sent.parameters:
-            raise PistageError(Code.INVALID, "a rejection takes no inputs", hint="say why in the comment")
+            raise PistageError(Code.INVALID, "a rejection takes no inputs", hint="give the reason in the comment")
         return {}
     # Each step's share of the assignment size limit.
     share = limits.PARAMETERS_SPREAD_BYTES_MAX // 2 // max(1, sum(1 for _ in task.steps()))

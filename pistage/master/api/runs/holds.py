@@ -34,7 +34,7 @@ class HoldHandlers(ClientHandlers, kw_only=False):
         answers={202: Run},
     )
     @summary("""Run the paused steps of a task again in their containers: {"task"}, and {"step": id} for one of
-    several. With {"fail": true} they fail now. 409 if none is held. A repeated Idempotency-Key changes nothing.""")
+    several. With {"fail": true} they fail now. 409 if none is paused. A repeated Idempotency-Key changes nothing.""")
     async def resume(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, ResumeBody, expected=_EXPECTED)
         async with self.replica.reader.snapshot() as snapshot:

@@ -46,7 +46,7 @@ def _git_filter_in(request: web.Request) -> GitFilter | None:
     query = request.query
     refs = [prefix + query[key] for key, prefix in (("branch", BRANCHES), ("tag", TAGS)) if key in query]
     if len(refs) > 1:
-        raise PistageError(Code.USAGE, "a run is of a branch or of a tag", hint="name one of them")
+        raise PistageError(Code.USAGE, "cannot filter by both branch and tag", hint="name one of them")
     if (commit := query.get("commit")) is not None and not _COMMIT.fullmatch(commit):
         raise PistageError(Code.USAGE, f"commit: expected 4 to 64 hexadecimal digits, got {commit[:70]!r}")
     wanted = GitFilter(

@@ -56,9 +56,9 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
         needs_body=False,
         answers={200: Retention},
     )
-    @summary("""Set how long the logs of {name}, or of all other pipelines ("*"), are kept: {"age_s", "bytes_max",
+    @summary("""Set how long the logs of {name}, or of all other pipelines ("*"), are stored: {"age_s", "bytes_max",
     "runs_max"}. A key that is omitted gets its default: 90 days, and no limit of size or number. null means no
-    limit. {"history_age_s", "history_runs_max"} limit the runs themselves, which are otherwise kept forever.""")
+    limit. {"history_age_s", "history_runs_max"} limit the runs themselves, which are otherwise stored forever.""")
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), _name_in(request)
         sent = await bodies.read(request, RetentionBody, expected=_EXPECTED)
@@ -83,7 +83,7 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
         return web.Response(status=204)
 
     @Route("DELETE", "/api/v1/runs/{id}", Permission.ADMIN, By.LEADER, answers={204: None})
-    @summary("""Remove a finished run with its logs; 409 if it still runs, is pinned, or a retry kept some of its
+    @summary("""Remove a finished run with its logs; 409 if it still runs, is pinned, or a retry reuses some of its
     tasks.""")
     async def remove_run(self, request: web.Request) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
@@ -95,7 +95,7 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
         refused = cast("dict[str, tuple[str, str]]", outcome.value["refused"])
         if refused:
             reason, hint = refused[run_id]
-            raise PistageError(Code.CONFLICT, f"{with_titles(run_id)} stays: {reason}", hint=hint)
+            raise PistageError(Code.CONFLICT, f"{with_titles(run_id)} cannot be removed: {reason}", hint=hint)
         return web.Response(status=204)
 
     @Route("POST", "/api/v1/runs/{id}/pin", Permission.EDITOR, By.LEADER, answers={200: Run})

@@ -106,7 +106,7 @@ class RunHandlers(Mutable, kw_only=False):
         answers={201: Run | TriggersSet, 200: Run},
     )
     @summary("""Start a run of a pipeline (YAML or JSON), or of {"action": name, "with": {...}}. For a pipeline with
-    a schedule or an `after`, the triggers are set instead, and the answer is {"schedules", "after", "changes"}. It
+    a schedule or an `after`, the triggers are set instead, and the response is {"schedules", "after", "changes"}. It
     is run immediately with ?now=1, with "untrusted": true, which marks the run as untrusted, with "fresh": true,
     which reuses no result, or with "hold_s", the seconds for which a failed step pauses. With ?create_only=1, a change
     to existing triggers is refused with 409 and the "changes".""")
@@ -376,8 +376,8 @@ class RunHandlers(Mutable, kw_only=False):
     @summary("""List runs, the newest first, in pages of &limit= from &cursor= on. ?state= and &started_by= (api,
     retry, schedule, webhook, run or repository) take several values, with commas. &name= is the whole name,
     &name_part= a part of it; &queue= &owner= &project= are names, &since= &until= times. Runs of commits are found by
-    &repository= &branch= &tag= &commit= &pull_request= &event=. &waiting=true lists only the runs that wait for a
-    person.""")
+    &repository= &branch= &tag= &commit= &pull_request= &event=. &waiting=true lists only the runs that are waiting
+    for an approval or have a paused step.""")
     async def list(self, request: web.Request) -> web.Response:
         wanted = run_filter_in(request, self.callers.project_of(request))
         limit, cursor = limit_in(request), request.query.get("cursor")
@@ -415,7 +415,7 @@ class RunHandlers(Mutable, kw_only=False):
         return http.answer_cached(request, shown)
 
     @Route("GET", "/api/v1/runs/{id}/plan", Permission.VIEWER, By.READ, query="task", answers={200: ShownPlan})
-    @summary("""Show the plan that the run executes, with credentials replaced by stars. With ?task= only that task;
+    @summary("""Show the plan that the run executes, with credentials masked by asterisks. With ?task= only that task;
     for a matrix job, its matrix.""")
     async def plan(self, request: web.Request) -> web.Response:
         task = request.query.get("task")
@@ -435,7 +435,7 @@ class RunHandlers(Mutable, kw_only=False):
     recorded with the cancellation.""")
     async def cancel(self, request: web.Request) -> web.Response:
         task = request.query.get("task")
-        refuse_in_body(await http.read_body(request), ("task", "step"), "one task is cancelled by ?task=NAME")
+        refuse_in_body(await http.read_body(request), ("task", "step"), "use ?task=NAME to cancel one task")
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot, task=task)
         at, owner = wire.now_ms(), self.callers.owner_of(request)
@@ -469,9 +469,7 @@ class RunHandlers(Mutable, kw_only=False):
         except PistageError as error:
             if error.code is Code.CONFLICT:
                 again = f"pistage retry {shlex.quote(request.match_info['id'])}"
-                error.hint = (
-                    f"{again} runs it again, as a new run; the priority of that one can be changed while it waits"
-                )
+                error.hint = f"{again} starts a new run, whose priority can be changed while it waits"
             raise
         return await answer_run(self.replica, run_id, self.why_waiting)
 
@@ -480,9 +478,7 @@ def parse_retry(body: bytes) -> RetryBody:
     """Parse the body of a retry request. Raises PistageError `invalid` if it is malformed."""
     sent = bodies.parse(body, RetryBody, expected=_EXPECTED_RETRY)
     if sent.failed and sent.start is not None:
-        raise PistageError(
-            Code.INVALID, "expected one of failed and from", hint="with from, what failed is tried again as well"
-        )
+        raise PistageError(Code.INVALID, "expected one of failed and from", hint="from also retries the failed tasks")
     return sent
 
 

@@ -14,7 +14,7 @@ from pistage.errors import PistageError
 from pistage.master.planning.planner import Submission, finding_view
 from pistage.master.web import bodies
 
-_EXPECTED = '{"script": code} and beside it any of language, file, args, stdin, requirements, env, timeout, …'
+_EXPECTED = '{"script": code} and optionally language, file, args, stdin, requirements, env, timeout, …'
 
 
 def parse_script(body: bytes) -> Submission:
@@ -25,7 +25,7 @@ def parse_script(body: bytes) -> Submission:
 
 
 def script_finding_view(finding: Finding) -> FindingAnswer:
-    """Convert a diagnostic to JSON without line and column, because the client never sees the generated pipeline file."""
+    """Convert a diagnostic to JSON without line and column, because clients never see the generated pipeline."""
     return finding_view(finding) | {"line": None, "column": None}
 
 

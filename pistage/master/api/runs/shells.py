@@ -97,15 +97,15 @@ class ShellHandlers(Mutable, kw_only=False):
         return http.answer(about, status=201)
 
     async def _attempt(self, snapshot: Snapshot, run_id: str, task: str) -> Row:
-        """Return the running attempt of a task. Raises PistageError if there is none or its agent cannot open a shell."""
+        """Return a task's running attempt. Raises PistageError if there is none or its agent cannot open a shell."""
         await run_queries.refuse_unless_task(snapshot, run_id, task)
         attempt = await shell_queries.running_attempt(snapshot, run_id, task)
         if attempt is None:
             hint = hint_without_hold(*await shell_queries.title_and_state(snapshot, run_id, task))
-            raise PistageError(Code.CONFLICT, f"the task {task!r} is not held, and does not run", hint=hint)
+            raise PistageError(Code.CONFLICT, f"the task {task!r} is neither paused nor running", hint=hint)
         features = json.loads(attempt["info"]).get("features", ())
         if Feature.SHELLS not in features:
-            message = f"the agent {attempt['agent_name']} opens no shells"
+            message = f"the agent {attempt['agent_name']} does not allow shells"
             raise PistageError(Code.CONFLICT, message, hint="it is too old for that, or has `allow_shells: false`")
         if attempt["is_strict"] and attempt["runtime"] == "host" and Feature.HOST_SHELLS not in features:
             message = f"project {attempt['project']} is strict, and a shell on `host` is a login on the agent's machine"
@@ -142,10 +142,12 @@ class ShellHandlers(Mutable, kw_only=False):
     async def connect(self, request: web.Request) -> web.WebSocketResponse:
         socket = _new_socket()
         if not socket.can_prepare(request):
-            raise PistageError(Code.USAGE, "a shell is a WebSocket", hint="`pistage debug` opens one")
+            raise PistageError(Code.USAGE, "a shell requires a WebSocket connection", hint="`pistage debug` opens one")
         withdrawn = request[WITHDRAWN] = asyncio.Event()
         await socket.prepare(request)
-        person = ShellLine(socket, ShellOrder, PistageError(Code.TIMEOUT, "the shell has ended: its client was silent"))
+        person = ShellLine(
+            socket, ShellOrder, PistageError(Code.TIMEOUT, "the shell has ended: its client stopped responding")
+        )
         try:
             async with running(_raise_once(withdrawn)):
                 await person.finish(await self._carry(request, person), limits.SHELL_IDLE_S)
@@ -180,7 +182,7 @@ class ShellHandlers(Mutable, kw_only=False):
             raise leader_gone() from None
 
     @Route("GET", AGENT_SHELLS_PATH + "{shell}", Permission.AGENT, By.THIS_MASTER)
-    @summary("The WebSocket of an agent for a shell that the leader has asked it for.")
+    @summary("Open an agent's WebSocket for a shell that the leader requested.")
     async def attach(self, request: web.Request) -> web.WebSocketResponse:
         socket = _new_socket()
 
@@ -202,12 +204,12 @@ async def _raise_once(withdrawn: asyncio.Event) -> None:
 
 
 def _chosen(attempt: Row, rows: Sequence[Row], wanted: str | None) -> Step:
-    """Return the step whose id or name is `wanted`. By default, return the only paused step, or the only running one."""
+    """Return the step whose id or name is `wanted`. The default is the only paused, or else running, step."""
     planned = {step.id: step for step in codec.from_json(Task, attempt["spec"]).steps()}
     steps: list[Step] = [planned[row["id"]] for row in rows if row["id"] in planned]
     if not steps:
-        message = f"no step of the task {attempt['task_name']!r} runs at this moment"
-        raise PistageError(Code.CONFLICT, message, hint="try again when one has begun")
+        message = f"no step of the task {attempt['task_name']!r} is currently running"
+        raise PistageError(Code.CONFLICT, message, hint="try again when a step has started")
     if wanted is None:
         held = {row["id"] for row in rows if row["is_held"]}
         found = [step for step in steps if step.id in held] or steps
@@ -216,5 +218,5 @@ def _chosen(attempt: Row, rows: Sequence[Row], wanted: str | None) -> Step:
     if len(found) == 1:
         return found[0]
     listed = ", ".join(f"{step.id} ({printable(step.name)})" for step in (found or steps)[:_NAMED_MAX])
-    message = "several steps are held or run" if found else f"no step {wanted!r} is held or runs"
+    message = "several steps are paused or running" if found else f"no step {wanted!r} is paused or running"
     raise PistageError(Code.CONFLICT, message, hint=f"choose one with --step: {listed}")

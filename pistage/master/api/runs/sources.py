@@ -72,7 +72,7 @@ class SourceHandlers(ClientHandlers, kw_only=False):
         return http.answer(source if plan.git is None else source | {"git": facts_view(plan.git)})
 
     @Route("GET", "/api/v1/schedules/{name}/source", Permission.VIEWER, By.READ, query="inputs", answers={200: Source})
-    @summary("""Show what a schedule runs: its action or its definition, with the parameters that it gives. ?inputs=1
+    @summary("""Show what a schedule runs: its action or pipeline file, with the parameters that it passes. ?inputs=1
     adds the JSON Schema of its parameters, unless it has errors.""")
     async def of_schedule(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]

@@ -38,7 +38,7 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
     )
     @summary("""List pipelines by name, with their ?last= runs (default 30; for a repository, those of its default
     branch), success rate, median duration and wait, and next scheduled run; &name_part= &limit= &cursor=.
-    &waiting=true lists only those with a run that waits for a person.""")
+    &waiting=true lists only those with a run that is waiting for an approval or has a paused step.""")
     async def list(self, request: web.Request) -> web.Response:
         project, after = self.callers.project_of(request), request.query.get("cursor", "")
         limit = limit_in(request)
@@ -74,8 +74,8 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
         query="branch last",
         answers={200: PipelineDetails},
     )
-    @summary("""Show the same for one pipeline, or for its runs on a ?branch=, with the trend of each task, the slowest
-    steps, the flaky tests, and the hits, misses and saved time of `reuse`; &last=.""")
+    @summary("""Show the statistics of one pipeline, or of its runs on a ?branch=, with the trend of each task, the
+    slowest steps, the flaky tests, and the hits, misses and saved time of `reuse`; &last=.""")
     async def show(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         async with self.replica.reader.snapshot() as snapshot:

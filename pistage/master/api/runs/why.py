@@ -97,7 +97,7 @@ def _reason_of_leg(row: Row, facts: _RunFacts) -> str:
     if row["state"] != State.PENDING:
         return ""
     if row["reuse_state"] == "due":
-        return "waits for its concurrency group" if row["is_held"] else "the leader looks for an earlier result"
+        return "waits for its concurrency group" if row["is_held"] else "the leader is checking for an earlier result"
     if runs.is_waiting(facts.approvals.get(row["leg_of"])):
         return "waits for the approval of its matrix"
     if reason := next((task["reason"] for task in facts.tasks if task["position"] == row["leg_of"]), ""):

@@ -31,12 +31,12 @@ class AfterHandlers(ClientHandlers, kw_only=False):
         return await answer_page(self.replica, self.callers, request, after_queries.rules, rule_view)
 
     @Route("GET", "/api/v1/afters/{name}", Permission.VIEWER, By.READ, answers={200: FollowingDefinition})
-    @summary("Show the rule of a definition, and the latest runs that it followed.")
+    @summary("Show a pipeline's `after` rule, and the latest upstream runs that it followed.")
     async def show(self, request: web.Request) -> web.Response:
         return http.answer(await show_rule(self.replica, self.callers.project_of(request), request.match_info["name"]))
 
     @Route("DELETE", "/api/v1/afters/{name}", Permission.EDITOR, By.LEADER, answers={204: None})
-    @summary("Delete the rule of a definition; its runs stay.")
+    @summary("Delete a pipeline's `after` rule. Its runs remain.")
     async def delete(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         await self.replica.propose(DeleteAfter(project=project, definition=name))

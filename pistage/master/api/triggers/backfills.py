@@ -61,7 +61,7 @@ class BackfillHandlers(ClientHandlers, kw_only=False):
     )
     @summary("""Run the past times of a schedule, oldest first: {"from", "to"} are dates in its time zone, both
     included; "only" is missing or failed; "parallel" is the number of runs at a time. With "dry_run" nothing starts,
-    and the answer has the "times". "stop_on_failure" stops at the first failure. "resume" continues the latest
+    and the response has the "times". "stop_on_failure" stops at the first failure. "resume" continues the latest
     backfill, which must have these dates.""")
     async def start(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
@@ -124,7 +124,7 @@ class BackfillHandlers(ClientHandlers, kw_only=False):
         query="limit cursor",
         answers={200: PageOf(ScheduleDay, has_index=False)},
     )
-    @summary("""List the local dates on which a schedule had times, the latest first, with the number of times by
+    @summary("""List the local dates on which a schedule was due, latest first, with the number of occurrences by
     result and the interval that they cover. A page covers &limit= days, back from today or from
     the date ?cursor=.""")
     async def list_days(self, request: web.Request) -> web.Response:
@@ -144,7 +144,7 @@ def _record_of(sent: BackfillBody, row: Row, schedule: Schedule, owner: str, bac
     first, last = days.day_named(sent.first_day, "from"), days.day_named(sent.last_day, "to")
     if first > last:
         raise PistageError(
-            Code.INVALID, f"the range ends on {last}, before it begins on {first}", hint="swap the dates"
+            Code.INVALID, f"the range ends on {last}, before it starts on {first}", hint="swap the dates"
         )
     if last > (today := days.day_of(schedule, wire.now_ms())):
         message = f"{last} is in the future: today is {today} in {schedule.timezone}"

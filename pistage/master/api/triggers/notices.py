@@ -73,8 +73,8 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
         "PUT", "/api/v1/notices/{name}", Permission.EDITOR, By.LEADER, body=ReceiverBody, answers={200: ReceiverAnswer}
     )
     @summary("""Set the channel {name}: {"url", "on", "pipelines", "format" or "body", "headers", "secret",
-    "allows_untrusted"}. "pipelines" null means all, [] only those whose definition names it. The URL of a chat sets the
-    default "format". Replaces all earlier settings.""")
+    "allows_untrusted"}. "pipelines" null means all, [] only those whose pipeline file names it. A chat service's URL
+    sets the default "format". Replaces all earlier settings.""")
     async def put(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
         project = self.callers.project_of(request)
@@ -116,14 +116,16 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
             "url: it": url,
             "url:": address,
             "body: it": body,
-            "format:": "a channel with a template has none" if receiver.body and receiver.format != "json" else None,
+            "format:": "cannot be combined with a body template"
+            if receiver.body and receiver.format != "json"
+            else None,
             "headers:": problem_of_headers(receiver.headers),
             "secret:": problem_of_secret(receiver.secret),
             "pipelines: a name": names[0] if names else None,
         }
         found = [f"{where} {problem}" for where, problem in problems.items() if problem is not None]
         if found:
-            hint = "use the URL of a webhook; for mail, that of a service which sends it" if url else None
+            hint = "use a webhook URL; for email, use the URL of an email delivery service" if url else None
             raise PistageError(Code.INVALID, "; ".join(found), hint=hint)
 
     @Route(
@@ -134,24 +136,24 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
         query="unused",
         answers={204: None, 200: Removed},
     )
-    @summary("""Remove a channel and give up its notifications. {"used_by"} lists what names it; ?unused=1 then
-    refuses.""")
+    @summary("""Remove a channel and abandon its pending notifications. {"used_by"} lists the resources that use it.
+    With ?unused=1, the request fails with 409 if there are any.""")
     async def delete(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         users = await dependents.load_for_receiver(self.replica, project, name)
-        dependents.refuse_if_used(request, f"the receiver {name!r}", users)
+        dependents.refuse_if_used(request, f"the notification channel {name!r}", users)
         await self.replica.propose(DeleteReceiver(project=project, name=name))
         return dependents.answer_removal(users)
 
     @Route("POST", "/api/v1/notices/{name}/test", Permission.EDITOR, By.LEADER, answers={200: NoticeTried})
-    @summary("Send the channel a test notification, once and now, and show the result.")
+    @summary("Send the channel a test notification immediately, without retries, and show the result.")
     async def test(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
         project = self.callers.project_of(request)
         async with self.replica.reader.snapshot() as snapshot:
             row = await notice_queries.receiver(snapshot, project, name)
             if stopped := await _stop_reason(snapshot, row):
-                raise PistageError(Code.CONFLICT, f"the receiver has stopped: {stopped}")
+                raise PistageError(Code.CONFLICT, f"the channel has stopped: {stopped}")
         receiver: Receiver = codec.from_json(Receiver, row["spec"])
         notice = sample_notice(name, project, rfc3339(wire.now_ms()))
         result = await self.notifier.test(receiver, notice, wire.new_id())

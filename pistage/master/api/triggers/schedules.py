@@ -116,7 +116,7 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
         body=ScheduleBody,
         answers={200: ScheduleAnswer},
     )
-    @summary('Set a schedule for an action or a definition: {"action" or "definition", "schedule": {"cron", …}}.')
+    @summary('Set a schedule for an action or a pipeline file: {"action" or "definition", "schedule": {"cron", …}}.')
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         _refuse_invalid_name(name)
@@ -136,7 +136,7 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
             raise PistageError(
                 Code.INVALID,
                 "schedule.overlap: the pipeline has a concurrency group, which already handles overlapping runs",
-                hint="take out overlap here, or concurrency there",
+                hint="remove `overlap` from the schedule, or `concurrency` from the pipeline",
             )
         owner = self.callers.owner_of(request)
         command = PutSchedules(

@@ -63,7 +63,7 @@ async def set_up_triggers(
     changes = await changes_by(replica, put, put_after)
     if changes and not may_replace:
         message = f"this would change the triggers of {found.name!r}; nothing was changed"
-        hint = "leave out ?create_only= to replace them, or add ?now=1 to run it"
+        hint = "omit ?create_only= to replace them, or add ?now=1 to run it"
         raise PistageError(Code.CONFLICT, message, hint=hint, details={"changes": changes})
     if put_after is not None or has_rule:
         await replica.propose(put_after or DeleteAfter(project=project, definition=found.name))

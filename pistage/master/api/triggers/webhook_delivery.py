@@ -208,7 +208,7 @@ def _cause_of(error: json.JSONDecodeError) -> str:
     """Describe a JSON syntax error and its position, quoting at most one character of the payload."""
     came, before = error.doc[error.pos : error.pos + 1], error.doc[: error.pos].rstrip()
     if "trailing comma" in error.msg or (came in {"}", "]"} and before.endswith(",")):
-        cause = "a ',' stands before a closing bracket"
+        cause = "trailing ',' before a closing bracket"
     else:
         cause = f"JSON cannot have {describe_character(came)} there" if came else "it ends too early"
     return f"line {error.lineno}, column {error.colno}: {cause}"

@@ -77,7 +77,7 @@ class HookHandlers(Mutable, kw_only=False, dict=True):
         aliases=("/hooks/{name}/",),
     )
     @summary("""Receive a webhook request, signed with the webhook's secret instead of a token. Starts a run, or
-    says why not.""")
+    returns the reason for skipping it.""")
     async def receive(self, request: web.Request) -> web.StreamResponse:
         try:
             answer = await self._make_run(_project_in(request), *await self._accept(request))
@@ -90,7 +90,9 @@ class HookHandlers(Mutable, kw_only=False, dict=True):
         return http.answer(answer.said, status=answer.status, headers=headers)
 
     @Route("POST", DELIVERY_PATH, Permission.PEER, By.THIS_MASTER)
-    @summary('Make the run of a delivery that another master has accepted; {"status", "said"} is for its sender.')
+    @summary(
+        'Create the run for a delivery that another master accepted; {"status", "said"} is the sender\'s response.'
+    )
     async def accept_forwarded(self, request: web.Request) -> web.Response:
         accepted = unpack_accepted(await http.read_body(request))
         if not self.replica.is_leading:
@@ -214,6 +216,6 @@ def _too_much(payload: str) -> PistageError:
     size = len(payload) / limits.MIB
     return PistageError(
         Code.INVALID,
-        f"the values that this webhook uses of the payload have {size:.1f} MiB",
+        f"the payload values that this webhook uses are too large: {size:.1f} MiB",
         hint="name single values in 'inputs'",
     )

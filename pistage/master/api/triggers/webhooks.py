@@ -70,12 +70,12 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
         return await answer_page(self.replica, self.callers, request, webhook_queries.webhooks, _view)
 
     @Route("GET", "/api/v1/webhooks/{name}", Permission.VIEWER, By.READ, answers={200: WebhookAnswer})
-    @summary("Show a webhook, without its secret, and the latest deliveries that made runs.")
+    @summary("Show a webhook, without its secret, and the latest deliveries that started runs.")
     async def show(self, request: web.Request) -> web.Response:
         return http.answer(await self._shown(self.callers.project_of(request), request.match_info["name"]))
 
     @Route("GET", "/api/v1/webhooks/{name}/source", Permission.VIEWER, By.READ, answers={200: WebhookSource})
-    @summary("Show what a webhook runs: its action or the text of its definition, and its `with` as it was written.")
+    @summary("Show what a webhook runs: its action or pipeline file, and its `with` as it was written.")
     async def source(self, request: web.Request) -> web.Response:
         async with self.replica.reader.single() as snapshot:
             row = await _load(snapshot, self.callers.project_of(request), request.match_info["name"])
@@ -94,8 +94,8 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
     )
     @summary("""Set a webhook: deliveries to /hooks/{name} run {"action" or "definition", "inputs", …}. `inputs`
     maps paths in the payload to inputs, `with` has fixed inputs, `when` and `events` choose the deliveries that
-    make a run, `changes` pushes by the files that they change, and `untrusted` those of external contributors. A
-    new webhook without a `secret` gets one, which only this answer shows; so does one that has `stopped`.""")
+    start a run, `changes` filters pushes by changed files, and `untrusted` marks deliveries from external contributors.
+    If `secret` is omitted for a new or `stopped` webhook, one is generated and shown only in this response.""")
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         if (problem := problem_of_name(name)) is not None:
@@ -188,9 +188,7 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
                 ]
                 raise _refusal(faults[0].message, faults[0].hint, findings)
         elif lacking := sorted(set(found.parameters_needed) - given.keys()):
-            raise _refusal(
-                f"nothing gives the parameter {lacking[0]!r}", "map it in 'inputs', or give it in 'with'", []
-            )
+            raise _refusal(f"the parameter {lacking[0]!r} has no value", "map it in 'inputs', or give it in 'with'", [])
         _, notify = await asyncio.to_thread(name_and_notify, text or "")
         return [*map(finding_view, found.findings), *await missing_receivers(self.replica, notify, project)]
 
@@ -220,7 +218,7 @@ def _refuse_secret(declared: Inputs, parameters: Mapping[str, Any]) -> None:
     """Raise PistageError if `parameters` sets a secret input, because webhook parameters are stored unencrypted."""
     for name in parameters:
         if name in declared.entries and declared.entries[name].is_secret:
-            message = f"the input {name!r} is secret, and what a webhook gives in 'with' is stored as it is"
+            message = f"the input {name!r} is secret, but a webhook's 'with' values are stored unencrypted"
             raise _refusal(message, "give the input a stored secret as its default: {from_secret: NAME}", [])
 
 

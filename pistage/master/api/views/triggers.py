@@ -148,8 +148,8 @@ async def show_rule(replica: Replica, project: str, name: str) -> FollowingDefin
     async with replica.reader.snapshot() as snapshot:
         row = await after_queries.rule(snapshot, project, name)
         if row is None:
-            hint = "pistage after ls lists what does"
-            raise PistageError(Code.NOT_FOUND, f"{name[:100]!r} comes after nothing", hint=hint)
+            hint = "pistage after ls lists the rules"
+            raise PistageError(Code.NOT_FOUND, f"{name[:100]!r} has no `after` rule", hint=hint)
         return await rule_view(snapshot, row, _FOLLOWED_SHOWN)
 
 

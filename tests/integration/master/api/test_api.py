@@ -245,7 +245,7 @@ async def test_actions_are_registered_listed_shown_and_deleted(tmp_path: Path) -
             item["name"]: item["is_predefined"] for item in listed["items"]
         }.items()
         status, refused = await api.call("PUT", "/api/v1/actions/Other", data=HELLO_YAML)
-        assert (status, refused["detail"]) == (422, "the document's name is 'Hello', not 'Other'")
+        assert (status, refused["detail"]) == (422, "the pipeline's name is 'Hello', not 'Other'")
         assert (await api.call("PUT", "/api/v1/actions/Bad", data="name: Bad\n"))[0] == 422
         assert (await api.call("DELETE", "/api/v1/actions/Hello"))[0] == 204
         assert (await api.call("DELETE", "/api/v1/actions/Hello"))[0] == 404

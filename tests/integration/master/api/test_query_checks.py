@@ -12,7 +12,7 @@ REFUSED = {
     "projekt=test": "?project=",
     "Now=1": "?now=",
     "with=x": "body",
-    "version=1": "whole",
+    "version=1": "no such filter",
 }
 
 

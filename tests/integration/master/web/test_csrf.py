@@ -91,6 +91,6 @@ def test_without_a_token_browsers_are_answered_at_known_names_only(host: str, is
         if is_known:
             csrf.refuse_unknown_name(request, {"ci.example"})
         else:
-            with pytest.raises(PistageError, match="does not answer browsers as"):
+            with pytest.raises(PistageError, match="rejects browser requests for the host"):
                 csrf.refuse_unknown_name(request, {"ci.example"})
     csrf.refuse_unknown_name(make_mocked_request("GET", "/api/v1/runs", headers={"Host": host}), set())  # a program

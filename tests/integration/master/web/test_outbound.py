@@ -125,7 +125,7 @@ async def test_the_socket_refuses_a_forbidden_address_that_passed_the_resolver(m
 
     monkeypatch.setattr(module._CheckedResolver, "resolve", unchecked)
     async with a_receiver() as receiver, outward(AddressRules()) as post:
-        assert (await post(named(receiver))).reason == "its host could not be connected to"
+        assert (await post(named(receiver))).reason == "the connection to its host failed"
         assert receiver.got == []
 
 
@@ -191,14 +191,14 @@ async def test_an_answer_that_is_not_http_is_retried_and_not_quoted(answer: byte
     async with a_server(answer) as (place, _), outward() as post:
         tried = await post(f"http://{place}/")
         assert (tried.verdict, tried.status) == (NoticeState.WAITING, None)
-        assert tried.reason == "the connection broke, or what came was no HTTP"
+        assert tried.reason == "the connection broke, or the response was not HTTP"
 
 
 async def test_tls_uses_the_host_name_and_not_the_address() -> None:
     async with a_server(b"not TLS at all") as (place, came), outward(lookup=Names(["127.0.0.1"]).look_up) as post:
         tried = await post(f"https://{NAME}:{place.rpartition(':')[2]}/")
         assert NAME.encode() in came[0] and b"127.0.0.1" not in came[0]
-        assert (tried.verdict, tried.reason) == (NoticeState.WAITING, "its host could not prove by TLS to be itself")
+        assert (tried.verdict, tried.reason) == (NoticeState.WAITING, "TLS verification of its host failed")
 
 
 async def test_network_failures_are_retried() -> None:
@@ -211,11 +211,11 @@ async def test_network_failures_are_retried() -> None:
     async with a_server(b"") as (place, _):
         pass  # nobody listens there any more
     async with outward() as post:
-        assert (await post(f"http://{place}/")).reason == "its host could not be connected to"
+        assert (await post(f"http://{place}/")).reason == "the connection to its host failed"
     for lookup in (unknown, nothing):
         async with outward(lookup=lookup) as post:
             tried = await post(f"http://{NAME}/")
-            assert (tried.verdict, tried.reason) == (NoticeState.WAITING, "the name of its host is not known now")
+            assert (tried.verdict, tried.reason) == (NoticeState.WAITING, "its host name could not be resolved")
 
 
 async def test_a_silent_name_server_does_not_outlast_the_request_timeout(
@@ -301,7 +301,7 @@ async def main():
 
 asyncio.run(main())
 """
-UNPROVEN = "waiting: its host could not prove by TLS to be itself"
+UNPROVEN = "waiting: TLS verification of its host failed"
 
 
 async def test_the_certificate_must_match_the_host_of_the_url(tmp_path: Path) -> None:

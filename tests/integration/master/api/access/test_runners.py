@@ -13,7 +13,7 @@ RUNS = "/api/v1/runs"
 DEPLOY = "name: Deploy\nimage: busybox\ninputs:\n  to: {default: staging}\nrun: echo {{ .to | q }}\n"
 LOOSE = "name: Loose\nimage: busybox\nwith: {command: date}\nrun: '{{ .command }}'\n"
 MORE_THAN_A_RUNNER_MAY = {
-    "a definition": {"definition": DEPLOY},
+    "a pipeline file": {"definition": DEPLOY},
     "the predefined action": {"action": "Clone Repository"},
     "not a declared input of 'Loose'": {"action": "Loose", "with": {"command": "id"}},
     "not a declared input of 'Deploy'": {"action": "Deploy", "with": {"image": "mine"}},

@@ -133,7 +133,7 @@ async def test_a_users_token_becomes_no_session_link_password_or_other_login(api
     _, asked = await browser.call("POST", DEVICE)
     for ada in (await a_token(api, "ada"), await a_token(api, "ada", project="default", role="viewer")):
         status, refused = await browser.call("POST", SESSION, json={"token": ada.token})
-        assert (status, refused["detail"]) == (401, "a user's token logs in no browser")
+        assert (status, refused["detail"]) == (401, "an API token cannot be used to log in a browser")
         plain = {"url": f"{api.url}/runs", "expires_at": None}
         assert await ada.call("POST", f"{SESSION}/links", json={"path": "/runs"}) == (200, plain)
         assert await status_of(ada, "PUT", f"{SESSION}/password", current=PASSWORD, password=NEW) == 403

@@ -199,11 +199,11 @@ async def test_what_is_wrong_is_refused_before_anything_is_asked(forge: FakeGitH
         (app | {"kind": "gitea"}, "only GitHub"),
     ]
     repositories = [
-        ({}, "either a forge"),
-        (AT_FORGE | {"url": url}, "either a forge"),
+        ({}, "either a Git provider"),
+        (AT_FORGE | {"url": url}, "either a Git provider"),
         (AT_FORGE | {"path": "shop/../user"}, "OWNER/REPOSITORY"),
         (AT_FORGE | {"password": "hunter2"}, "the provider's credentials"),
-        ({"url": url, "password": "hunter2"}, "a login has"),
+        ({"url": url, "password": "hunter2"}, "a login needs both"),
         ({"url": url, "poll_s": 0.1}, "poll_s"),
         ({"url": "git@example.org:tools.git"}, "must be https://"),
     ]

@@ -168,7 +168,7 @@ def join(data_dir: Path, group: GroupDescription, *, is_replaced: bool) -> Prepa
 
 
 def _refuse_intact_member(data_dir: Path, files: MasterFiles, group: GroupDescription) -> None:
-    """Raise `conflict` if the undamaged master in the directory is from another cluster, or still a member of this one."""
+    """Raise `conflict` if the directory's undamaged master is in another cluster, or still a member of this one."""
     node_id = files.identity.node_id
     if files.identity.group_id != group.group_id:
         raise PistageError(
@@ -180,7 +180,7 @@ def _refuse_intact_member(data_dir: Path, files: MasterFiles, group: GroupDescri
         raise PistageError(
             Code.CONFLICT,
             f"{data_dir} holds master {node_id}, which is a member of the cluster and not damaged",
-            hint="start it; to bring it back with fresh data all the same, add --replace",
+            hint="start it; to rejoin with fresh data anyway, add --replace",
         )
 
 
@@ -236,7 +236,7 @@ def restore(
         raise PistageError(
             Code.CONFLICT,
             f"{data_dir} is not empty: it holds {left[0].name}",
-            hint="restore into a new directory, or add --replace to move this aside: it may be all that is left",
+            hint="restore into a new directory, or add --replace to move this data aside; it may be the only copy",
         )
     restoring, states = MasterPath.RESTORING.within(data_dir), MasterPath.STATE.within(data_dir)
     fresh = restoring / state_path(data_dir, 1).relative_to(states)
@@ -282,7 +282,7 @@ def _unpack(snapshot: Path, to: Path) -> None:
         try:
             copy_state(snapshot.absolute(), to)
         except sqlite3.Error as error:
-            raise PistageError(Code.STORAGE, f"{snapshot} is no snapshot: {error}") from None
+            raise PistageError(Code.STORAGE, f"{snapshot} is not a snapshot: {error}") from None
         return
     digest, left = hashlib.sha256(), snapshot.stat().st_size - _SHA256_BYTES
     with snapshot.open("rb") as source, to.open("xb") as target:
@@ -292,7 +292,7 @@ def _unpack(snapshot: Path, to: Path) -> None:
             target.write(piece)
         if source.read() != digest.digest():
             raise PistageError(
-                Code.STORAGE, f"{snapshot} is damaged: its check sum is wrong", hint="take an older snapshot"
+                Code.STORAGE, f"{snapshot} is damaged: its checksum is wrong", hint="use an older snapshot"
             )
         target.flush()
         os.fsync(target.fileno())

@@ -179,13 +179,13 @@ class Master:
         if not self._token and not is_loopback(host):
             raise PistageError(
                 Code.USAGE,
-                f"refusing to listen on {self._settings.listen} without a token: anybody there could run anything",
+                f"refusing to listen on {self._settings.listen} without a token: anyone who can connect could run code",
                 hint="set token_file or PISTAGE_TOKEN, or listen on 127.0.0.1",
             )
         if self._settings.lease <= 2 * self._settings.heartbeat:
             raise PistageError(
                 Code.USAGE,
-                f"a lease of {self._settings.lease:g} s is no more than two heartbeats: every agent would be lost",
+                f"a lease of {self._settings.lease:g} s is two heartbeats or less: every agent would be marked lost",
                 hint="set lease to several times the heartbeat",
             )
         AddressRules.of(self._settings.notice_allow)  # raises PistageError before anything is opened
@@ -531,7 +531,7 @@ async def _is_trial(replica: Replica) -> bool:
     """Return whether this master is a test restore, and log a warning if any restore is still unconfirmed."""
     restore = await unconfirmed_restore(replica.reader)
     if restore is not None:
-        log.warning("this master was restored: %s", "it is a trial, and does nothing" if restore.is_trial else CONFIRM)
+        log.warning("this master was restored: %s", "it is a read-only test restore" if restore.is_trial else CONFIRM)
     return restore is not None and restore.is_trial
 
 
@@ -577,7 +577,7 @@ async def _lead(context: ApiContext, work: list[_Work]) -> None:
         try:
             await context.members.found_cluster()
         except PistageError as refusal:
-            log.info("term=%d this master could not begin to lead: %s", replica.term, refusal)
+            log.info("term=%d this master could not start the leader's services: %s", replica.term, refusal)
             continue
         await context.clock.correct_log()
         context.sessions.open()
@@ -611,7 +611,7 @@ async def _lead(context: ApiContext, work: list[_Work]) -> None:
         async with running(*services):
             await _first_of(replica.until_deposed(), context.clock.until_log_is_wrong())
         await context.sessions.close(leader=context.leader_elsewhere())
-        ending = "this master starts its services again" if replica.is_leading else "this master leads no longer"
+        ending = "restarting the leader's services" if replica.is_leading else "this master lost leadership"
         log.info("term=%d %s", replica.term, ending)
 
 

@@ -83,7 +83,7 @@ class DeviceCodes:
         if found is None:
             raise PistageError(
                 Code.NOT_FOUND,
-                "no terminal waits with this code",
+                "no pending login has this code",
                 hint=f"a code works once, for {AGE_S // 60} minutes; `pistage login` shows a new one",
             )
         return found

@@ -93,7 +93,7 @@ class Passwords:
             self._working += 1
             self._waiting.pop(0).turn.set_result(None)
         if len(self._waiting) > WAITING_MAX:
-            busy = PistageError(Code.UNAVAILABLE, "too many passwords wait to be checked", hint="try again in a moment")
+            busy = PistageError(Code.UNAVAILABLE, "too many password checks are queued", hint="try again in a moment")
             fail_future(self._waiting.pop().turn, busy)
 
 
@@ -103,7 +103,7 @@ def refuse_bad_password(password: str) -> None:
     if not least <= len(unicodedata.normalize("NFKC", password)) <= most:
         raise PistageError(
             Code.INVALID,
-            f"a password has {least} to {most} characters",
+            f"a password must have {least} to {most} characters",
             hint="any characters will do; several words are easy to remember",
         )
 

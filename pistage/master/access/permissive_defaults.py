@@ -47,7 +47,7 @@ def _of_secrets(rules: Mapping[str, SecretRule], users: Mapping[str, Collection[
             yield OpenDefault(kind="secret", name=name, risk="any branch of any repository can use it", effect=effect)
         if rule.approved_by:
             risk = "if the Git provider does not report who pushed, the pusher can approve its use"
-            effect = "a run whose starter is unknown needs two approvers"
+            effect = "a run started by an unknown user needs two approvers"
             yield OpenDefault(kind="secret", name=name, risk=risk, effect=effect)
 
 
@@ -82,6 +82,6 @@ def _of_agents(rows: Sequence[Row], rules: Mapping[str, SecretRule]) -> Iterator
             if rule.agents and all(is_met(one, agent.labels) for one in rule.agents)
         ]
         if matched and not is_invited:
-            risk = f"labels that it gave itself get it the secrets {', '.join(matched)}"
+            risk = f"its self-assigned labels give it access to the secrets {', '.join(matched)}"
             effect = "secrets for its labels are refused until it joins with `pistage agent token --label …`"
             yield OpenDefault(kind="agent", name=name, risk=risk, effect=effect)

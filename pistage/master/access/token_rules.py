@@ -61,7 +61,7 @@ def grant_for(
     if role is not None and not (held and held.includes(role)):
         has = "no role" if held is None else f"the role {held}"
         message = f"{account.name} has {has}{f' in project {project!r}' if project else ''}, so no token can be {role}"
-        raise PistageError(Code.FORBIDDEN, message, hint="leave the role out, or raise theirs: pistage member add")
+        raise PistageError(Code.FORBIDDEN, message, hint="omit the role, or raise the user's role: pistage member add")
     wanted_end = ends_at = now + round(1000 * (asked.age_s or limits.TOKEN_S))
     if (parent := caller.token) is not None and parent.user == account.name:
         role, ends_at = role or parent.role, min(ends_at, parent.ends_at)
@@ -87,7 +87,7 @@ def refuse_foreign_service(accounts: Mapping[str, Account], name: str, project: 
 
 def _account_for(name: str | None, caller: Caller, accounts: Mapping[str, Account]) -> Account:
     if name is None and caller.name in {CLUSTER, LOCAL}:
-        hint = "name one by --user; `pistage user add NAME` adds one"
+        hint = "specify a user with --user; `pistage user add NAME` creates one"
         raise PistageError(Code.INVALID, f"a token belongs to a user, and {caller.name!r} is not a user", hint=hint)
     name = caller.name if name is None else name
     if name not in accounts:

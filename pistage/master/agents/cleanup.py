@@ -57,7 +57,7 @@ class Cleanup:
                 await self._remove_runs()
                 await self._refresh_credentials()
             except PistageError as refusal:  # leadership was lost, or another master is too old for these commands
-                log.info("cleanup: %s", refusal)
+                log.info("cleanup failed; will retry: %s", refusal)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_CHECK_EVERY_S):
                     await self._wake_up.wait()
@@ -92,7 +92,7 @@ class Cleanup:
             known, gone = (tuple(row["digest"] for row in rows if row["is_known"] == which) for which in (1, 0))
             await self._replica.propose(RefreshCredentials(known=known, gone=gone))
             if gone:
-                log.info("forgot the credentials of %d agents that are gone", len(gone))
+                log.info("deleted the credentials of %d removed agents", len(gone))
 
     # --- runs ---------------------------------------------------------------------------------------------------
 

@@ -67,7 +67,7 @@ class AgentCredentials:
                 if is_due:
                     await replica.propose(AdoptAdmissions(token=self.token_digest))
             except PistageError as refusal:  # leadership was lost, or the disk is full
-                log.info("invitations are looked at later: %s", refusal)
+                log.info("join token maintenance failed; will retry: %s", refusal)
             await asyncio.sleep(_LOOK_EVERY_S)
 
     async def described(self, request: web.Request, claimed: AgentInfo) -> AgentInfo:

@@ -179,7 +179,7 @@ class Dispatcher:
             try:
                 await self._store.end(*released)
             except PistageError as error:  # the logs of these runs can still be read
-                log.error("the logs of %d runs are not closed: %s", len(released), error)
+                log.error("could not close the logs of %d runs: %s", len(released), error)
 
     async def _send_assignments(self, effects: Iterable[SendAssignment]) -> None:
         agent_of = {one.attempt_id: one.agent_id for one in effects if self._sessions.is_connected(one.agent_id)}

@@ -67,10 +67,10 @@ class FailureDetector:
             overdue = await attempt_queries.attempts_to_evict(snapshot, self._replica.now_ms(), _ACCEPT_MS)
             cleaning = await attempt_queries.overdue_cleanups(snapshot, self._replica.now_ms())
         for attempt_id, agent_id, is_unaccepted in overdue:
-            reason = "its agent did not take it up in time" if is_unaccepted else "its agent was drained"
+            reason = "its agent did not accept it in time" if is_unaccepted else "its agent was drained"
             self._sessions.send(agent_id, wire.Evict(attempt_id=attempt_id, reason=reason))
         for run_id in cleaning:
-            reason = "it was cancelled, and its time to clean up is over"
+            reason = "it was cancelled, and its cleanup timed out"
             await self._replica.propose(CancelRun(run_id=run_id, owner="", reason=reason, is_final=True))
         silent = [agent for agent in up if self._is_silent(agent)]
         now = self._replica.now_ms()
@@ -88,7 +88,7 @@ class FailureDetector:
 
     async def _suspect_this_master(self, silent: int, up: int) -> None:
         """Pause declaring agents lost for a while, and transfer leadership to another master if there is one."""
-        reason = f"{silent} of {up} agents are silent at one time: it may be this master that is cut off"
+        reason = f"{silent} of {up} agents are silent at once: this master may be cut off from the network"
         log.warning("%s; no agent is declared lost for %.0f s", reason, self._patience_s)
         until = self._replica.now_ms() + round(self._patience_s * 1000)
         await self._replica.propose(PauseLosses(until=until, reason=reason))
@@ -99,7 +99,7 @@ class FailureDetector:
         if not self._is_silent(agent):  # a message from the agent arrived in the meantime
             return
         log.warning("agent=%s silent for %.0f s: lost", agent.name, silent_s)
-        reason = f"agent {agent.name} was not heard of for {silent_s:.0f} s"
+        reason = f"agent {agent.name} did not respond for {silent_s:.0f} s"
         command = LoseAgent(agent_id=agent.agent_id, epoch=agent.epoch, reason=reason)
         # Disconnect first: while the command is in flight, the agent must get no heartbeat response or other message.
         self._sessions.drop(agent.agent_id)

@@ -130,7 +130,7 @@ class OwnFiles:
         await self._blocks.put(block_of(receipt).digest, receipt)
 
     async def missing(self, agent: InvitedAgent, digests: Sequence[bytes]) -> list[bytes]:
-        """Return the digests of the blocks that the agent must upload, without revealing what other agents have stored."""
+        """Return the digests of the blocks that the agent must upload, without revealing what others have stored."""
         receipts = await self._blocks.run(self._receipts, agent, digests)
         unsent = set(await self._blocks.missing(receipts.values()))
         sent = {digest for digest, receipt in receipts.items() if receipt not in unsent}
@@ -163,7 +163,7 @@ class OwnFiles:
         # Events of a finished attempt are not recorded anyway.
         if attempt is None or await self._is_own(agent, attempt, event):
             return event
-        log.warning("agent=%s attempt=%s names files that it has not sent", agent.agent_id, event.attempt_id)
+        log.warning("agent=%s attempt=%s reported files that it has not uploaded", agent.agent_id, event.attempt_id)
         if isinstance(event, CacheStored):
             return None
         async with self._replica.reader.single() as snapshot:

@@ -73,11 +73,13 @@ def note_on(claimed: AgentInfo, granted: AgentInfo) -> str:
     if not denied:
         return ""
     labels, hint = shortened(", ".join(denied), _NOTED_CHARS), "use a join token from `pistage agent token --label …`"
-    return f"its invitation does not grant the labels {labels}, so it does not have them; {hint}"
+    return f"its join token does not grant the labels {labels}, so they are ignored; {hint}"
 
 
 def revoked_agent(*, is_once: bool = False) -> PistageError:
     """Return the error for an agent whose credential was revoked. A one-task agent exits when it receives it."""
     if is_once:
         return PistageError(Code.GONE, "this one-task agent is retired", hint="start a new agent with a new join token")
-    return PistageError(Code.FORBIDDEN, "this agent was revoked", hint="`pistage agent token` lets it in again")
+    return PistageError(
+        Code.FORBIDDEN, "this agent was revoked", hint="rejoin with a new token from `pistage agent token`"
+    )

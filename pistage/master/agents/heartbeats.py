@@ -35,7 +35,7 @@ class Heartbeats:
         self._heard = asyncio.Event()
 
     def heard(self, agent_id: str, number: int, answer: SendAnswer) -> None:
-        """Queue a heartbeat: `answer(number)` is called once this master's leadership is confirmed, which may be never."""
+        """Queue a heartbeat: `answer(number)` is called once leadership is confirmed, which may never happen."""
         self._waiting[agent_id] = (number, answer)
         self._heard.set()
 
@@ -59,7 +59,7 @@ class Heartbeats:
                 await self._replica.confirm_leadership()
         except (PistageError, TimeoutError) as error:
             log.info(
-                "heartbeats stay unanswered: %s", error or "the others did not confirm in time that this one leads"
+                "heartbeats not acknowledged: %s", error or "a quorum did not confirm this master's leadership in time"
             )
             return False
         # The confirmation also succeeds on a follower, but only the leader itself may renew leases.

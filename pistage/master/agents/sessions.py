@@ -121,7 +121,7 @@ class Sessions:
             await asyncio.sleep(_TICK_S)
             if (late_s := time.monotonic() - due) > _LATE_MAX_S:
                 level = logging.WARNING if late_s > self._lease_s / 10 else logging.INFO
-                log.log(level, "this master stood still for %.1f s: every agent gets a new lease", late_s)
+                log.log(level, "this master was suspended for %.1f s: every agent gets a new lease", late_s)
                 self._listening_since = time.monotonic()
 
     async def answer_heartbeats(self) -> None:
@@ -161,7 +161,7 @@ class Sessions:
         return (session.refusal or "it takes no more work") if session.is_leaving else ""
 
     def silent_s(self, agent_id: str) -> float:
-        """Return the seconds since the agent's last message, or since this master started listening if that is later."""
+        """Return the seconds since the agent's last message, or since this master started listening, if later."""
         return time.monotonic() - max(self._last_heard.get(agent_id, 0.0), self._listening_since)
 
     def send(self, agent_id: str, message: wire.ToAgent) -> None:
@@ -204,7 +204,9 @@ class Sessions:
         except (PistageError, TimeoutError, TypeError) as error:  # TypeError: text frame, or the socket closed
             if socket.closed:
                 return socket
-            goodbye = wire.Goodbye(reason=str(error) or "no hello came", is_taken=isinstance(error, TakenIdError))
+            goodbye = wire.Goodbye(
+                reason=str(error) or "no hello message received", is_taken=isinstance(error, TakenIdError)
+            )
             is_final = isinstance(error, PistageError) and error.code is Code.GONE
             await socket.send_bytes(wire.pack_message(replace(goodbye, is_final=is_final)))
             await socket.close()
@@ -287,8 +289,8 @@ class Sessions:
             log.warning("agent=%s connects twice, as %s and as %s: a copied data_dir", info.id, older.name, info.name)
             raise TakenIdError(
                 Code.CONFLICT,
-                f"agent {older.name} goes by the id {info.id}, so this is a copy of its data_dir",
-                hint="remove the file `id` in it to make this another agent",
+                f"agent {older.name} already uses the id {info.id}, so this is a copy of its data_dir",
+                hint="remove the file `id` in data_dir to start as a new agent",
             )
 
     def _on_leaving(self, session: AgentSession, reason: str) -> None:
@@ -324,7 +326,7 @@ class Sessions:
             wire.HeldVerdict(
                 attempt_id=one.attempt_id,
                 is_kept=one.attempt_id in held_ids,
-                reason="" if one.attempt_id in held_ids else "the task went on without it",
+                reason="" if one.attempt_id in held_ids else "the task continued without this attempt",
             )
             for one in held
         )
@@ -356,6 +358,6 @@ class Sessions:
 
 
 def _lost(forgotten: Sequence[attempt_queries.LiveAttempt]) -> Iterator[Finished]:
-    result = Result(state=State.LOST, failure=FailureClass.LOST, reason="its agent came back without knowing of it")
+    result = Result(state=State.LOST, failure=FailureClass.LOST, reason="its agent reconnected and had no record of it")
     for one in forgotten:
         yield Finished(at=wire.now_ms(), attempt_id=one.attempt_id, fence=one.fence, result=result)

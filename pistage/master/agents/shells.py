@@ -69,7 +69,9 @@ class ShellRelay:
             ("the project", own, share_of(limits.SHELLS_MAX, of_others=len(shells) - own)),
         ):
             if count >= most:
-                raise PistageError(Code.CONFLICT, f"{whose} already has the maximum of {count} shells", hint="end one")
+                raise PistageError(
+                    Code.CONFLICT, f"{whose} already has the maximum of {count} shells", hint="close one"
+                )
         self._shells[shell.order.shell_id] = shell
 
     def drop(self, shell: AskedShell) -> None:
@@ -82,8 +84,8 @@ class ShellRelay:
         shell = self._shells.get(shell_id)
         if shell and shell.is_waiting and (shell.run_id, shell.user, shell.credential) == (run_id, user, credential):
             return shell
-        message = "no such shell waits: it was opened, its time is over, or another master leads"
-        raise PistageError(Code.NOT_FOUND, message, hint="ask for another")
+        message = "no such pending shell: it was already opened, it expired, or the leader changed"
+        raise PistageError(Code.NOT_FOUND, message, hint="request a new shell")
 
     async def carry(self, shell: AskedShell, person: ShellLine) -> ShellFrame:
         """Start a shell on its agent and relay its frames. Return the final frame without sending it to the user.
@@ -97,7 +99,7 @@ class ShellRelay:
                 await asyncio.wait([shell.agent_line], timeout=_DIAL_S)
                 if not shell.agent_line.done():
                     message = f"the agent {shell.agent_name} did not connect for the shell"
-                    raise PistageError(Code.TIMEOUT, message, hint="its log may say why")
+                    raise PistageError(Code.TIMEOUT, message, hint="check the agent's log")
                 return await relayed(person, shell.agent_line.result())
         finally:
             self.drop(shell)
@@ -116,7 +118,7 @@ class ShellRelay:
         """
         shell = self._shells.get(shell_id)
         if shell is None or shell.agent_line is None or agent_id not in {None, shell.agent_id}:
-            raise PistageError(Code.NOT_FOUND, "no such shell waits for this agent")
+            raise PistageError(Code.NOT_FOUND, "no such pending shell for this agent")
         line = await accept(shell)
         try:
             if not shell.agent_line.done():

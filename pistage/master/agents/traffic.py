@@ -57,7 +57,7 @@ class AgentSession(Mutable, kw_only=False):
     pong_or_end: asyncio.Event = field(default_factory=asyncio.Event)  # set when a pong arrives or the session closes
 
     def goodbye(self) -> wire.Goodbye | None:
-        """Return the final message that asks the agent to exit or switch leaders, or None if it should just reconnect."""
+        """Return the final message that asks the agent to exit or switch leaders, or None if it should reconnect."""
         if self.retirement:
             return wire.Goodbye(reason=self.retirement, is_final=True)
         return wire.Goodbye(reason="another master leads now", leader=self.leader) if self.leader else None
@@ -140,10 +140,10 @@ class SessionTraffic:
                 case wire.Leaving(reason=reason):
                     self._on_leaving(self._session, reason)
                 case wire.Goodbye(reason=reason):
-                    log.info("agent=%s says goodbye: %s", self._session.name, reason)
+                    log.info("agent=%s closed its session: %s", self._session.name, reason)
                     break
                 case other:
-                    raise PistageError(Code.INVALID, f"an agent does not send {type(other).__name__}")
+                    raise PistageError(Code.INVALID, f"unexpected message from an agent: {type(other).__name__}")
 
     def _has_more_to_say(self) -> bool:
         session, version = self._session, self._replica.command_version
@@ -193,7 +193,7 @@ class SessionTraffic:
         key = (frame.attempt_id, frame.step, frame.stream)
         run_id = await self._live_run_of(frame.attempt_id)
         if run_id is None:
-            self._refuse(key, "this attempt is not the agent's, or has ended", is_final=True)
+            self._refuse(key, "this attempt has finished, or belongs to another agent", is_final=True)
             return
         try:
             safe = await self._replication.append(run_id, frame)

@@ -176,7 +176,7 @@ class AuditTrail:
                 is_failing = False
             except PistageError as refusal:
                 if not is_failing:
-                    log.warning("rows of the audit log wait in memory: %s", refusal)
+                    log.warning("audit log entries could not be written and are buffered in memory: %s", refusal)
                 is_failing = True
             await asyncio.sleep(_PAUSE_S)
 

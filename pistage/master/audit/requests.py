@@ -66,7 +66,7 @@ _NO_ROUTE: Final = AuditedRoute(
 
 
 def record_requests(trail: AuditTrail, directory: Directory, routes: Mapping[Handler, AuditedRoute]) -> Middleware:
-    """Return a middleware that writes an audit log entry for each request that makes a change, and counts rejections."""
+    """Return a middleware that writes an audit log entry for each write request, and counts rejections."""
 
     @web.middleware
     async def middleware(request: web.Request, handler: Handler) -> web.StreamResponse:

@@ -35,7 +35,7 @@ class AuditRetention:
             try:
                 await self.remove_old_rows()
             except PistageError as refusal:
-                log.info("old rows of the audit log will be removed later: %s", refusal)
+                log.info("audit log cleanup failed; will retry: %s", refusal)
             await asyncio.sleep(max(_CHECK_EVERY_MIN_S, min(self._kept_s, _CHECK_EVERY_S)))
 
     async def remove_old_rows(self) -> None:

@@ -47,7 +47,7 @@ class BlockArchiver:
                 last_error = ""
             except PistageError as refusal:
                 if str(refusal) != last_error:
-                    log.warning("artifacts are not archived for now: %s", refusal)
+                    log.warning("archiving of artifacts failed; will retry: %s", refusal)
                 last_error = str(refusal)
             await asyncio.sleep(_EVERY_S)
 
@@ -73,7 +73,7 @@ class BlockArchiver:
             for digest in unnamed:
                 del self._there[digest]
                 await asyncio.to_thread(archive.delete, digest)
-            log.info("deleted %d blocks in the archive that no artifact has any more", len(unnamed))
+            log.info("deleted %d unreferenced blocks from the archive", len(unnamed))
 
     async def _store(self, archive: ArchivedBlocks, bundle: bytes) -> list[bytes]:
         """Upload the blocks of a bundle that the archive lacks.

@@ -50,7 +50,7 @@ class BlockFiles:
         Raises PistageError `invalid` if `data` does not match the digest, or `storage` if the disk is full.
         """
         if sha256(data).digest() != digest:
-            raise PistageError(Code.INVALID, "the block was damaged on its way", hint="send it again")
+            raise PistageError(Code.INVALID, "the block was damaged in transit", hint="send it again")
         if self.renew([digest]) and self.read(digest) is not None:
             return
         self._refuse_unless_space()
@@ -92,7 +92,7 @@ class BlockFiles:
             return None
         if not is_removed:
             return self.read(digest)
-        log.error("%s was damaged, and is removed: another master may have it", path)
+        log.error("%s was damaged and has been removed; another master may have a copy", path)
         return None
 
     def _remove(self, path: Path, opened: BinaryIO) -> bool:
@@ -161,4 +161,4 @@ def _write_all(fd: int, data: bytes) -> None:
 
 
 def _failed(path: Path, error: OSError) -> PistageError:
-    return PistageError(Code.STORAGE, f"{path} cannot be written: {error.strerror}", hint="look at the master's disk")
+    return PistageError(Code.STORAGE, f"{path} cannot be written: {error.strerror}", hint="check the master's disk")

@@ -64,7 +64,7 @@ class FileQuotas:
             raise _too_large(f"the cache has {_size(size)}, all caches may have {_size(most)}", "cache_share")
 
     def cache_bytes_max(self) -> int:
-        """Return the size limit for all caches together, assuming that every master's disk is as large as this one's."""
+        """Return the size limit for all caches together, assuming that all masters have disks of this size."""
         members = len(self._replica.membership.members)
         room = shutil.disk_usage(self._directory).total * members // min(COPIES, members)
         return int(room * self._cache_share)

@@ -1,4 +1,4 @@
-"""Retention of artifacts and caches: the leader removes expired ones, and caches that exceed their share of the disk."""
+"""Retention of artifacts and caches: the leader removes expired ones, and caches over their share of the disk."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class FileRetention:
             try:
                 await self.check()
             except PistageError as refusal:  # leadership was lost, or another master is too old for these commands
-                log.info("stored files: %s", refusal)
+                log.info("artifact and cache retention failed; will retry: %s", refusal)
             await asyncio.sleep(_EVERY_S)
 
     async def check(self) -> None:
@@ -66,10 +66,8 @@ class FileRetention:
             if not keys:
                 return
             by = now if self._replica.command_version >= versions.RESULTS_SINCE else 0
-            await self._replica.propose(
-                RemoveArtifacts(keys=tuple(keys), reason="its time is over ('keep')", expired_by=by)
-            )
-            log.info("removed %d artifacts whose time is over", len(keys))
+            await self._replica.propose(RemoveArtifacts(keys=tuple(keys), reason="it expired ('keep')", expired_by=by))
+            log.info("removed %d expired artifacts", len(keys))
 
     async def _remove_caches(self) -> None:
         while True:
@@ -83,4 +81,4 @@ class FileRetention:
             if not keys:
                 return
             await self._replica.propose(RemoveCaches(keys=tuple(keys)))
-            log.info("removed %d caches that were not used for longest", len(keys))
+            log.info("evicted %d least recently used caches", len(keys))

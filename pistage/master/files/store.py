@@ -177,7 +177,7 @@ class BlockStore:
         data = await self._asked(node_id, self._transport.get(node_id, digest))
         if data is not None and (await self.run(sha256, data)).digest() != digest:
             raise PistageError(
-                Code.UNAVAILABLE, f"a block came damaged from master {node_id}", hint="try again, and check its network"
+                Code.UNAVAILABLE, f"master {node_id} sent a damaged block", hint="try again, and check its network"
             )
         return data
 
@@ -185,7 +185,7 @@ class BlockStore:
         try:
             await self.put_here(digest, data)
         except PistageError as refusal:  # the read itself has succeeded
-            log.warning("block %s is not stored here: %s", digest.hex(), refusal)
+            log.warning("could not store a local copy of block %s: %s", digest.hex(), refusal)
 
     async def missing(self, digests: Collection[bytes]) -> list[bytes]:
         """Return the digests of the blocks that too few masters have.

@@ -76,7 +76,7 @@ class BlockSweeper:
                     await self.sweep(is_mending=False)
                 rest_s = _REST * (time.monotonic() - began_s)
             except (PistageError, OSError) as error:  # no quorum, or a disk failure
-                log.warning("stored files are not looked after now: %s", error)
+                log.warning("artifact and cache cleanup failed; will retry: %s", error)
                 rest_s = _AGAIN_S
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(max(_SOON_S, rest_s)):
@@ -124,20 +124,20 @@ class BlockSweeper:
         if await unconfirmed_restore(self._replica.reader):
             if self._is_short() and not self._has_told_of_restore:
                 self._has_told_of_restore = True
-                log.warning("the disk is short, but this cluster was restored: %s", CONFIRM)
+                log.warning("disk space is low, but this cluster was restored: %s", CONFIRM)
             return
         if self._is_short():
             removed = await self._blocks.remove_here(began_s - min(uploading_s, self._grace_s), began_s)
         else:
             removed = await self._blocks.remove_here(began_s - self._grace_s)
         if removed:
-            log.info("removed %d blocks of files that are not kept any more", removed)
+            log.info("removed %d unreferenced blocks", removed)
 
     async def _tell_of(self, unread: Mapping[str, PistageError]) -> None:
         """Log every artifact that has been lost since the previous sweep."""
         lost = [bundle for bundle, error in unread.items() if error.code not in TRANSIENT_CODES]
         if later := [error for error in unread.values() if error.code in TRANSIENT_CODES]:
-            log.warning("%d artifacts miss blocks here for now: %s", len(later), later[0])
+            log.warning("could not fetch the missing blocks of %d artifacts; will retry: %s", len(later), later[0])
         named: list[str] = []
         for bundle in lost:
             if bundle not in self._told:
@@ -147,8 +147,8 @@ class BlockSweeper:
         self._told = frozenset(lost)
         for begin in range(0, len(named), _NAMED_AT_ONCE):
             log.error(
-                "artifacts whose files are lost: %s (no master has all their blocks). Bring back files/ of a backup,"
-                " or remove them with `pistage artifact rm`; until then old files may stay",
+                "artifacts whose files are lost: %s (no master has all their blocks). Restore files/ from a backup,"
+                " or remove them with `pistage artifact rm`; until then, old files may not be deleted",
                 ", ".join(named[begin : begin + _NAMED_AT_ONCE]),
             )
 
@@ -168,7 +168,7 @@ class BlockSweeper:
         except PistageError as error:
             return error
         except ValueError:
-            return PistageError(Code.INVALID, f"{bundle[:100]!r} is no digest")
+            return PistageError(Code.INVALID, f"{bundle[:100]!r} is not a digest")
 
     async def _keep(self, root: BundleRoot, *, is_mending: bool) -> PistageError | None:
         """Mark the blocks of a bundle as referenced, and fetch missing ones. Return the first fetch error, if any."""
@@ -205,7 +205,7 @@ class BlockSweeper:
         except PistageError as refusal:
             if refusal.code is not Code.STORAGE:
                 raise
-            log.warning("the index of stored files is not kept here: %s", refusal)
+            log.warning("could not store a local copy of a bundle's root block: %s", refusal)
 
 
 class _WallClock:

@@ -28,7 +28,7 @@ class HttpBlockTransport:
 
     async def put(self, node_id: str, digest: bytes, data: bytes) -> None:
         if await self._ask("PUT", node_id, f"/{digest.hex()}", data) is None:
-            raise PistageError(Code.UNAVAILABLE, f"master {node_id} stores no files", hint="upgrade it")
+            raise PistageError(Code.UNAVAILABLE, f"master {node_id} is too old to store files", hint="upgrade it")
 
     async def get(self, node_id: str, digest: bytes) -> bytes | None:
         return await self._ask("GET", node_id, f"/{digest.hex()}")

@@ -62,7 +62,7 @@ class Archive:
         except Exception as error:  # obstore raises many exception types for a bad URL
             raise PistageError(
                 Code.USAGE,
-                f"archive: {self.url} is no object store: {_first_line(error)}",
+                f"archive: {self.url} is not an object store: {_first_line(error)}",
                 hint="for example s3://bucket/prefix, with AWS_ACCESS_KEY_ID and the rest in the environment",
             ) from None
 
@@ -107,7 +107,7 @@ class Archive:
 
     def size(self, name: str) -> int | None:
         """Return the size of an object, or None if it does not exist."""
-        with self._translating_errors(f"{name} could not be looked at"):
+        with self._translating_errors(f"{name} could not be checked"):
             try:
                 return int(self._obstore.head(self._store, name)["size"])
             except FileNotFoundError:

@@ -90,7 +90,7 @@ class Archiver:
                 if await self._has_archived_runs():
                     await self._replace_old_files()
             except PistageError as refusal:
-                log.warning("archived output stays on this master for now: %s", refusal)
+                log.warning("could not remove local copies of archived logs; will retry: %s", refusal)
             await _wait_for(wake_up)
 
     async def lead(self) -> None:
@@ -140,7 +140,7 @@ class Archiver:
         if stored:
             command = ArchiveOutput(run_ids=tuple(stored), url=self._url, place=place)
             await self._replica.propose(command)
-            log.info("output of %d runs is in the archive", len(stored))
+            log.info("archived the logs of %d runs", len(stored))
             stored.clear()
 
     async def _upload(self, name: str, run_id: str) -> bool:
@@ -180,12 +180,12 @@ class Archiver:
         try:
             await run_in_thread(fetch_stubs, url, name, fresh)
             if await self._store.adopt(run_id, fresh):
-                log.info("run=%s output is brought back from the archive", run_id)
+                log.info("run=%s logs restored from the archive", run_id)
         except PistageError as error:
             if error.code is not Code.STORAGE:
                 raise
             self._lost.add(run_id)
-            log.error("run=%s output is lost: no master has it, and %s", run_id, error.message)
+            log.error("run=%s logs are lost: no master has them, and %s", run_id, error.message)
         finally:
             shutil.rmtree(fresh, ignore_errors=True)
 
@@ -233,7 +233,7 @@ class Archiver:
                     try:
                         await self._replace_files(run)
                     except PistageError as refusal:
-                        log.warning("run=%s archived output stays on this master for now: %s", run.run_id, refusal)
+                        log.warning("run=%s could not remove archived logs; will retry: %s", run.run_id, refusal)
                         if refusal.code is not Code.STORAGE:  # damage affects only one file, not the whole archive
                             unreachable.add(run.url)
 
@@ -248,7 +248,7 @@ class Archiver:
             except FileNotFoundError:  # the run was removed in the meantime
                 return
             if stub and await self._store.archive(run.run_id, path.stem, stub):
-                log.info("attempt=%s output is read from the archive from now on", path.stem)
+                log.info("attempt=%s logs are read from the archive from now on", path.stem)
 
 
 def fetch_stubs(url: str, name: str, into: Path) -> None:
@@ -327,7 +327,7 @@ def _stub_if_same(path: Path, url: str, name: str) -> bytes:
     # Compare the streams rather than the files, because another master may have used a different codec.
     if SealedFile.open(path).streams == stored:
         return stub
-    log.error("%s differs from %s in the archive, and is kept", path, name)
+    log.error("%s differs from %s in the archive, so the local file is not removed", path, name)
     return b""
 
 

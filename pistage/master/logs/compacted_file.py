@@ -233,7 +233,7 @@ class SealedFile:
         except OSError as error:
             raise self._damaged(part, number, error.strerror or str(error)) from None
         if zlib.crc32(packed) != check:
-            raise self._damaged(part, number, "its check sum is wrong")
+            raise self._damaged(part, number, "its checksum is wrong")
         try:
             data = decompress(codec, packed, expected)
         except PistageError as error:
@@ -286,16 +286,16 @@ def _read_directory(path: Path, fd: int, size: int) -> tuple[tuple[str, str] | N
     try:
         magic, tail_at = os.pread(fd, len(_MAGIC), 0), size - _TAIL.size
         if tail_at < len(_MAGIC) or magic not in {_MAGIC, _STUB_MAGIC}:
-            raise _damaged(path, "it does not begin like a sealed file")
+            raise _damaged(path, "it lacks the header of a compacted log file")
         check, length, end = _TAIL.unpack(os.pread(fd, _TAIL.size, tail_at))
         begin = tail_at - length
         if end != _MAGIC or begin < len(_MAGIC) or length > _DIRECTORY_BYTES_MAX:
-            raise _damaged(path, "it does not end like a sealed file")
+            raise _damaged(path, "it lacks the trailer of a compacted log file")
         body = os.pread(fd, length, begin)
     except OSError as error:
         raise _damaged(path, error.strerror or str(error)) from None
     if zlib.crc32(body) != check:
-        raise _damaged(path, "the check sum of its directory is wrong")
+        raise _damaged(path, "the checksum of its directory is wrong")
     if magic == _MAGIC:
         return None, body
     try:
@@ -325,7 +325,7 @@ def _parse_directory(path: Path, directory: bytes) -> dict[StepStream, _StreamEn
 
 def _damaged(path: Path | str, what: str) -> PistageError:
     return PistageError(
-        Code.STORAGE, f"{path} is damaged: {what}", hint="another master may have this log: ask it, with ?stale=1"
+        Code.STORAGE, f"{path} is damaged: {what}", hint="another master may have this log: query it with ?stale=1"
     )
 
 
@@ -374,7 +374,7 @@ def stub_of(url: str, name: str) -> tuple[bytes, Mapping[StepStream, SealedStrea
     check, length, end = _TAIL.unpack(archive.read(name, at, _TAIL.size) if at >= 0 else bytes(_TAIL.size))
     directory = archive.read(name, at - length, length) if end == _MAGIC and length <= at else b""
     if end != _MAGIC or zlib.crc32(directory) != check:
-        raise _damaged(Path(name), f"it is not whole in the archive {url}")
+        raise _damaged(Path(name), f"it is incomplete in the archive {url}")
     names = url.encode(), name.encode()
     body = _NAMES.pack(*map(len, names)) + b"".join(names) + directory
     streams = {

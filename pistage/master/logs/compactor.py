@@ -178,7 +178,7 @@ class Sealer:
             try:
                 outcomes = await self.seal_ended(batch)
             except PistageError as refusal:
-                log.info("sealing: %s", refusal)
+                log.info("log compaction failed; will retry: %s", refusal)
                 outcomes = {}
             for attempt_id in batch:
                 self._reschedule(attempt_id, outcomes.get(attempt_id, SealOutcome.LATER))
@@ -203,7 +203,7 @@ class Sealer:
             try:
                 await self._scan()
             except PistageError as refusal:
-                log.info("sealing: %s", refusal)
+                log.info("log compaction failed; will retry: %s", refusal)
             await asyncio.sleep(_SCAN_EVERY_S)
 
     async def _scan(self) -> None:
@@ -348,23 +348,23 @@ class Sealer:
                 lambda: compacted_file.write(fresh, sources, codec=self._codec, between=throttle)
             )
         except OSError as error:  # the run was removed, or the disk is full
-            log.info("%s not sealed for now: %s", where, error)
+            log.info("%s log compaction failed; will retry: %s", where, error)
             return SealOutcome.LATER, ()
         except PistageError as damage:
             if damage.code is not Code.STORAGE:
                 raise
-            self._report_damaged(attempt, f"{where} is not sealed: {damage}")
+            self._report_damaged(attempt, f"{where} logs cannot be compacted: {damage}")
             return SealOutcome.DAMAGED, streams.keys()
         damaged = [part for part, stream in sealed.items() if attempt.differs(part, streams[part], stream.sha256)]
         if damaged:
             of = "; ".join(f"step={part[0]} stream={part[1]} SHA-256 {sealed[part].sha256}" for part in damaged)
-            self._report_damaged(attempt, f"{where} the output here is not what was printed, and stays as it is: {of}")
+            self._report_damaged(attempt, f"{where} stored logs do not match the agent's digests; not compacted: {of}")
         return (SealOutcome.DAMAGED if damaged else SealOutcome.SEALED), damaged
 
     async def _seal_repaired(
         self, attempt: _EndedAttempt, streams: Mapping[StepStream, Stream], fresh: Path, damaged: Collection[StepStream]
     ) -> SealOutcome:
-        """Compact an attempt with its damaged streams fetched from another master, if those match the reported digests."""
+        """Compact an attempt with its damaged streams fetched from another master, if their digests match."""
         into, where = self._directory / f"{attempt.id}.mending", f"run={attempt.run_id} attempt={attempt.id}"
         is_hopeless = True
         try:

@@ -180,12 +180,12 @@ class FollowerFeed:
                 else:
                     wait_s = self._timing.backoff_first_s
                     if self.last_error:
-                        log.info("master=%s accepts output again", self.node_id)
+                        log.info("master=%s accepts logs again", self.node_id)
                     self.last_error = ""
 
     def _on_refusal(self, refusal: PistageError) -> None:
         if not self.last_error:
-            log.warning("master=%s does not accept output: %s", self.node_id, refusal)
+            log.warning("master=%s does not accept logs: %s", self.node_id, refusal)
         self.last_error = str(refusal)
         self.compared_at = float("-inf")  # the follower may miss logs in the meantime, so compare again soon
         if refusal.code is Code.INVALID:

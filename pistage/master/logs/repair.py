@@ -55,7 +55,7 @@ class OutputRepair:
         try:
             await self._fetch(node_id, run_id, attempt_id, into)
         except OSError as error:  # not fatal here: if the disk has failed, the next write finds out
-            raise PistageError(Code.UNAVAILABLE, f"the fetched output could not be written: {error.strerror}") from None
+            raise PistageError(Code.UNAVAILABLE, f"the fetched logs could not be written: {error.strerror}") from None
 
     async def _fetch(self, node_id: str, run_id: str, attempt_id: str, into: Path) -> None:
         index = self._directory / run_id / "index"

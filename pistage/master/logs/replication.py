@@ -138,7 +138,7 @@ class OutputReplication:
             try:
                 await self._store.promise(leader.term)
             except PistageError as refusal:
-                log.warning("term=%d no output is accepted: %s", leader.term, refusal)
+                log.warning("term=%d cannot accept logs; will retry: %s", leader.term, refusal)
                 await asyncio.sleep(_AGAIN_S)
             else:
                 break
@@ -166,7 +166,7 @@ class OutputReplication:
                 await self._store.promise(term)
                 return await self._store.fetch(run_id, start, before, COPY_BYTES)
             case Survey() | Inventory() | Copy():
-                raise PistageError(Code.TOO_LARGE, "the request asks for more than a master may ask at once")
+                raise PistageError(Code.TOO_LARGE, "the replication request exceeds the batch size limit")
             case _:
                 assert_never(question)
 

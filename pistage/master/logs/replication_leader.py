@@ -128,7 +128,7 @@ class ReplicationLeader:
         return answer
 
     async def readable(self, run_id: str) -> int:
-        """Return how many of the run's records may be read: those found when catching up, plus those replicated since."""
+        """Return the run's readable record count: those found when catching up, plus those replicated since."""
         run = self._run_of(run_id)
         if not run.caught_up.is_set():
             self._request_survey(run)
@@ -336,7 +336,7 @@ class ReplicationLeader:
             if found.keys() == ours.keys():
                 theirs[node_id] = found
         if len(self._voters & theirs.keys()) < needed:
-            raise PistageError(Code.UNAVAILABLE, f"{needed} other masters must say how much they have of it")
+            raise PistageError(Code.UNAVAILABLE, f"{needed} other masters must report how much of this log they have")
         return ours, theirs
 
     async def _ask_all(self, question: CopyQuestion, needed: int) -> dict[str, CopyAnswer]:
@@ -396,7 +396,7 @@ class ReplicationLeader:
 
     async def _fetch_missing(self, run_id: str, node_id: str, target: Extent, start: int) -> Extent:
         """Copy a run's missing or diverging records from the master that has the most up-to-date log."""
-        log.info("run=%s term=%d copying missing output from master=%s", run_id, self.term, node_id)
+        log.info("run=%s term=%d copying missing logs from master=%s", run_id, self.term, node_id)
         while True:
             before = (await self._store.read_batch(run_id, start, start, COPY_BYTES)).before
             answer = await self._transport.ask(node_id, Fetch(self.term, run_id, start, before), _FETCH_S)
@@ -411,7 +411,7 @@ class ReplicationLeader:
             start = fit.count
         (ours,) = await self._store.survey(self.term, (run_id,))
         if ours.rank < target.rank:
-            raise PistageError(Code.UNAVAILABLE, f"master {node_id} has less of it than it reported")
+            raise PistageError(Code.UNAVAILABLE, f"master {node_id} has less of this log than it reported")
         return ours
 
     # --- anti-entropy -------------------------------------------------------------------------------------------
@@ -452,7 +452,7 @@ class ReplicationLeader:
         run = self._run_of(run_id)
         position = run.position_of(feed.node_id)
         if has_lost and run.is_open:  # the follower has less than it acknowledged: its disk was replaced or damaged
-            log.warning("run=%s master=%s has lost output: sending it again", run_id, feed.node_id)
+            log.warning("run=%s master=%s has lost logs: sending them again", run_id, feed.node_id)
             position.match = position.next = count
         if not run.is_open:
             self._request_survey(run, is_written=True)

@@ -49,7 +49,7 @@ class OutputRetention:
             try:
                 await self._check()
             except PistageError as refusal:  # leadership or quorum was lost
-                log.info("retention: %s", refusal)
+                log.info("log retention failed; will retry: %s", refusal)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_CHECK_EVERY_S):
                     await self._wake_up.wait()
@@ -97,7 +97,7 @@ class OutputRetention:
     async def _propose(self, drops: Sequence[Drop]) -> None:
         if drops:
             outcome = await self._replica.propose(DropOutput(drops=tuple(drops)))
-            log.info("dropped the output of %d runs", len(outcome.dropped))
+            log.info("dropped the logs of %d runs", len(outcome.dropped))
 
 
 def _may_exceed(settings: RetentionSettings, pipeline: Pipeline, oldest: int, now: int) -> bool:
@@ -140,7 +140,7 @@ class OutputRemover:
                     self._sweep_at = time.monotonic() + _SWEEP_EVERY_S
                     await self._sweep()
             except PistageError as refusal:  # the disk is full, or this master is stopping
-                log.warning("dropped output is not removed yet: %s", refusal)
+                log.warning("could not delete dropped logs; will retry: %s", refusal)
                 self._sweep_at = time.monotonic() + _RETRY_S
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(max(0.0, self._sweep_at - time.monotonic())):
@@ -151,7 +151,7 @@ class OutputRemover:
             run_id = next(iter(self._due))
             del self._due[run_id]
             await self._store.remove(run_id)
-            log.debug("run=%s output removed", run_id)
+            log.debug("run=%s logs removed", run_id)
 
     async def _sweep(self) -> None:
         await self._store.finish_removals()
@@ -162,7 +162,7 @@ class OutputRemover:
                 for run_id in dropped:
                     await self._store.remove(run_id)
                 if dropped:
-                    log.info("removed output of %d runs that was dropped earlier", len(dropped))
+                    log.info("removed the previously dropped logs of %d runs", len(dropped))
 
 
 def dropped_runs_by(replica: Replica) -> FindDroppedRuns:

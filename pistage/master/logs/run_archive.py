@@ -64,7 +64,7 @@ def _member(name: str, file: BinaryIO, size: int) -> Iterator[bytes]:
         wanted = min(limits.MIB, size - at)
         data = file.read(wanted)
         if len(data) < wanted:
-            raise PistageError(Code.UNAVAILABLE, f"{name} was cut while it was read")
+            raise PistageError(Code.UNAVAILABLE, f"{name} was truncated while it was read")
         yield data
     yield bytes(-size % tarfile.BLOCKSIZE)
 
@@ -86,4 +86,4 @@ def unpack_run(packed: Path, directory: Path) -> None:
                 if path.suffix in {".sealed", ".stub"}:
                     shutil.rmtree(directory / path.stem, ignore_errors=True)
     except tarfile.TarError as error:
-        raise PistageError(Code.INVALID, f"the master sent no archive of a run's output: {error}") from None
+        raise PistageError(Code.INVALID, f"the master sent an invalid archive of a run's logs: {error}") from None

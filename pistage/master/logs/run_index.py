@@ -358,7 +358,7 @@ def read_batch(directory: Path, start: int, end: int, bytes_max: int) -> tuple[b
     here = [record for record in taken if not stubs.get(record.attempt_id)]
     data = b"".join(read_bytes(directory, key, place, length) for key, place, length in spans(here))
     if len(data) != sum(record.kept for record in here):
-        raise PistageError(Code.STORAGE, f"run {directory.name}: its files hold less output than its index says")
+        raise PistageError(Code.STORAGE, f"run {directory.name}: its log files are shorter than its index states")
     archived = tuple((attempt_id, stub) for attempt_id, stub in stubs.items() if stub)
     return before, raw[: len(taken) * RECORD_BYTES], data, archived
 

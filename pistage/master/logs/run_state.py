@@ -98,7 +98,7 @@ class OpenRun(Mutable, kw_only=False):
 
     @property
     def disk_bytes(self) -> int:
-        """Return the run's disk usage, including the index, which is as large as the data if logs arrive line by line."""
+        """Return the run's disk usage, including the index, which is as large as the data for one-line frames."""
         return self.kept_bytes + self.count * RECORD_BYTES
 
     def stream(self, key: StreamKey) -> Stream:
@@ -260,7 +260,7 @@ def unseal_for_writing(directory: Path, attempt_id: str) -> bool:
     except PistageError as damage:
         what = str(damage)
     if what:
-        log.error("run=%s attempt=%s output set aside, to be copied again: %s", directory.name, attempt_id, what)
+        log.error("run=%s attempt=%s logs moved aside, to be copied again: %s", directory.name, attempt_id, what)
         path.rename(path.with_suffix(".aside"))
         sync_directory(directory)
     return not what

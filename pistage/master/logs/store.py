@@ -90,9 +90,9 @@ class OutputStore:
         if bool(refusals) is not self._is_refusing:
             self._is_refusing = bool(refusals)
             if refusals:
-                log.error("output is refused, steps wait: %s", refusals[0])
+                log.error("logs are rejected, so steps are blocked: %s", refusals[0])
             else:
-                log.info("output is accepted again")
+                log.info("logs are accepted again")
 
     # --- for the leader -----------------------------------------------------------------------------------------
 
@@ -165,7 +165,7 @@ class OutputStore:
     # --- compaction ---
 
     async def streams(self, run_id: str, attempt_ids: Collection[str]) -> dict[StreamKey, Stream] | None:
-        """Return the stream lengths of these attempts, or None if the run is not open; the caller then reads the index."""
+        """Return the stream lengths of these attempts, or None if the run is not open (then read its index)."""
         return await self._run_job(lambda: self._writer.streams(run_id, attempt_ids))
 
     async def seal(self, run_id: str, attempt_id: str, fresh: Path | None, seen: FilesSeen) -> bool:
@@ -195,7 +195,7 @@ class OutputStore:
                 shutil.rmtree(directory, ignore_errors=True)
                 fresh.rename(directory)
             except OSError as error:
-                raise PistageError(Code.STORAGE, f"run {run_id} is not brought back: {error.strerror}") from None
+                raise PistageError(Code.STORAGE, f"cannot restore run {run_id}: {error.strerror}") from None
             return True
 
         return await self._run_job(move)
@@ -228,7 +228,7 @@ class OutputStore:
             except FileNotFoundError:
                 pass
             except OSError as error:  # not fatal here: if the disk has failed, the next write finds out
-                raise PistageError(Code.UNAVAILABLE, f"run {run_id} is not removed: {error.strerror}") from None
+                raise PistageError(Code.UNAVAILABLE, f"cannot remove run {run_id}: {error.strerror}") from None
 
         await asyncio.to_thread(shutil.rmtree, aside, ignore_errors=True)
         await self._run_job(set_aside)

@@ -237,7 +237,7 @@ class OutputWriter:
         here = [record for record in fresh if record.attempt_id not in stubs]
         if sum(record.kept for record in here) != len(data):
             raise PistageError(
-                Code.INVALID, f"run {run.directory.name}: its records name more or less output than was sent"
+                Code.INVALID, f"run {run.directory.name}: its records do not match the amount of log data sent"
             )
         for key, _, length in run_index.spans(here):
             _write_all(self._file(stream_path(run.directory, key)), data[:length])
@@ -247,7 +247,7 @@ class OutputWriter:
 
     def _truncate(self, run: OpenRun, count: int) -> OpenRun:
         run_id = run.directory.name
-        log.warning("run=%s cutting off %d unacknowledged records of a deposed leader", run_id, run.count - count)
+        log.warning("run=%s truncating %d unacknowledged records of a former leader", run_id, run.count - count)
         self.close_run(run_id)
         fd = os.open(run.directory / "index", os.O_WRONLY | os.O_CLOEXEC)
         try:
@@ -260,7 +260,7 @@ class OutputWriter:
     # --- finished attempts ---
 
     def streams(self, run_id: str, attempt_ids: Collection[str]) -> dict[StreamKey, Stream] | None:
-        """Return the stream lengths of these attempts, or None if the run is not open; the caller then reads the index."""
+        """Return the stream lengths of these attempts, or None if the run is not open (then read its index)."""
         run = self._runs.get(run_id)
         if run is None:
             return None
@@ -285,7 +285,7 @@ class OutputWriter:
         except FileNotFoundError:  # the run was removed
             return False
         except OSError as error:  # not fatal here: if the disk has failed, the next write finds out
-            raise PistageError(Code.STORAGE, f"attempt {attempt_id} is not sealed: {error.strerror}") from None
+            raise PistageError(Code.STORAGE, f"cannot compact attempt {attempt_id}: {error.strerror}") from None
         return True
 
     def archive(self, run_id: str, attempt_id: str, stub: bytes) -> bool:
@@ -300,7 +300,7 @@ class OutputWriter:
             put_stub(directory, attempt_id, stub)
         except OSError as error:
             raise PistageError(
-                Code.STORAGE, f"attempt {attempt_id} is not replaced by a stub: {error.strerror}"
+                Code.STORAGE, f"cannot replace attempt {attempt_id} with a stub: {error.strerror}"
             ) from None
         return True
 
@@ -398,7 +398,7 @@ class OutputWriter:
             unseal(path, directory / attempt_id)
         elif run_index.is_sealed(directory, attempt_id):
             raise PistageError(
-                Code.STORAGE, f"the output of attempt {attempt_id} is in the archive: nothing is added to it"
+                Code.STORAGE, f"the logs of attempt {attempt_id} are in the archive and cannot be appended to"
             )
 
     def close_run(self, run_id: str) -> None:
@@ -438,10 +438,10 @@ def _full_or_fatal(error: OSError) -> Exception:
 
 def _disk_full() -> FullDiskError:
     return FullDiskError(
-        Code.STORAGE, "the master's disk is full", hint="free some space on it; the step waits, and continues then"
+        Code.STORAGE, "the master's disk is full", hint="free some space on it; the step waits until then"
     )
 
 
 def _deposed(term: int) -> PistageError:
-    hint = "the step waits, and continues then"
+    hint = "the step waits, and continues with the new leader"
     return PistageError(Code.CONFLICT, f"another master leads, in term {term}", hint=hint)

@@ -148,19 +148,19 @@ class _BatchBuilder:
         self._entry_bytes += _RUN_BYTES
         self._rows_bytes += self._sizes[index] + self._source_bytes
         self._tasks += len(self.plans[index].tasks)
-        _refuse_over(self._entry_bytes, limits.ENTRY_BYTES_MAX, "of different plans")
-        _refuse_over(self._rows_bytes, limits.BATCH_ROWS_BYTES_MAX, "of plans and documents")
+        _refuse_over(self._entry_bytes, limits.ENTRY_BYTES_MAX, "of distinct plans")
+        _refuse_over(self._rows_bytes, limits.BATCH_ROWS_BYTES_MAX, "of plans and pipeline files")
         if self._tasks > limits.BATCH_TASKS_MAX:
             raise _too_large(f"the runs have more than {limits.BATCH_TASKS_MAX:,} tasks together")
 
     def refuse_unless_plannable(self, times: int) -> None:
         """Raise PistageError `too_large` if the pipeline file is too long to be planned this many times."""
-        _refuse_over(times * self._source_bytes, limits.BATCH_TEXT_BYTES_MAX, "of document, planned for each of them")
+        _refuse_over(times * self._source_bytes, limits.BATCH_TEXT_BYTES_MAX, "of pipeline text to plan")
 
 
 def _refuse_over(size: int, most: int, what: str) -> None:
     if size > most:
-        raise _too_large(f"the runs are more than {most // limits.MIB} MiB {what}")
+        raise _too_large(f"the runs need more than {most // limits.MIB} MiB {what}")
 
 
 def _too_large(message: str) -> PistageError:

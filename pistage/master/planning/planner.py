@@ -125,7 +125,7 @@ class Submission(Frozen, kw_only=False):
         If the submission needs the `editor` role, PistageError `forbidden` is raised here or during planning.
         """
         if self.action is None or self.mounts:
-            raise needs_editor("a mount" if self.mounts else "a definition")
+            raise needs_editor("a mount" if self.mounts else "a pipeline file")
         if self.only:
             raise needs_editor("running only some tasks")
         if self.hold_s:
@@ -134,7 +134,7 @@ class Submission(Frozen, kw_only=False):
 
     @property
     def is_for_one_run(self) -> bool:
-        """Return whether the submission has options that apply only to a single run, and not to the runs of a trigger."""
+        """Return whether the submission has options that apply only to a single run, not to a trigger's runs."""
         return self.is_untrusted or bool(self.hold_s or self.only or self.is_fresh)
 
     @property
@@ -161,7 +161,7 @@ class Submission(Frozen, kw_only=False):
 
     @property
     def has_stored_text(self) -> bool:
-        """Return whether the pipeline file was stored earlier, so that the submitter is not responsible for mistakes."""
+        """Return whether the pipeline file was stored earlier, so that its mistakes are not the submitter's."""
         return self.is_stored or self.action is not None
 
 
@@ -220,7 +220,7 @@ def _submission_from(loaded: dict[str, Any]) -> Submission:
 
 def _commit_of(tree: WorkingTreeBody, definition: str | None) -> Commit:
     if definition is None or not tree.file.startswith(f"{DIRECTORY}/"):
-        raise PistageError(Code.INVALID, f"a working_tree goes with a definition, whose file is in {DIRECTORY}/")
+        raise PistageError(Code.INVALID, f"working_tree requires a definition whose file is in {DIRECTORY}/")
     files = {path: text.encode() for path, text in {**tree.files, tree.file: definition}.items()}
     refuse_unless_few({path: len(content) for path, content in files.items()})
     return Commit(git=GitFacts(repository="", event=GitEvent.LOCAL, **tree.model_dump(exclude={"files"})), files=files)
@@ -271,7 +271,7 @@ class Planner:
         Raises PistageError `invalid` with all diagnostics.
         """
         if submission.is_of_working_tree and not self._takes_working_trees:
-            message = "this cluster takes no working_tree: it runs only commits that it has fetched itself"
+            message = "this cluster does not accept working_tree: it runs only commits that it has fetched itself"
             raise PistageError(Code.FORBIDDEN, message, hint="`pistage run` in the tree runs it on that machine")
 
         make, is_stranger = (
@@ -310,7 +310,9 @@ class Planner:
         )
         # `deploys` and fingerprints were introduced in the same version.
         if not self._knows_fingerprints() and any(task.deploys for task in planned.plan.tasks):
-            raise PistageError(Code.INVALID, "not every master knows `deploys` yet", hint="upgrade the others first")
+            raise PistageError(
+                Code.INVALID, "some masters do not support `deploys` yet", hint="upgrade the others first"
+            )
         plan = with_hold(with_mounts(with_only(planned.plan, submission.only), submission.mounts), submission.hold_s)
         plan = with_fresh_results(plan) if submission.is_fresh else plan
         if submission.mounts and (own := actions(plan.name)) is not None and own.text == text:
@@ -364,7 +366,7 @@ class Planner:
         except sqlite3.Error as error:
             raise PistageError(Code.UNAVAILABLE, f"the actions cannot be read now: {error}") from None
         except Exception as bug:
-            log.exception("no plan can be made")
+            log.exception("planning failed unexpectedly")
             return PistageError(Code.INTERNAL, f"its plan cannot be made: {type(bug).__name__}")
 
     async def _keep(self, values: Mapping[str, str], project: str, owner: str) -> None:
@@ -378,7 +380,7 @@ class Planner:
 
         batch = await self._with_actions(project, lambda _: parse_batch(body), size=len(body))
         if is_of_runner and batch.action is None:
-            raise needs_editor("a definition")
+            raise needs_editor("a pipeline file")
         if self._given is not None:
             batch = replace(batch, text=await self._given.take_passwords(batch.text, project, owner))
         is_strict = self._is_strict(project)

@@ -80,7 +80,7 @@ class Resolver:
             replica,
             self._resolve_due,
             is_new=lambda outcome: outcome.has_due_tasks,
-            waiting="tasks wait for values of others",
+            waiting="evaluation of runtime expressions is delayed",
         )
 
     async def serve(self) -> None:
@@ -158,8 +158,8 @@ def _resolution(due: _DueTask) -> Resolution:
     except (PistageError, ResolutionError) as error:
         return Resolution(run_id=due.run_id, position=due.position, failure=str(error))
     except Exception as bug:  # an exception would stop this leader, and then each of its successors
-        log.exception("run=%s the values of task %d cannot be made", due.run_id, due.position)
-        reason = f"its values cannot be made: {type(bug).__name__}"
+        log.exception("run=%s cannot evaluate the runtime expressions of task %d", due.run_id, due.position)
+        reason = f"its runtime expressions could not be evaluated: {type(bug).__name__}"
         return Resolution(run_id=due.run_id, position=due.position, failure=reason)
     return Resolution(
         run_id=due.run_id,

@@ -75,7 +75,7 @@ def time_asked_for(row: Row, schedule: Schedule, at: str | None) -> ScheduledTim
     nominal = days.time_named(schedule, at)
     time = days.time_of(schedule, row["id"], nominal, is_backfill=True)
     if nominal > last_past_time(row):
-        raise PistageError(Code.INVALID, f"{time.at} is still to come", hint="name a past time, or none to run it now")
+        raise PistageError(Code.INVALID, f"{time.at} is in the future", hint="name a past time, or none to run it now")
     return time
 
 
@@ -93,7 +93,7 @@ async def load_time_asked_for(replica: Replica, project: str, name: str, at: str
     period = _period_named(timeline, schedule, at, day)
     time = past_time(replica, row["id"], period)
     if period.nominal > last_past_time(row):
-        raise PistageError(Code.INVALID, f"{time.at} is still to come", hint="name a past time, or none to run it now")
+        raise PistageError(Code.INVALID, f"{time.at} is in the future", hint="name a past time, or none to run it now")
     return time
 
 
@@ -136,7 +136,7 @@ async def load_backfill(replica: Replica, record: Backfill, schedule: Schedule) 
         raise PistageError(Code.INVALID, message, hint="choose a shorter range")
     if record.only and (unknown := [one.day for one in periods if one.state is TimeState.UNKNOWN]):
         message = f"the results of times up to {unknown[-1]} are no longer known"
-        raise PistageError(Code.CONFLICT, message, hint="begin after that day, or run all times: leave out --only")
+        raise PistageError(Code.CONFLICT, message, hint="start after that day, or omit --only to run all times")
     chosen = [one for one in periods if record.chooses(one.state, one.nominal)]
     cursor, until = (periods[0].nominal - 1, periods[-1].nominal) if periods else (0, 0)
     return replace(record, cursor=cursor, until=until, total=len(chosen)), chosen
@@ -154,7 +154,7 @@ async def with_given(
         return with_inputs(submission, given)
     schema = await planner.form_schema(submission, project)
     if schema["additionalProperties"] and not is_editor:
-        raise needs_editor("a parameter that is no declared input", "an editor can declare it under 'inputs'")
+        raise needs_editor("a parameter that is not a declared input", "an editor can declare it under 'inputs'")
     if not is_editor and submission.action and (await planner.find_action(submission.action, project)).is_predefined:
         raise needs_editor(f"an input of the predefined action {submission.action!r}", "run it without --with")
     return replace(submission, parameters=submission.parameters | given, from_payload=tuple(given))

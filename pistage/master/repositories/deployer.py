@@ -25,7 +25,7 @@ class Deployer:
 
     def __init__(self, replica: Replica, ancestry_of: Callable[[StoredRepository], Ancestry]) -> None:
         self._replica, self._ancestry_of = replica, ancestry_of
-        self._workers = DueWorkers(replica, self._due, self._follow, waiting="deployments wait for their verdicts")
+        self._workers = DueWorkers(replica, self._due, self._follow, waiting="deployment decisions are delayed")
 
     async def serve(self) -> None:
         """Decide on waiting deployments, until cancelled."""

@@ -58,7 +58,9 @@ class HeadLister:
                 return await _read(answer)
         except (aiohttp.ClientConnectorCertificateError, aiohttp.ClientSSLError):
             hint = "give its CA certificate when you add it"
-            raise PistageError(Code.UNAVAILABLE, "its server could not prove by TLS to be itself", hint=hint) from None
+            raise PistageError(
+                Code.UNAVAILABLE, "its server's TLS certificate could not be verified", hint=hint
+            ) from None
         except TimeoutError:
             raise PistageError(Code.UNAVAILABLE, "its server did not answer in time") from None
         except (aiohttp.ClientError, OSError):
@@ -76,10 +78,10 @@ async def _read(answer: aiohttp.ClientResponse) -> bytes:
 
 def _refusal(status: int) -> PistageError:
     if status in {401, 403}:
-        return PistageError(Code.CONFLICT, f"its server refuses to show it ({status})", hint=_LOGIN_HINT)
+        return PistageError(Code.CONFLICT, f"its server denied access ({status})", hint=_LOGIN_HINT)
     if status == 404:
         return PistageError(Code.CONFLICT, "its server does not know it (404)", hint=f"if it is private, {_LOGIN_HINT}")
     if 300 <= status < 400:
         hint = "repeat pistage repo add with its current address, which may end in .git, and with --name NAME"
-        return PistageError(Code.CONFLICT, f"its server says that it has moved ({status})", hint=hint)
+        return PistageError(Code.CONFLICT, f"its server reports that it has moved ({status})", hint=hint)
     return PistageError(Code.UNAVAILABLE, f"its server answered {status}")

@@ -243,11 +243,11 @@ class MasterMirror:
             with suppress(OSError):
                 size += pack.stat().st_size
         if size > self._bytes_max:
-            message = f"the repository has more than the {self._bytes_max:,} bytes that a master reads"
+            message = f"the repository exceeds the limit of {self._bytes_max:,} bytes"
             raise PistageError(Code.TOO_LARGE, message, hint="raise the masters' repository_max, or use Git LFS")
         await self._make_room()
         if shutil.disk_usage(self._directory).free < self._free_bytes_min:
-            hint = "free some space: a fetch leaves twice disk_free_min"
+            hint = "free some space: a fetch must leave twice disk_free_min free"
             raise PistageError(Code.STORAGE, "the master's disk has no space for its mirror", hint=hint)
 
     async def _is_sound(self) -> bool:

@@ -202,7 +202,7 @@ class StatusPoster:
         if (is_given_up, str(error)[: limits.REASON_CHARS_MAX]) != (one.is_final, one.problem):
             await self._replica.propose(RecordStatus(run_id=one.run_id, problem=str(error), is_final=is_given_up))
         if is_given_up:
-            log.warning("run=%s its status is given up: %s", one.run_id, error)
+            log.warning("run=%s giving up on posting its commit status: %s", one.run_id, error)
         return is_given_up
 
 

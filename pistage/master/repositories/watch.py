@@ -100,7 +100,7 @@ class Watch:
         Callers with `is_viewer` are served one at a time, and reuse the last poll if it is recent.
         """
         if self._readers >= limits.REPOSITORY_READERS_MAX:
-            message = f"{self._readers} requests wait to read {self._repository.name} already"
+            message = f"{self._readers} requests are already waiting to read {self._repository.name}"
             raise PistageError(Code.UNAVAILABLE, message, hint="try again")
         self._readers += 1
         try:
@@ -193,7 +193,7 @@ class Watch:
             self._recent = (time.monotonic() + wait_s, problem)
             _fail(askers, problem)
             if deliveries:
-                await self._note(cause=cause, reason=f"it could not be read, and is tried again: {problem}")
+                await self._note(cause=cause, reason=f"it could not be read, and will be retried: {problem}")
             raise
         else:
             for asker, read in askers.items():
@@ -219,7 +219,9 @@ class Watch:
         text = str(problem or "")[: limits.REASON_CHARS_MAX]
         is_lost = self._looker.is_lost if self._replica.command_version >= versions.RESULTS_SINCE else None
         if text != repository.problem or is_lost not in {None, repository.is_lost}:
-            log.log(logging.WARNING if text else logging.INFO, "repository=%s %s", repository.name, text or "is read")
+            log.log(
+                logging.WARNING if text else logging.INFO, "repository=%s %s", repository.name, text or "is readable"
+            )
             await self._replica.propose(NoteRepository(repository_id=repository.id, problem=text, is_lost=is_lost))
 
     async def _note(self, *, cause: str, reason: str) -> None:

@@ -67,7 +67,7 @@ class ImageCheck:
             return ""
         asked = wire.AskImages(question="", names=tuple(names), policies=policies or {})
         if (answer := await self._ask(source["agent_id"], asked)) is None or answer.ids is None:
-            return "its agent has not told whether the images have changed"
+            return "its agent has not reported whether the images have changed"
         if answer.runtime != source["runtime"]:
             return f"the runtime has changed from {source['runtime']} to {answer.runtime}"
         for name, old in json.loads(source["images"]).items():
@@ -109,7 +109,7 @@ class ImageCheck:
         if source["info"] is None or Feature.REUSE not in codec.from_json(AgentInfo, source["info"]).features:
             return False
         until = self._sessions.opened_at + (_OWN_CONNECT_S if self._is_personal else _CONNECT_S)
-        while not self._sessions.takes_work(source["agent_id"]) and time.monotonic() < until:  # noqa: ASYNC110 - no event tells
+        while not self._sessions.takes_work(source["agent_id"]) and time.monotonic() < until:  # noqa: ASYNC110 - no event exists
             await asyncio.sleep(_POLL_S)
         # An agent that accepts no work will not respond, which causes a miss.
         return self._sessions.is_connected(source["agent_id"])

@@ -44,7 +44,7 @@ class Reuser:
         self._replica, self._contents, self._new_image_check = replica, contents, new_image_check
         self._slots = asyncio.Semaphore(_RUNS_AT_ONCE)
         self._has_held = False  # a run with due tasks is waiting for its concurrency group
-        waiting = "tasks wait for earlier results"
+        waiting = "result reuse decisions are delayed"
         self._workers = DueWorkers(replica, self._due, self._decide, is_new=self._is_new, waiting=waiting)
 
     async def serve(self) -> None:
@@ -106,8 +106,8 @@ class _Round:
         except PistageError as problem:
             return replace(made, reason=problem.message)
         except Exception as bug:
-            log.exception("run=%s the key of task %d cannot be made", made.run_id, made.position)
-            return replace(made, reason=f"its key cannot be made: {type(bug).__name__}")
+            log.exception("run=%s cannot compute the reuse key of task %d", made.run_id, made.position)
+            return replace(made, reason=f"its key could not be computed: {type(bug).__name__}")
         return (
             replace(made, source_id=source_id) if source_id else replace(made, reason=reason, inputs=keyed.key.inputs)
         )

@@ -80,7 +80,7 @@ class TraceExporter:
         try:
             await self._replica.propose(RecordTraced(event_id=self._cursor))
         except PistageError as refusal:
-            await wait_after(refusal, "the progress of traces is not recorded yet")
+            await wait_after(refusal, "cannot record the trace export cursor")
             return False
         return True
 

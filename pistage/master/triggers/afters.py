@@ -54,7 +54,7 @@ class AfterRunsTrigger:
             replica,
             self._fire_due,
             is_new=lambda outcome: outcome.has_due_afters,
-            waiting="runs after other runs wait",
+            waiting="downstream runs are delayed",
         )
 
     async def serve(self) -> None:

@@ -38,7 +38,7 @@ class BackfillTrigger:
     def __init__(self, replica: Replica, planner: Planner, *, refuse_unless_space: Callable[[], None]) -> None:
         self._replica, self._planner, self._refuse_unless_space = replica, planner, refuse_unless_space
         self._work = DueWork(
-            replica, self._fire_due, is_new=lambda outcome: bool(outcome.schedules), waiting="backfills wait"
+            replica, self._fire_due, is_new=lambda outcome: bool(outcome.schedules), waiting="backfills are delayed"
         )
 
     async def serve(self) -> None:
@@ -68,7 +68,7 @@ class BackfillTrigger:
         except (PistageError, CronError) as refusal:
             if isinstance(refusal, PistageError) and refusal.code in TRANSIENT_CODES:
                 raise
-            log.warning("schedule=%s the backfill stops: %s", due.name, refusal)
+            log.warning("schedule=%s backfill stopped: %s", due.name, refusal)
             await self._replica.propose(FireSchedules(plans=(), fires=(replace(fire, reason=str(refusal)),)))
         return True
 

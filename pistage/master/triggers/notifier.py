@@ -199,7 +199,7 @@ class Notifier:
             elif due_at >= notice.created_at + limits.NOTICE_AGE_MAX_MS:
                 verdict, due_at, reason = NoticeState.GIVEN_UP, None, f"{reason}; it is a day old"
         if verdict is NoticeState.GIVEN_UP:
-            log.warning("run=%s notice=%d is given up: %s", run_id, position, reason)
+            log.warning("run=%s notice=%d giving up on delivery: %s", run_id, position, reason)
         return RecordTry(
             at=now,
             run_id=run_id,
@@ -215,7 +215,7 @@ class Notifier:
         if self._replica.now_ms() >= notice.created_at + limits.NOTICE_AGE_MAX_MS:
             return PostResult(verdict=NoticeState.GIVEN_UP, reason="there was no leader to deliver it within a day")
         if notice.receiver is None or notice.told is None:
-            return PostResult(verdict=NoticeState.GIVEN_UP, reason="what the state has of it cannot be read")
+            return PostResult(verdict=NoticeState.GIVEN_UP, reason="its stored data cannot be read")
         try:
             return await self._send(notice.receiver, notice.told, notice.delivery)
         except PistageError as refusal:
@@ -245,7 +245,7 @@ class Notifier:
             except PistageError as refusal:
                 if refusal.code is Code.CONFLICT:  # already recorded, or abandoned in the meantime
                     return
-                log.warning("run=%s the result of a notification is not recorded yet: %s", command.run_id, refusal)
+                log.warning("run=%s could not record a notification's result; will retry: %s", command.run_id, refusal)
                 await asyncio.sleep(_RETRY_S)
             else:
                 return
@@ -259,7 +259,7 @@ class Notifier:
         running.
         """
         if self._tests.locked():
-            raise PistageError(Code.UNAVAILABLE, "other channels are being tested", hint="try again in some seconds")
+            raise PistageError(Code.UNAVAILABLE, "other channels are being tested", hint="try again in a few seconds")
         try:
             async with self._tests, asyncio.timeout(_TEST_S):
                 return await self._send(receiver, told, delivery)

@@ -164,7 +164,7 @@ class CronTrigger:
                     if not await self._fire_due():
                         await self._wait()
                 except PistageError as refusal:
-                    await wait_after(refusal, "schedules wait")
+                    await wait_after(refusal, "scheduled runs are delayed")
         finally:
             self._is_serving = False
 
@@ -195,10 +195,10 @@ class CronTrigger:
                     timer = Timer.of(about.schedule, _jitter_fraction(about.id))
                     entry = _Entry(about, timer, timer.next_due(about.decided_until))
                 except CronError as error:  # the time zone is unknown on this machine
-                    log.error("schedule=%s does not fire: %s", about.name, error.message)
+                    log.error("schedule=%s cannot be scheduled: %s", about.name, error.message)
                     continue
                 except Exception:  # an internal error must not crash each leader in turn
-                    log.exception("schedule=%s does not fire", about.name)
+                    log.exception("schedule=%s cannot be scheduled", about.name)
                     continue
                 self._entries[about.id] = entry
                 if entry.due_at is not None:
@@ -316,7 +316,7 @@ class CronTrigger:
         async with self._replica.reader.single() as snapshot:
             commit = await schedule_queries.commit_of(snapshot, about.id)
         if commit is None:
-            return PistageError(Code.NOT_FOUND, "its repository has it no longer")
+            return PistageError(Code.NOT_FOUND, "it was removed from its repository")
         parameters = from_stored(about.schedule.parameters, about.schedule.written)
         submission = replace(commits.scheduled_submission(commit, parameters), scheduled=time)
         plan = await commits.plan_of(self._planner, submission, about.project)

@@ -51,11 +51,11 @@ class Inbox:
         """Store a delivery durably. Raises PistageError `storage` if the disk or the project's share is full."""
         raw, own = pack_accepted(accepted), self._size_of[project]
         if own + len(raw) > share_of(limits.DELIVERIES_KEPT_BYTES_MAX, of_others=self._size - own):
-            raise PistageError(Code.STORAGE, f"{self.count} deliveries wait here, and no more are kept")
+            raise PistageError(Code.STORAGE, f"{self.count} deliveries are waiting, and the inbox is full")
         try:
             await run_in_thread(self._write, accepted.id, raw)
         except OSError as error:
-            raise PistageError(Code.STORAGE, f"the delivery cannot be kept: {error.strerror}") from None
+            raise PistageError(Code.STORAGE, f"the delivery cannot be stored: {error.strerror}") from None
         except asyncio.CancelledError:  # the sender disconnected, but the file was written
             self._add(accepted.id, len(raw), project)
             raise
@@ -89,10 +89,10 @@ class Inbox:
                         log.warning("%d deliveries wait in the inbox: %s", self.count, refusal)
                         await asyncio.sleep(_RETRY_S)
                         break
-                    log.error("delivery=%s makes no run: %s", name, refusal)
+                    log.error("delivery=%s created no run: %s", name, refusal)
                     await self._remove(name, is_kept=refusal.code is Code.INTERNAL)
                 except Exception:  # one delivery must not crash each master in turn
-                    log.exception("delivery=%s makes no run", name)
+                    log.exception("delivery=%s created no run", name)
                     await self._remove(name, is_kept=True)
                 else:
                     await self._remove(name)

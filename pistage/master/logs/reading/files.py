@@ -46,5 +46,5 @@ def read_whole(directory: Path, key: StreamKey, place: int, length: int) -> byte
     """Read exactly `length` bytes of a stream. PistageError `storage` if there are fewer."""
     data = run_index.read_bytes(directory, key, place, length)
     if len(data) != length:
-        raise PistageError(Code.STORAGE, f"run {directory.name}: its files hold less output than its index says")
+        raise PistageError(Code.STORAGE, f"run {directory.name}: its log files are shorter than its index states")
     return data

@@ -97,7 +97,7 @@ class SelectionLayout:
         return self._find_unit(unit, number, is_timed=False), max(0, number - there)
 
     def find_from_end(self, unit: OutputUnit, count: int) -> tuple[OutputPosition, int]:
-        """Return where the last `count` bytes, chunks or lines in the selected time range start, and that line number."""
+        """Return the position and line number of the last `count` bytes, chunks or lines in the time range."""
         if unit is OutputUnit.PIECE:
             position = self._find_piece_from_end(count)
             return position, position.line

@@ -28,7 +28,7 @@ class LinePattern:
         if len(raw) > PATTERN_BYTES_MAX:
             raise PistageError(Code.USAGE, f"grep: at most {PATTERN_BYTES_MAX} bytes, not {len(raw):,}")
         if not is_regex and "\n" in text:
-            raise PistageError(Code.USAGE, "grep: a line holds no newline")
+            raise PistageError(Code.USAGE, "grep: the pattern cannot contain a newline")
         options = re2.Options()
         options.literal = not is_regex
         options.case_sensitive = not ignores_case
@@ -52,7 +52,7 @@ class LinePattern:
         return self._expression.search(line) is not None
 
     def matches_part(self, part: bytes, *, is_first: bool, is_last: bool) -> bool:
-        """Return whether part of a long line matches, ignoring matches that exist only because the line was cut there."""
+        """Return whether part of a long line matches, ignoring matches caused only by cutting the line."""
         end = len(part) - (not is_last)
         return self._expression.search(part, 0 if is_first else 1, end) is not None
 

@@ -224,7 +224,7 @@ class ForgeHttp:
 
         Its own message is omitted: it may name a proxy or quote a response.
         """
-        reason, hint = "the connection broke, or what came was no HTTP", None
+        reason, hint = "the connection broke, or the response was not HTTP", None
         if isinstance(error, aiohttp.ClientConnectorCertificateError):
             reason, hint = "its certificate is not trusted", "give its CA certificate: pistage forge add --ca-file FILE"
         elif isinstance(error, aiohttp.ClientConnectorError):

@@ -54,7 +54,7 @@ async def test_a_hash_is_salted_argon2id_and_takes_every_spelling_of_a_letter() 
 
 @pytest.mark.parametrize("password", ["", "x" * 11, "e\u0301" * 11, "x" * 257])
 async def test_a_new_password_has_a_sensible_length(password: str) -> None:
-    with pytest.raises(PistageError, match="a password has 12 to 256 characters"):
+    with pytest.raises(PistageError, match="a password must have 12 to 256 characters"):
         await Passwords().hash(password)
 
 

@@ -92,4 +92,4 @@ async def test_an_attempt_that_its_agent_does_not_accept_in_time_is_evicted(
         await api.submit()
         left: Any = await agent.receive(wire.Assign)
         evict = await agent.receive(wire.Evict)
-        assert evict == wire.Evict(attempt_id=left.attempt_id, reason="its agent did not take it up in time")
+        assert evict == wire.Evict(attempt_id=left.attempt_id, reason="its agent did not accept it in time")

@@ -131,7 +131,7 @@ def test_a_stopped_upload_ends_between_two_parts(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("url", ["", "s3", "nowhere://bucket", "/srv/archive"])
 def test_a_url_that_names_no_store_is_refused(url: str) -> None:
-    with pytest.raises(PistageError, match="no object store") as caught:
+    with pytest.raises(PistageError, match="not an object store") as caught:
         Archive(url)
     assert caught.value.code is Code.USAGE
 

@@ -157,7 +157,7 @@ def test_a_damaged_block_leaves_the_others_readable(tmp_path: Path) -> None:
     first, last = compacted_file.BLOCK_BYTES, 2 * compacted_file.BLOCK_BYTES
     assert reading.read("1", 1, 0, first) == data[:first]
     assert reading.read("1", 1, last, first) == data[last:]
-    with pytest.raises(PistageError, match="block 1: its check sum is wrong"):
+    with pytest.raises(PistageError, match="block 1: its checksum is wrong"):
         reading.read("1", 1, first - 1, 2)
 
 

@@ -485,7 +485,7 @@ async def test_late_output_of_a_damaged_attempt_is_refused_and_other_frames_are_
         assert isinstance(answers[0], PistageError)
         assert answers[0].code is Code.STORAGE
         assert answers[1] == Appended(5)
-        assert "steps wait" not in caplog.text  # which would mean a full disk
+        assert "steps are blocked" not in caplog.text  # which would mean a full disk
 
 
 async def a_batch_of_another_leader(directory: Path, text: bytes) -> RecordBatch:

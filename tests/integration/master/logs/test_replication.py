@@ -96,7 +96,7 @@ async def test_a_new_leader_waits_until_enough_masters_report_what_they_have(tmp
         await put(leader, b"hello")
         group.away = {"m1", "m2"}
         leader = await group.elect("m3")
-        with pytest.raises(PistageError, match="must say how much they have"):
+        with pytest.raises(PistageError, match="must report how much of this log they have"):
             await put_once(leader, b"", 0)
         with pytest.raises(PistageError, match="may lack part of this log"):
             await leader.replication.readable(RUN)

@@ -288,7 +288,7 @@ async def test_deploys_is_refused_until_every_master_knows_it(tmp_path: Path, mo
     async with a_master(tmp_path) as api:
         monkeypatch.setattr(type(api.master.context.replica), "command_version", 4)
         status, said = await api.call("POST", "/api/v1/runs", data=HELLO_YAML + "deploys: production\n")
-        assert (status < 500, "not every master knows `deploys`" in str(said)) == (True, True)
+        assert (status < 500, "some masters do not support `deploys`" in str(said)) == (True, True)
 
 
 async def test_a_rollback_that_cannot_deploy_makes_no_run(tmp_path: Path) -> None:

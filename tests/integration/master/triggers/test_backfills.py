@@ -117,7 +117,7 @@ async def test_a_backfill_that_cannot_be_right_is_refused(tmp_path: Path, monkey
         ):
             status, said = await backfill(api, 1, 2, **body)
             assert (status, text in said["detail"]) == (422, True), said
-        assert "still to come" in (await api.call("POST", f"{PATH}/run", json={"at": ahead}))[1]["detail"]
+        assert "is in the future" in (await api.call("POST", f"{PATH}/run", json={"at": ahead}))[1]["detail"]
         body, key = {"from": "2025-03-01", "to": "2025-03-09", "parallel": 3}, {"Idempotency-Key": "k"}
         assert [(await api.call("POST", f"{PATH}/backfill", json=body, headers=key))[0] for _ in "12"] == [201, 200]
         await progress(api, lambda one: len(one["running"]) == 3)

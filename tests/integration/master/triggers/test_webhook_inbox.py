@@ -89,7 +89,7 @@ async def test_the_inbox_refuses_what_it_cannot_store(tmp_path: Path, monkeypatc
         await inbox.keep(a_delivery(1))
     await inbox.keep(a_delivery(2))
     monkeypatch.setattr(limits, "DELIVERIES_KEPT_BYTES_MAX", 300)
-    with pytest.raises(PistageError, match="1 deliveries wait here") as refused:
+    with pytest.raises(PistageError, match="1 deliveries are waiting") as refused:
         await inbox.keep(a_delivery(3))
     assert refused.value.code is Code.STORAGE
     assert Inbox(tmp_path).count == 1
@@ -102,7 +102,7 @@ async def test_a_project_that_fills_the_inbox_leaves_room_for_others(
     inbox = Inbox(tmp_path)
     for number in range(6):
         await inbox.keep(a_delivery(number), "busy")
-    with pytest.raises(PistageError, match="no more are kept"):
+    with pytest.raises(PistageError, match="the inbox is full"):
         await inbox.keep(a_delivery(6), "busy")
     await inbox.keep(a_delivery(7), "quiet")
     async with running(inbox.serve(lambda _: asyncio.sleep(0))):

@@ -66,7 +66,7 @@ async def test_a_tag_that_has_moved_on_the_agent_is_a_miss(tmp_path: Path, image
         ("docker", {}, "the image alpine was removed from its agent, and may have changed since a#1"),
         ("docker", {"alpine": "2"}, "the image alpine has changed since a#1"),
         ("sandbox", {}, "the runtime has changed from docker to sandbox since a#1"),
-        ("docker", None, "its agent has not told whether the images have changed since a#1"),
+        ("docker", None, "its agent has not reported whether the images have changed since a#1"),
     ],
 )
 async def test_the_agent_of_a_result_is_asked(
@@ -105,4 +105,6 @@ async def test_an_agent_that_takes_no_work_does_not_count_as_gone(tmp_path: Path
         await agent.report(Finished(**key_of(assign), result=passed, observed=ObservedInputs(images={"alpine": "1"})))
         second = await api.submit(text)
         shown = await until(lambda: api.run(second["id"]), 60, is_there=lambda one: one["tasks"][0]["reuse"])
-        assert shown["tasks"][0]["reuse"]["reason"].startswith("its agent has not told whether the images have changed")
+        assert shown["tasks"][0]["reuse"]["reason"].startswith(
+            "its agent has not reported whether the images have changed"
+        )

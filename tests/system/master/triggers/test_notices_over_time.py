@@ -233,7 +233,7 @@ def test_an_unreadable_notice_is_given_up_and_stops_no_leader(group_of: Callable
     fine = group.end_a_run()
     group.loop.run_until(60)
     found = {(run_id, receiver): (state, reason) for run_id, _, receiver, state, _, reason, *_ in group.rows()}
-    unread = ("given_up", "what the state has of it cannot be read")
+    unread = ("given_up", "its stored data cannot be read")
     assert found.pop((poisoned[0], GOOD)) == unread
     assert all(found.pop((run_id, None)) == found.pop((run_id, "bad")) == unread for run_id in poisoned)
     assert found == {(run_id, GOOD): ("delivered", "204") for run_id in (*poisoned[1:], fine)}

@@ -27,7 +27,7 @@ def test_a_code_ends_after_ten_minutes() -> None:
     times.append(599.0)
     assert codes.of_secret(secret) is made
     times.append(600.0)
-    with pytest.raises(PistageError, match="no terminal waits"):
+    with pytest.raises(PistageError, match="no pending login has this code"):
         codes.unconfirmed(made.code)
     with pytest.raises(PistageError, match="the code has expired"):
         codes.of_secret(secret)
@@ -43,5 +43,5 @@ def test_who_asks_for_many_codes_loses_their_own(monkeypatch: pytest.MonkeyPatch
     codes.add("192.0.2.3", None)
     assert codes.unconfirmed(modest.code) is modest
     assert codes.unconfirmed(greedy[1].code) is greedy[1]
-    with pytest.raises(PistageError, match="no terminal waits"):
+    with pytest.raises(PistageError, match="no pending login has this code"):
         codes.unconfirmed(greedy[0].code)

@@ -127,7 +127,7 @@ def test_an_unknown_key_names_the_nearest_known_one(tmp_path: Path) -> None:
     [
         ("[1]", "expected a mapping"),
         ("a: [", "1:5: not valid YAML"),
-        ("slots: 1\nslots: 2", "the key 'slots' is there twice"),
+        ("slots: 1\nslots: 2", "the key 'slots' appears twice"),
         ("slots: 0", "slots .file"),
         ("runtime: podman", "runtime .file"),
     ],
@@ -181,7 +181,7 @@ def test_an_empty_token_is_refused(token: str) -> None:
     ("text", "cause"),
     [
         ("{token:hunter2}", "a space is missing after 'token:'"),
-        ("token: [hunter2]", "expected one text"),
+        ("token: [hunter2]", "expected a single string"),
         ("tls_ca: missing.pem", "No such file"),
         ("tls_ca: ~no-such-user/ca", "tls_ca: "),
     ],

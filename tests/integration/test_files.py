@@ -14,7 +14,7 @@ def test_an_error_about_a_binary_file_has_its_name_but_not_its_content(tmp_path:
     with pytest.raises(PistageError) as caught:
         read_text(file, what="the token file")
     assert str(caught.value) == (
-        f"the token file {file}:2:5: it is not UTF-8: what stands there is in another encoding, or is no text"
+        f"the token file {file}:2:5: it is not UTF-8: the bytes here are binary or in another encoding"
         " (save it as UTF-8)"
     )
 

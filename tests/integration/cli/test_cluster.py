@@ -386,11 +386,11 @@ def test_a_snapshot_is_restored_into_an_empty_directory_only(
     assert offline("restore", data, str(tmp_path / "backup")) == 7
     told = said(capsys)
     assert "backup has no checksum" in told
-    assert "backup is no snapshot" in told
+    assert "backup is not a snapshot" in told
     assert names(data) == ["lock"]
     (tmp_path / "backup").write_bytes(bytes(512 + 32))
     assert offline("restore", data, str(tmp_path / "backup")) == 7
-    assert "its check sum is wrong" in said(capsys)
+    assert "its checksum is wrong" in said(capsys)
     whole(tmp_path / "used", "g", "n1")
     assert offline("restore", tmp_path / "used", str(tmp_path / "backup")) == 2
     assert "is not empty: it holds raft.db" in said(capsys)

@@ -93,7 +93,7 @@ async def test_a_step_that_was_stopped_with_its_container_is_lost_and_its_output
         await scene.stop(container)
     end = await scene.master.finished(assign)
     scene.check_whole(assign)
-    assert (end.result.state, end.result.reason) == (State.LOST, "its container ended while it ran")
+    assert (end.result.state, end.result.reason) == (State.LOST, "its container stopped while the command was running")
 
 
 async def test_a_step_that_ended_before_its_container_has_its_own_result_and_all_its_tries(scene: Scene) -> None:

@@ -120,7 +120,7 @@ async def test_what_a_dead_agent_ran_is_done_elsewhere_and_what_it_comes_back_wi
         await none_left(docker, fleet.cluster_id)
         await until(lambda: len(set(docker.happened("destroy", "pistage.agent", dead))) == COUNT)
         assert alive <= set(docker.happened("kill", "pistage.agent", dead))
-        assert fleet.log_of("d1").count("is given up") == COUNT
+        assert fleet.log_of("d1").count(" abandoned: ") == COUNT
         await connected(api, "d1", "d2")
         assert [await api.run(run_id) | {"applied_index": 0} for run_id in run_ids] == [
             run | {"applied_index": 0} for run in runs

@@ -70,7 +70,7 @@ async def test_the_one_that_is_left_goes_on_alone_and_the_old_group_cannot_talk_
         assert view is not None
         assert len(view["masters"]) == 1
         code, told = await masters.offline("join", "m3")
-        assert (code, "the peers belong to different groups" in told) == (2, True), told
+        assert (code, "the peers belong to different clusters" in told) == (2, True), told
         masters.kill("m2")
         code, told = await masters.offline("join", "m3")
         assert (code, "of another cluster" in told) == (2, True), told

@@ -50,7 +50,7 @@ async def test_what_cannot_be_is_refused_and_says_why(tmp_path: Path) -> None:
         masters.stop(silent)
         for victim in (leader, other):  # one of the two that are left: the one that would remain decides nothing
             code, _, said = await masters.cli("cluster", "remove", masters.urls[victim])
-            assert (code, b"too few of the others" in said) == (2, True), said
+            assert (code, b"too few of the other masters" in said) == (2, True), said
         code, told = await masters.offline("join", silent)
         assert (code, "which is a member of the cluster and not damaged" in told) == (2, True), told
         code, told = await masters.offline("recover", silent, "--force-new")

@@ -41,11 +41,11 @@ async def test_what_no_agent_is_large_enough_for_is_said_at_once_and_ends_a_wait
         (tmp_path / "large.yaml").write_text(task("true", resources={"memory": "8Gi"}))
         code, _, told = await fleet.cli("run", "--wait", "large.yaml")
         assert code == 6, told
-        assert "has 4.0 GiB of memory, 8.0 are asked for" in told.decode() and "cannot be placed" in told.decode()
+        assert "has 4.0 GiB of memory, 8.0 requested" in told.decode() and "cannot be placed" in told.decode()
 
         run = await api.submit(task("true", resources={"memory": "8Gi"}))
         explained = await until(lambda: unplaceable(api, run["id"]))
-        assert "has 4.0 GiB of memory, 8.0 are asked for" in explained["waiting"]
+        assert "has 4.0 GiB of memory, 8.0 requested" in explained["waiting"]
 
 
 async def unplaceable(api: Api, run_id: str) -> dict[str, Any] | None:
@@ -57,7 +57,7 @@ async def test_a_task_for_a_gpu_starts_once_there_is_an_agent_that_has_one(tmp_p
     async with two_agents(tmp_path) as (fleet, api):
         run = await api.submit(task("echo $CUDA_VISIBLE_DEVICES", resources={"gpus": 1}))
         waiting = await until(lambda: unplaceable(api, run["id"]))
-        assert "has no GPUs, 1 asked for" in waiting["waiting"]
+        assert "has no GPUs, 1 requested" in waiting["waiting"]
         fleet.start_agent("--gpus", "1", name="g1")
         (run,) = await all_ended(api, [run["id"]])
         (attempt,) = attempts_of(run)

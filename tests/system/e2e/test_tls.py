@@ -62,7 +62,7 @@ async def test_a_cluster_speaks_tls_without_anybody_making_certificates(masters:
     assert await masters.cli("logs", run["id"]) == (0, b"hello\n", b"")
     masters.environ["PISTAGE_SERVER"] = masters.urls["m1"]
     code, _, said = await masters.cli("ps")
-    assert code != 0 and b"this master speaks TLS alone" in said and b"https://" in said
+    assert code != 0 and b"this master accepts only TLS" in said and b"https://" in said
     masters.environ |= {"PISTAGE_SERVER": masters.secure_urls[0], "PISTAGE_TLS_CA": ""}
     code, _, said = await masters.cli("ps")
     assert code != 0 and b"is not trusted" in said and b"tls_ca" in said
@@ -141,12 +141,12 @@ async def test_an_agent_joins_by_one_line_and_is_revoked(masters: SecureMasters,
         masters.environ = clean | {"PISTAGE_SERVER": masters.secure_urls[0], "PISTAGE_TLS_CA": masters.authority}
         masters.environ["PISTAGE_TOKEN"] = credential
         code, _, said = await masters.cli("ps")
-        assert code != 0 and b"this credential is an agent's" in said and b"cluster's token" in said
+        assert code != 0 and b"this is an agent's credential" in said and b"cluster's token" in said
 
         masters.environ = known | {"PISTAGE_TOKEN": token}
         listed = (await masters.cli("invitation", "ls", "--all"))[1].decode().splitlines()[1].split()
         assert listed[2:] == ["ended", "granted", "zone=dev", "(shared)", "granted", "cluster", "-"]
-        assert b"agents that joined with it stay" in (await masters.cli("invitation", "rm", listed[0]))[2]
+        assert b"agents that joined with it keep working" in (await masters.cli("invitation", "rm", listed[0]))[2]
         assert (await masters.cli("agent", "revoke", (await client.fetch_agents())["items"][0]["name"]))[0] == 0
         await until(lambda: "it was revoked" in masters.log_of("one"))
         assert "a new join token from `pistage agent token`" in masters.log_of("one")

@@ -212,10 +212,10 @@ def test_an_invalid_notice_template_is_refused_when_it_is_set(template: str) -> 
 @pytest.mark.parametrize(
     ("template", "mistake"),
     [
-        ("{{ run.urll }}", "takes 'run.urll', which no notification has; did you mean 'url'?"),
-        ("{% if event == 'x' %}{{ tasks[3].log | tojson }}{% endif %}", "takes 'tasks.3.log'"),
-        ("{{ run.git.pull_request.number.x }}", "takes 'run.git.pull_request.number.x'"),
-        ("{{ run }}" * 1_000, "makes more than 65536 bytes"),
+        ("{{ run.urll }}", "uses 'run.urll', which no notification has; did you mean 'url'?"),
+        ("{% if event == 'x' %}{{ tasks[3].log | tojson }}{% endif %}", "uses 'tasks.3.log'"),
+        ("{{ run.git.pull_request.number.x }}", "uses 'run.git.pull_request.number.x'"),
+        ("{{ run }}" * 1_000, "produces more than 65536 bytes"),
     ],
 )
 def test_a_template_that_can_never_work_is_found_when_it_is_set(template: str, mistake: str) -> None:

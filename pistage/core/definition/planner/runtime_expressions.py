@@ -176,7 +176,7 @@ def _checked(one: LateValue, text: str) -> str:
     if one.kind is LateKind.IMAGE and not can_be_image(text := strip_invisible(text)):
         raise ResolutionError(f"{shortened(text)!r} is not a valid image name")
     if one.kind is LateKind.ENV and bytes_of(f"{one.name}={text}") > limits.WORD_BYTES_MAX:
-        most = f"the limit is {limits.WORD_BYTES_MAX}; pass large data in a file"
+        most = f"the limit is {limits.WORD_BYTES_MAX - bytes_of(one.name) - 1}; pass large data in a file"
         raise ResolutionError(f"the variable {one.name} has {bytes_of(text)} bytes; {most}")
     if one.kind is LateKind.CACHE and (problem := problem_of_key(text)):
         raise ResolutionError(f"the key of its cache {problem}: {shortened(text)!r}")

@@ -73,5 +73,5 @@ async def test_every_container_is_waited_for_at_once_over_tls(
 async def test_certificates_that_are_not_there_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DOCKER_TLS_VERIFY", "1")
     monkeypatch.setenv("DOCKER_CERT_PATH", str(tmp_path / "nowhere"))
-    with pytest.raises(EngineGoneError, match=r"nowhere, see DOCKER_CERT_PATH"):
+    with pytest.raises(EngineGoneError, match=r"nowhere \(DOCKER_CERT_PATH\)"):
         await Engine("tcp://127.0.0.1:1").connect()

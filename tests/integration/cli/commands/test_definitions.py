@@ -123,7 +123,7 @@ def test_every_wrong_input_is_told_with_the_place_of_its_declaration(
     (here / "scale.yaml").write_text(INPUTS)
     assert execute(["plan", "scale.yaml", "--with", "fast=maybe", "--with", "sise=3"]) == 2
     err = capsys.readouterr().err
-    assert "scale.yaml:4:3: error: with.size: the input 'size' is not given (give it: an integer)" in err
+    assert "scale.yaml:4:3: error: with.size: the input 'size' is required (provide an integer)" in err
     assert "scale.yaml:5:3: error: with.fast: the input 'fast' must be true or false, not the string 'maybe'" in err
     assert "with.sise: there is no input 'sise' (did you mean 'size'?)" in err
     assert execute(["plan", "scale.yaml", "-o", "json"]) == 2

@@ -105,7 +105,7 @@ def test_a_person_is_asked_for_user_and_password(
         (("https://ghcr.io", "-u", "ada"), PASSWORD, "write ghcr.io"),
         (("ghcr.io/team", "-u", "ada"), PASSWORD, "write ghcr.io"),
         (("ghcr.io",), PASSWORD, "pass it with -u"),
-        (("ghcr.io", "-u", "ada:hunter2"), PASSWORD, "apart from it"),
+        (("ghcr.io", "-u", "ada:hunter2"), PASSWORD, "give the password separately"),
         (("ghcr.io", "-u", "ada"), "\n", "the password is empty"),
         (("ghcr.io", "-u", "ada", "hunter2"), PASSWORD, "argument"),
     ],

@@ -61,14 +61,14 @@ async def test_a_hidden_project_answers_as_one_that_does_not_exist(api: Api) -> 
     await propose(api, c.RemoveProject(name="shop"))
     assert hidden == await ada.call("GET", f"{RUNS}?project=shop")
     assert hidden[0] == 404
-    assert hidden[1]["hint"].startswith("known: default; name one by --project, PISTAGE_PROJECT")
+    assert hidden[1]["hint"].startswith("known: default; select one with --project, PISTAGE_PROJECT")
 
 
 async def test_a_refusal_names_the_role_that_is_missing(api: Api) -> None:
     ada = await a_user(api, "ada", default="viewer")
     status, refusal = await ada.call("POST", RUNS, data=HELLO)
     assert status == 403
-    assert refusal["hint"] == "an admin gives it: pistage member add ada --role runner --project default"
+    assert refusal["hint"] == "an admin can grant it: pistage member add ada --role runner --project default"
 
 
 async def test_an_expired_token_says_so(api: Api) -> None:

@@ -44,7 +44,7 @@ async def test_a_run_is_removed_with_its_output_unless_another_run_needs_it(tmp_
         status, said = await remove(api, second)
         assert (status, said["detail"], said["hint"]) == (
             409,
-            "Hello#2 stays: it is pinned",
+            "Hello#2 cannot be removed: it is pinned",
             "pistage unpin lets it go",
         )
         assert (await remove(api, first))[0] == 204

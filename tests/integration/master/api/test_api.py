@@ -46,7 +46,7 @@ async def test_listening_beyond_loopback_without_a_token_is_refused(tmp_path: Pa
 
 
 async def test_a_lease_shorter_than_the_heartbeats_allow_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(PistageError, match="every agent would be lost"):
+    with pytest.raises(PistageError, match="every agent would be marked lost"):
         async with a_master(tmp_path, lease=2.0, heartbeat=1.0):
             pass
     assert list(tmp_path.iterdir()) == []
@@ -405,7 +405,7 @@ async def test_directories_are_mounted_into_every_container_of_the_run(tmp_path:
             assert (await api.call("POST", "/api/v1/runs", json=body))[0] == 422
         taken = HELLO_YAML + "volumes: ['data:/src']\n"
         status, said = await api.call("POST", "/api/v1/runs", json={"definition": taken, "mounts": [mine]})
-        assert (status, said["detail"]) == (422, "the definition already mounts something at /src")
+        assert (status, said["detail"]) == (422, "the pipeline file already mounts something at /src")
         nightly = HELLO_YAML + "schedule: '@daily'\n"
         status, said = await api.call("POST", "/api/v1/runs", json={"definition": nightly, "mounts": [mine]})
         assert (status, "mounts apply only to a single run" in said["detail"]) == (422, True)

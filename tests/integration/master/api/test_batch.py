@@ -140,9 +140,9 @@ def test_equal_parameters_are_planned_once() -> None:
 @pytest.mark.parametrize(
     ("limit", "least", "message"),
     [
-        ("ENTRY_BYTES_MAX", 1 << 20, "MiB of different plans"),
-        ("BATCH_ROWS_BYTES_MAX", 1 << 20, "MiB of plans and documents"),
-        ("BATCH_TEXT_BYTES_MAX", 0, "MiB of document, planned for each of them"),
+        ("ENTRY_BYTES_MAX", 1 << 20, "MiB of distinct plans"),
+        ("BATCH_ROWS_BYTES_MAX", 1 << 20, "MiB of plans and pipeline files"),
+        ("BATCH_TEXT_BYTES_MAX", 0, "MiB of pipeline text to plan"),
         ("BATCH_TASKS_MAX", 1, "more than 1 tasks together"),
     ],
 )

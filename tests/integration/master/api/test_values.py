@@ -61,7 +61,7 @@ async def test_bodies_may_have_any_text_encoding_but_no_repeated_key(tmp_path: P
             assert (status, found["name"]) == (200, "Release")
         twice = '{"action": "Release", "with": {"a": 1, "a": 2}}'
         status, refused = await api.call("POST", "/api/v1/runs", data=twice)
-        assert (status, "the key 'a' is there twice" in refused["detail"]) == (422, True)
+        assert (status, "the key 'a' appears twice" in refused["detail"]) == (422, True)
 
 
 async def test_the_plan_is_shown_for_one_task_and_for_a_leg_it_is_that_of_its_matrix(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ DEFINITION = "name: CI\nimage: busybox\nrun: x\n"
 async def test_a_cluster_takes_no_working_tree(api: Api) -> None:
     for path in ("/api/v1/runs", "/api/v1/plan"):
         status, refusal = await api.call("POST", path, json={"definition": DEFINITION, "working_tree": TREE})
-        assert status == 403 and "takes no working_tree" in str(refusal)
+        assert status == 403 and "does not accept working_tree" in str(refusal)
     assert (await api.call("GET", "/api/v1/runs"))[1]["items"] == []
 
 

@@ -137,6 +137,6 @@ def test_an_attempt_that_is_sealed_while_it_is_packed_arrives_sealed(tmp_path: P
 def test_only_files_of_output_are_unpacked(tmp_path: Path) -> None:
     with tarfile.open(tmp_path / "packed", "w") as archive:
         archive.addfile(tarfile.TarInfo("../index"), io.BytesIO())
-    with pytest.raises(PistageError, match="no archive of a run's output"):
+    with pytest.raises(PistageError, match="invalid archive of a run's logs"):
         unpack_run(tmp_path / "packed", tmp_path / "copy")
     assert files_below(tmp_path) == {Path("packed")}

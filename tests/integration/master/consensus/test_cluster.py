@@ -282,7 +282,7 @@ async def test_restoring_a_damaged_snapshot_fails_and_leaves_nothing(tmp_path: P
     body[at] ^= 1
     (tmp_path / "sealed").write_bytes(body)
     (tmp_path / "new").mkdir()
-    with pytest.raises(PistageError, match="check sum") as caught:
+    with pytest.raises(PistageError, match="checksum") as caught:
         recovery.restore(tmp_path / "new", tmp_path / "sealed", URL)
     assert caught.value.code is Code.STORAGE
     assert list((tmp_path / "new").iterdir()) == []

@@ -26,8 +26,8 @@ async def test_output_that_the_archive_has_lost_is_answered_with_that(
         for accept in ("application/octet-stream", "application/x-ndjson", "text/plain"):
             for query in ("", "?by=line&offset=-3"):
                 status, said = await api.call("GET", f"/api/v1/runs/{run_id}/logs{query}", headers={"Accept": accept})
-                assert (status, said["detail"][:38]) == (507, "output of Hello#1 is lost: the archive")
-    assert f"run={run_id} output cannot be read: the archive" in caplog.text
+                assert (status, said["detail"][:37]) == (507, "logs of Hello#1 are lost: the archive")
+    assert f"run={run_id} cannot read the logs: the archive" in caplog.text
 
 
 async def test_bytes_of_which_nothing_is_left_are_not_answered_as_empty(tmp_path: Path) -> None:
@@ -37,7 +37,7 @@ async def test_bytes_of_which_nothing_is_left_are_not_answered_as_empty(tmp_path
     async with a_master(tmp_path) as api:
         for query in ("", "&follow=1", "&task=main&stream=stdout", "&offset=-10"):
             status, said = await api.call("GET", f"/api/v1/runs/{run_id}/logs?download=1{query}")
-            assert (status, said["detail"][:38]) == (507, "output of Hello#1 is lost: the masters")
+            assert (status, said["detail"][:37]) == (507, "logs of Hello#1 are lost: the masters")
         async with api.session.get(f"{api.url}/api/v1/runs/{run_id}/logs?download=1&stream=stderr") as answer:
             assert (answer.status, await answer.read()) == (200, b"")
 
@@ -60,5 +60,5 @@ async def test_a_client_is_told_of_damage_in_the_middle_of_the_output(tmp_path: 
             output = Output(transport, f"/api/v1/runs/{run['id']}")
             for follow in (output.follow_bytes, output.follow_pieces, output.follow_lines):
                 for selection, is_followed in ((Selection(), True), (Selection(is_by_time=True), False)):
-                    with pytest.raises(PistageError, match=r"output of Hello#1 is lost: .* is damaged"):
+                    with pytest.raises(PistageError, match=r"logs of Hello#1 are lost: .* is damaged"):
                         _ = [one async for one in follow(selection, is_followed=is_followed)]

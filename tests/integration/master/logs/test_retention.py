@@ -50,7 +50,7 @@ async def test_setting_a_limit_drops_the_output_beyond_it_at_once_and_the_run_sa
         await until(lambda: not has_output(tmp_path, first))
         assert has_output(tmp_path, second) and has_output(tmp_path, other)
         shown = await api.run(first["id"])
-        assert shown["output_dropped_reason"] == "of its pipeline the newest 1 run is kept"
+        assert shown["output_dropped_reason"] == "only the newest 1 run of its pipeline is kept"
         assert shown["output_dropped_at"] >= shown["finished_at"] and shown["output_bytes"] == 10
         assert (await events_of(api, first))[-1] == "output_dropped"
         _, listed = await api.call("GET", "/api/v1/runs?name=Hello")

@@ -177,7 +177,7 @@ async def test_a_value_that_cannot_be_made_fails_its_task_with_the_reason(tmp_pa
         run = await api.submit(TEXT)
         await end(agent, await agent.receive(wire.Assign), '{"version": "no image", "rows": 2}')
         ended = await api.ended(run["id"])
-        assert task_of(ended, "use")["reason"] == "'app:no image' cannot be the name of an image"
+        assert task_of(ended, "use")["reason"] == "'app:no image' is not a valid image name"
         assert await retried(api, ended) == {"build": "succeeded", "use": "failed"}
 
 

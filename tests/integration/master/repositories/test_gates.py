@@ -61,7 +61,7 @@ def was_green(ci: Checked) -> bool:
 async def test_the_check_stays_green_from_the_request_to_the_end_of_the_deployment(tmp_path: Path) -> None:
     async with a_checked(tmp_path, SHIP) as ci:
         await push(ci, 1, "test")
-        await becomes(ci, "pending #1 waits for an approval", DEPLOY)
+        await becomes(ci, "pending #1 is waiting for approval", DEPLOY)
         assert (await ci.status(), (await ci.head())["summary"]) == (GREEN.format(1), "succeeded")
         before = len(ci.watched.forge.statuses)
         await ci.on_run("POST", 1, "/approve", task="ship")
@@ -118,7 +118,7 @@ async def test_a_failure_after_the_approval_fails_the_check_until_that_task_has_
             await ci.on_run("POST", number - 1, "/retry")
             await run_next(ci, "test")
             await asked(ci, number)
-            await becomes(ci, f"pending #{number} waits for an approval")
+            await becomes(ci, f"pending #{number} is waiting for approval")
             assert (await ci.head())["summary"] == "running"
             await ci.on_run("POST", number, "/approve", task="ship", reject=True)
             assert not (await ci.status()).startswith("success")
@@ -144,7 +144,7 @@ async def test_to_remove_the_run_whose_deployment_has_failed_does_not_undo_that(
         await ci.on_run("DELETE", 2)
         ci.watched.forge.statuses.clear()
         await ci.on_run("POST", 1, "/retry", failed=True)
-        await becomes(ci, "pending #3 waits for an approval")
+        await becomes(ci, "pending #3 is waiting for approval")
         assert not was_green(ci)
 
 
@@ -163,7 +163,7 @@ async def test_other_approvals_and_a_file_without_tests_are_never_green(tmp_path
     async with a_checked(tmp_path, f"on: push\nimage: alpine\ntasks:\n  {tasks}\n") as ci:
         await push(ci, 1, *(() if "when: .git.tag" in tasks else ["test"]))
         await until(lambda: ci.on_run("GET", 1), 30, is_there=lambda run: "ship" in run["awaits_approval"])
-        await becomes(ci, "pending #1 waits for an approval")
+        await becomes(ci, "pending #1 is waiting for approval")
         await ci.on_run("POST", 1, "/approve", task="ship", reject=True)
         await ci.work()
         assert not (await ci.status()).startswith("success")

@@ -117,7 +117,7 @@ async def test_a_restore_runs_only_what_is_pushed_after_it_and_a_trial_asks_no_s
         async with a_master(tmp_path / "trial") as api:
             assert (await api.call("GET", "/api/v1/repositories/shop%2Fprices"))[0] == 200
             with closing(open_read_only(api.master.context.replica.reader.path)) as db:
-                assert "retry what is to run: shop/prices" in "".join(undone(db))
+                assert "retry the runs that you need: shop/prices" in "".join(undone(db))
         assert (server.requests, (tmp_path / "trial/mirrors").exists()) == ([], False)
 
         restore(tmp_path / "restored", tmp_path / "backups")

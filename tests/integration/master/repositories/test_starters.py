@@ -190,7 +190,7 @@ async def test_an_unknown_starter_is_audited_and_gets_no_secret_once_known(
         [row] = (await ci.api.call("GET", "/api/v1/audit?action=runs.approve"))[1]["items"]
         assert row["details"]["unknown_starter"] == "it is not known who pushed"
         await ci.forge.tell(ci.forge.repositories[PATH], "push", moved)
-        assert "other than who started the run, and ada gave it" in await ci.given()
+        assert "excluding users who started the run, and ada gave it" in await ci.given()
 
 
 async def test_an_account_of_no_user_takes_two_approvers_in_a_strict_project_until_it_is_linked(tmp_path: Path) -> None:

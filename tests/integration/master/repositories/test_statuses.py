@@ -34,15 +34,15 @@ async def test_a_status_follows_the_run_through_a_cancel_and_a_retry(tmp_path: P
     async with a_watched(tmp_path, public_url="https://ci.example.org") as watched:
         api = watched.api
         commit, run_id = await a_push(watched)
-        await says(watched, "pending #1 waits")
+        await says(watched, "pending #1 is queued")
         await api.call("POST", f"/api/v1/runs/{run_id}/cancel")
         await says(watched, "cancelled #1 was cancelled")
         _, again = await api.call("POST", f"/api/v1/runs/{run_id}/retry")
-        await says(watched, "pending #2 waits")
+        await says(watched, "pending #2 is queued")
         async with an_agent(api, features=tuple(Feature)) as (agent, _):
             assign = await agent.receive(Assign)
             await agent.accept(assign)
-            await says(watched, "running #2 runs")
+            await says(watched, "running #2 is running")
             await agent.finish(assign)
             await says(watched, "success #2 succeeded in")
         statuses = watched.forge.statuses
@@ -56,7 +56,7 @@ async def test_a_status_says_that_somebody_had_a_shell(tmp_path: Path) -> None:
         assign = await agent.receive(Assign)
         await agent.accept(assign)
         await watched.api.call("POST", f"/api/v1/runs/{run_id}/shells", json={"task": assign.task.name})
-        await says(watched, "running Debugged in a shell: #1 runs")
+        await says(watched, "running Debugged in a shell: #1 is running")
         await agent.finish(assign)
         await says(watched, "failure Debugged in a shell: #1 does not count as passed")
 
@@ -89,7 +89,7 @@ async def test_neither_a_tag_nor_a_pull_request_hides_the_status_of_the_default_
         await watched.api.call("POST", f"/api/v1/runs/{run_id}/cancel")
         await until(lambda: watched.rows(f"SELECT 1 FROM commit_status WHERE run_id = '{run_id}' AND is_final"), 60)
         told = {one.context: f"{one.state} {one.description}"[:32] for one in watched.forge.statuses}
-        assert told == {"Pistage/ci": "cancelled On branch main: #1 was", "Pistage/ci (tag)": "pending #3 waits"}
+        assert told == {"Pistage/ci": "cancelled On branch main: #1 was", "Pistage/ci (tag)": "pending #3 is queued"}
 
 
 async def test_a_file_does_not_hide_the_failure_of_one_with_the_same_status(tmp_path: Path) -> None:
@@ -121,7 +121,7 @@ async def test_a_status_on_which_the_forge_always_fails_holds_up_no_other(tmp_pa
         forge.post_status = post_status
         await watched.look()
         await a_push(watched)
-        await says(watched, "pending #2 waits")
+        await says(watched, "pending #2 is queued")
 
 
 async def test_a_run_is_not_removed_before_the_forge_knows_its_end(tmp_path: Path) -> None:

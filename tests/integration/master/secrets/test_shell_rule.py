@@ -195,16 +195,16 @@ async def test_a_refusal_says_what_is_missing(api: Api) -> None:
     async with an_agent(api) as (older, _):
         await api.submit(a_file(one=PLAIN))
         assign = await begun(older)
-        assert await shell(api, assign) == "409 the agent fake opens no shells"
+        assert await shell(api, assign) == "409 the agent fake does not allow shells"
         await older.finish(assign)
-        assert await shell(api, assign) == "409 the task 'one' is not held, and does not run"
+        assert await shell(api, assign) == "409 the task 'one' is neither paused nor running"
         await older.send(wire.Leaving())
     async with an_agent(api, **FEATURES) as (agent, _):
         await api.submit(a_file(one={"steps": [{"run": "x", "async": True}, {"name": "second", "run": "y"}]}))
         assign = await begun(agent)
-        assert await shell(api, assign, step="2") == "409 no step '2' is held or runs"
+        assert await shell(api, assign, step="2") == "409 no step '2' is paused or running"
         await agent.report(c.StepStarted(at=1, attempt_id=assign.attempt_id, fence=assign.fence, step="2"))
-        assert await shell(api, assign) == "409 several steps are held or run"
+        assert await shell(api, assign) == "409 several steps are paused or running"
         assert (await shell(api, assign, command=["a\0"])).startswith("422")
         assert [await shell(api, assign, step=step) for step in ["1", "second"] * 5] == [""] * 10
         assert await shell(api, assign, step="1") == "409 this task already has the maximum of 10 shells"

@@ -150,7 +150,7 @@ async def test_a_trial_restore_sends_nobody_to_the_real_cluster(
 async def test_without_settings_there_is_no_single_sign_on(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         status, refusal = await log_in(api)
-    assert (status, refusal["detail"]) == (404, "this master has no single sign-on")
+    assert (status, refusal["detail"]) == (404, "single sign-on is not configured on this master")
 
 
 GOOD = "issuer: 'https://git.example.org', client_id: a, client_secret_file: b"

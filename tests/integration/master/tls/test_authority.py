@@ -149,7 +149,7 @@ async def test_browsers_keep_the_last_certificate_while_a_new_one_has_no_key_yet
 
 @pytest.mark.parametrize("text", ["nothing", "/no/such/file", "TUlJ", "-----BEGIN CERTIFICATE-----\nAAAA\n"])
 def test_what_is_no_certificate_is_refused_with_what_to_do(text: str) -> None:
-    with pytest.raises(PistageError, match="tls_ca is no certificate") as refused:
+    with pytest.raises(PistageError, match="tls_ca is not a certificate") as refused:
         trusting(text)
     assert "pistage cluster authority" in (refused.value.hint or "")
 

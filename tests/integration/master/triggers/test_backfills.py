@@ -109,7 +109,7 @@ async def test_a_backfill_that_cannot_be_right_is_refused(tmp_path: Path, monkey
     async with a_master(tmp_path) as api:
         await api.call("POST", "/api/v1/runs", data=ORDERS)
         for body, text in (
-            ({"to": "2025-02-01"}, "before it begins"),
+            ({"to": "2025-02-01"}, "before it starts"),
             ({"to": ahead}, "in the future"),
             ({"from": "1970-01-01"}, "at most 10000 times"),
             ({"from": "2025-02-30"}, "expected a date"),

@@ -481,7 +481,7 @@ async def test_the_url_sets_the_format_of_a_channel_unless_that_changes_what_a_s
         assert [await format_after("new"), await format_after("new")] == ["mattermost"] * 2
         assert [await format_after("old", format="json"), await format_after("old")] == ["json"] * 2
         assert [await format_after("own", body="x"), await format_after("own")] == ["json", "mattermost"]
-        assert "with a template has none" in await format_after("both", body="x", format="slack")
+        assert "cannot be combined with a body template" in await format_after("both", body="x", format="slack")
         status, said = await api.call(
             "PUT", "/api/v1/notices/typo", json={"url": "http://127.0.0.1/", "body": "{{ run.urll }}"}
         )

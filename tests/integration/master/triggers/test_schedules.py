@@ -310,7 +310,7 @@ async def test_a_schedule_refuses_parameters_that_cannot_be_stored(tmp_path: Pat
             body = f'{{"definition": {json.dumps(text + more)}, "with": {{"n": [{number}]}}}}'
             status, problem = await api.call("POST", "/api/v1/runs", data=body, headers=headers)
             assert (status, problem["code"]) == (422, "invalid"), problem
-            assert "cannot be kept" in problem["detail"]
+            assert "cannot be stored" in problem["detail"]
         body = f'{{"definition": {json.dumps(text)}, "schedule": {{"cron": "@daily", "with": {{"n": {number}}}}}}}'
         status, answer = await api.call("PUT", "/api/v1/schedules/n", data=body, headers=headers)
         if number.isdigit():

@@ -194,7 +194,7 @@ async def test_only_the_mapped_values_of_a_large_payload_are_used(tmp_path: Path
         assert (await send(api, json.dumps(large).encode()[:-1]))[0] == 422
         await put(api, inputs={"ref": "files"})
         status, problem = await send(api, large, **{"X-GitHub-Delivery": "d"})
-        assert (status, "the values that this webhook uses of the payload have" in problem["detail"]) == (422, True)
+        assert (status, "values that this webhook uses are too large" in problem["detail"]) == (422, True)
 
 
 async def test_a_webhook_refuses_too_large_bodies_and_cuts_off_endless_ones(
@@ -272,7 +272,7 @@ async def test_a_delivery_that_is_no_json_object_is_refused(api: Api, body: byte
 @pytest.mark.parametrize(
     ("body", "cause"),
     [
-        (b'{"a": 1,}', "a ',' stands before"),
+        (b'{"a": 1,}', "trailing ',' before"),
         ('{\n"a":\u00a01}'.encode(), "line 2, column 5: JSON cannot have a no-"),
         (b'{"a": 1', "ends too early"),
         (b'{"a": "\xe9"}', "is not UTF-8"),
@@ -472,15 +472,18 @@ async def test_the_secret_of_a_webhook_is_shown_only_once(tmp_path: Path, caplog
     [
         ({"inputs": {"ref": "head..ref"}}, "the expression 'head..ref' has '.ref' where a name is expected"),
         ({"inputs": {"nothing": "a"}}, "there is no input 'nothing'"),
-        ({"inputs": {"count": "a"}}, "the input 'ref' is not given"),
+        ({"inputs": {"count": "a"}}, "the input 'ref' is required"),
         ({"with": {"count": "many"}}, "the input 'count' is both in 'inputs' and in 'with'"),
         ({"inputs": {"ref": "a"}, "with": {"count": "many"}}, "must be an integer, not the string 'many'"),
         ({"when": {"a b": "c"}}, "where a dot, or a number in brackets is expected"),
         ({"when": {"a": {"b": "c"}}}, "must be a string, a number, a boolean, null"),
         ({"window_s": 1}, "window_s must be 60 to 604800 s, not 1"),
-        ({"events": [""]}, "'events' is at most 100 names"),
+        ({"events": [""]}, "'events' can have at most 100 names"),
         ({"definition": "name: x"}, "run"),
-        ({"definition": "name: x\nimage: a\nrun: echo {{ .what }}\n", "inputs": {}}, "nothing gives the parameter"),
+        (
+            {"definition": "name: x\nimage: a\nrun: echo {{ .what }}\n", "inputs": {}},
+            "the parameter 'what' has no value",
+        ),
         ({"action": "nobody"}, "expected one of action and definition"),
         ({"definition": None, "action": "nobody"}, "no action 'nobody'"),
         ({"more": 1}, "more"),

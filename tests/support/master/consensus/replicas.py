@@ -103,7 +103,7 @@ class Group:
                 await leader.propose(command)
                 return
             except PistageError as refusal:
-                if "does not lead" not in refusal.message:
+                if "is not the leader" not in refusal.message:
                     raise
 
     async def settle(self) -> None:

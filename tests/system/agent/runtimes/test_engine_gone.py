@@ -86,7 +86,7 @@ async def test_an_engine_that_does_not_come_back(
     kill_engine(own_engine)
     end = await master.finished(assign)
     assert end.result.state is State.LOST
-    assert "the engine went away and did not come back within 2 s" in end.result.reason
+    assert "the engine became unreachable and did not recover within 2 s" in end.result.reason
     await engine_script("start", own_engine)
 
 

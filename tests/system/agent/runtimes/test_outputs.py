@@ -96,7 +96,7 @@ printf '%s|' "$A" "$B" "${C-unset}" "$STEPS_META_THE_TAG" "$RUNNER_OS" >"$PISTAG
 @each(
     ("command", "reason"),
     [
-        ("true", "the output 'rows' is missing: a step writes it to $PISTAGE_OUTPUTS/rows"),
+        ("true", "the output 'rows' is missing: a step must write it to $PISTAGE_OUTPUTS/rows"),
         ("echo 1 >$PISTAGE_OUTPUTS/row", "there are files for row"),
         ("printf '\\377' >$PISTAGE_OUTPUTS/rows", "the output 'rows' is not UTF-8 text"),
         ("echo many >$PISTAGE_OUTPUTS/rows", "the output 'rows' must be an integer, not the string 'many'"),

@@ -62,5 +62,5 @@ async def test_what_an_engine_says_in_place_of_the_supervisor_is_told() -> None:
 
 @each("message", [b"", b"S/\0", b"1x", b"R", b"R1", b"R1 -2", b"R1 2 3", b"I" + bytes(DATA_BYTES_MAX + 1)])
 def test_a_client_sends_nothing_but_orders(message: bytes) -> None:
-    with pytest.raises(PistageError, match="not a frame of a shell"):
+    with pytest.raises(PistageError, match="invalid shell frame"):
         unpack_shell_frame(message, ShellOrder)

@@ -158,7 +158,7 @@ def test_each_role_has_its_verbs_and_is_told_what_the_others_need(served: Served
 def test_an_approver_is_told_how_to_give_an_input(served: Served, verb: Verb) -> None:
     served.do(served.api.submit(HELLO_YAML + "approve: {inputs: {ticket: {required: true}}}\n"))
     refused = verb("approve Hello#1/main")
-    assert "the input 'ticket' of the approval is not given" in refused.err
+    assert "the input 'ticket' of the approval is required" in refused.err
     assert "--with NAME=VALUE" in refused.err
 
 

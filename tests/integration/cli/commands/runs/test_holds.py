@@ -73,7 +73,7 @@ def test_debug_asks_for_its_shell_once_the_agent_is_there(
         ),
         (
             {"state": "lost", "running": None, "attempts": [LOST | {"retried_at": None}]},
-            "pistage retry --failed --hold 30m 'demo#1' holds a step that fails",
+            "pistage retry --failed --hold 30m 'demo#1' reruns it and pauses when a step fails",
         ),
     ],
 )

@@ -58,7 +58,7 @@ async def test_a_project_is_added_and_what_a_change_leaves_out_stays(tmp_path: P
         )
         for name in ("Web", "a.b", "a%2Fb", "a:b", "-a", "a%0A", "x" * 51):
             status, problem = await api.call("PUT", f"{PROJECTS}/{name}")
-            assert (status, "cannot be the name of a project" in problem["detail"]) == (422, True), name
+            assert (status, "is not a valid project name" in problem["detail"]) == (422, True), name
         for quota in ({"runs": -1}, {"runs": 1 << 63}, {"runs": "2"}, {"cores": 1}, None):
             assert (await api.call("PUT", f"{PROJECTS}/web", json={"quota": quota}))[0] == 422, quota
 

@@ -103,7 +103,7 @@ async def test_an_attempt_gets_nothing_that_its_task_does_not_ask_for(api: Api, 
 @pytest.mark.parametrize(
     ("features", "checkout", "lack"),
     [
-        (OF_EARLIER, "false", "lacks runs of commits: upgrade it"),
+        (OF_EARLIER, "false", "lacks runs with a Git context: upgrade it"),
         ((*OF_EARLIER, Feature.FACTS), "true", "has no git for the checkout"),
         ((*OF_EARLIER, Feature.FACTS, Feature.CHECKOUT), "{lfs: true}", "has no git-lfs for the checkout"),
     ],

@@ -70,7 +70,7 @@ async def test_a_task_waits_with_its_artifacts_and_gets_its_inputs_as_they_were_
         assert (why["awaits_approval"], task["state"]) == (["deploy"], "pending")
         assert task["reason"] == "waits for an approval by bob or role:admin (not ada)"
         status, refusal = await decide(bob, run_id, "deploy")
-        assert (status, refusal["detail"]) == (422, "the input 'ticket' of the approval is not given")
+        assert (status, refusal["detail"]) == (422, "the input 'ticket' of the approval is required")
         ticket = "{{ .x }} $(id)"
         status, run = await decide(bob, run_id, "deploy", comment="go", **{"with": {"ticket": ticket}})
         approval = run["tasks"][1]["approval"]
@@ -162,7 +162,7 @@ async def test_no_definition_lifts_the_demand_of_a_secret(api: Api) -> None:
         run = await ada.submit(RELEASE + "approve: {by: [ada, bob], self: true}\n")
         assert run["warnings"] == []
         for who in (ada, bob):
-            assert "the secret 'token' demands an approval by role:admin" in (await waiting(who, run["id"]))["refusal"]
+            assert "the secret 'token' requires approval by role:admin" in (await waiting(who, run["id"]))["refusal"]
             assert (await decide(who, run["id"]))[0] == 403
         await ada.call("PUT", TOKEN, json={"approved_by": []})
         assert (await decide(ada, run["id"]))[0] == 200

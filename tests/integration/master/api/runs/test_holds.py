@@ -143,7 +143,7 @@ async def test_legs_are_held_and_not_their_matrix(api: Api) -> None:
     async with an_agent(api, **NEW) as (agent, _):
         assign = await a_held_run(api, agent, LEGS)
         status, refusal = await resume(api, assign.run_id)
-        assert (status, refusal["hint"]) == (409, "name one that is: pistage resume 'Legs#1/main:1'")
+        assert (status, refusal["hint"]) == (409, "to resume a paused task: pistage resume 'Legs#1/main:1'")
         assert (await resume(api, assign.run_id, task="main:1"))[0] == 202
 
 
@@ -163,7 +163,7 @@ async def test_a_task_without_a_shell_is_told_to_hold_only_if_it_has_failed(api:
     async with an_agent(api, **NEW) as (agent, _):
         await work(agent, b"no\n", exit_code=1)
         await api.ended(run["id"])
-    assert await hint() == "pistage retry --failed --hold 30m 'Hello#1' holds a step that fails"
+    assert await hint() == "pistage retry --failed --hold 30m 'Hello#1' reruns it and pauses when a step fails"
 
 
 async def test_only_editors_hold_and_for_a_limited_time(api: Api) -> None:

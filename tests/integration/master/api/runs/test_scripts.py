@@ -85,7 +85,10 @@ async def test_definitions_and_batches_use_the_configured_languages(api: Api) ->
         ('{"script": "x", "language": "sh", "env": {"A": {}}}', "single value"),
         ('{"script": "x"}', "the language of the script is unknown"),
         ('{"script": "x", "language": "sh", "timeout": "{{ .x }}"}', "x"),
-        ('{"script": "x", "language": "python", "requirements": ["--index-url=http://evil"]}', "not a package"),
+        (
+            '{"script": "x", "language": "python", "requirements": ["--index-url=http://evil"]}',
+            "not a valid pip package",
+        ),
         ('{"script": "x", "language": "sh", "name": "a\\nb"}', "name"),
     ],
 )

@@ -62,7 +62,7 @@ async def test_stored_warnings_are_bounded(tmp_path: Path) -> None:
         (run,) = await wait_for_runs(api, 1)
     assert [one["code"] for one in run["warnings"]] == ["unknown-key"] * limits.RUN_WARNINGS_MAX + ["more-warnings"]
     assert max(len(str(value)) for one in run["warnings"] for value in one.values()) <= limits.WARNING_CHARS_MAX
-    assert run["warnings"][0]["hint"] == "custom keys begin with 'x-'"
+    assert run["warnings"][0]["hint"] == "custom keys start with 'x-'"
     standing = RunStanding(number=1, state=State.FAILED, reason="task 'a': exit code 1", warnings=len(run["warnings"]))
     assert state_and_description(standing)[1] == "#1 failed (over 20 warnings): task 'a': exit code 1"
 
@@ -104,7 +104,7 @@ async def test_the_commit_status_counts_warnings_and_reports_rejected_files(tmp_
             await watched.look()
             await until(lambda: any(one.description.startswith(description) for one in statuses), 60)
 
-        await push(f"on: push\n{NOTED}", "#1 waits (1 warning)")
+        await push(f"on: push\n{NOTED}", "#1 is queued (1 warning)")
         _, strictness = await watched.api.call("GET", "/api/v1/strictness")
         assert [one["name"].endswith(FILE) for one in strictness["items"] if one["kind"] == "file"] == [True]
         await push("no: push\nname: Noted\nrun: make\n", f"#2 failed: {FILE}:1: the key 'no'")

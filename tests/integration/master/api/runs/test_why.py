@@ -67,7 +67,7 @@ async def test_why_lists_the_obstacles_of_a_waiting_task_by_agent_and_the_needs_
         assert (task["name"], task["state"], waiting["is_placeable"], waiting["holds"]) == ("first", "queued", True, [])
         assert {one["name"]: one["reasons"] for one in waiting["agents"]} == {
             "bare": ["label gpu=true is missing"],
-            "small": ["has 4.0 GiB of memory, 6.0 are asked for"],
+            "small": ["has 4.0 GiB of memory, 6.0 requested"],
             "full": ["2.0 of 6.0 GiB free"],
         }
         assert (waiting["turn"]["place"], waiting["turn"]["count"]) == (1, 1)

@@ -286,7 +286,7 @@ async def test_what_a_pod_cannot_have_is_declared_and_refused(
         (
             with_contexts(plain, mounts=(Mount(kind="bind", source="/etc", target="/x"),)),
             {},
-            "cannot mount directories",
+            "cannot mount host directories",
         ),
         (with_contexts(plain, networks=(Attachment(network="lan"),)), outside, "has no network lan"),
         (

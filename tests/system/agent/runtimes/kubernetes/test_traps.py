@@ -196,7 +196,7 @@ async def test_a_pod_without_a_node_or_a_claim_waits_until_its_queue_timeout_and
     await waits_for(master, claiming, 'persistentvolumeclaim "absent" not found')
     result = (await master.run(task(script("true"), queue_timeout_s=1.0))).result
     assert result.failure is FailureClass.TIMEOUT
-    assert result.reason.startswith("it waited for a place for longer than its queue_timeout of 1 s")
+    assert result.reason.startswith("it waited for capacity for longer than its queue_timeout of 1 s")
     last = await master.assign(task(script("true")))
     await waits_for(master, last, "already has 2 pending pods")
     assert len(of_agent(await restricted.listed("pods"), agent.agent_id)) == 2

@@ -101,7 +101,7 @@ def test_a_definition_with_a_mistake_stays_one(text: str) -> None:
     ("text", "hint"),
     [
         ("env: {TOKEN: '${{ secrets.TOKEN }}'}", "write secrets: {TOKEN: "),
-        ("when: github.ref == 'refs/heads/main'", "a file in .pistage/ has .git"),
+        ("when: github.ref == 'refs/heads/main'", ".git is available to files in .pistage/"),
         ("env: {DAY: '{{ ds }}'}", ".schedule.date"),
         ("env: {V: '{{ steps.build.outputs.version }}'}", "outputs: [version]"),
         ("env: {V: '{{ item }}'}", "write matrix: {item: "),

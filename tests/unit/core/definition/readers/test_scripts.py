@@ -105,7 +105,7 @@ def test_a_script_with_requirements_needs_an_agent_that_can_install_them() -> No
     )
     languages = ("python", "sh")
     assert why_not(plan, "docker") == why_not(plan, "host", languages=languages, installs=languages) == []
-    assert why_not(plan, "sandbox", languages=languages) == ["cannot install what a script in python requires"]
+    assert why_not(plan, "sandbox", languages=languages) == ["cannot install the requirements of python scripts"]
 
 
 @pytest.mark.parametrize(
@@ -127,7 +127,7 @@ def test_a_language_without_an_image_needs_an_agent_with_its_interpreter() -> No
     assert [finding.code for finding in result.findings] == ["unknown-language"]
     assert why_not(result.plan, "sandbox", languages=("ruby",)) == []
     assert why_not(result.plan, "docker") == [
-        "runs images, and none is named: set 'image', or default_image of the masters (of scripts, 'languages')"
+        "needs an image, but none is set: set 'image', or the masters' default_image ('languages' for scripts)"
     ]
 
 
@@ -136,7 +136,7 @@ def test_a_command_without_an_image_runs_in_the_default_image_or_without_a_conta
     actions = library({"Bare": "name: Bare\nrun: x\n"})
     plan = make_plan(text, actions=actions).plan
     assert why_not(plan, "sandbox", languages=("sh",)) == why_not(plan, "host", languages=("sh",)) == []
-    assert why_not(plan, "docker")[0].startswith("runs images, and none is named")
+    assert why_not(plan, "docker")[0].startswith("needs an image, but none is set")
     assert lint(text, actions=actions).images_missing == ("uses.main[0]", "uses.b[0]", "uses.c[0]")
     plan = make_plan(text, actions=actions, default_image="alpine").plan
     assert {context.image for task in plan.tasks for context in task.contexts} == {"alpine"}

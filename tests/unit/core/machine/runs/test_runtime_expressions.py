@@ -142,5 +142,5 @@ def test_outputs_of_an_attempt_that_is_retried_are_forgotten(cluster: Cluster) -
 
 def test_outputs_that_are_no_object_are_refused_before_they_reach_the_log() -> None:
     event = c.Finished(at=1, attempt_id="a", fence=1, result=DONE)
-    with pytest.raises(PistageError, match="outputs are an object"):
+    with pytest.raises(PistageError, match="must be JSON objects"):
         codec.from_plain(c.Finished, codec.to_plain(c.Finished, event) | {"outputs": "[]"})

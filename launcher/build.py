@@ -204,7 +204,7 @@ def conda_specs(target: Architecture) -> list[str]:
 def install_conda(target: Architecture, prefix: Path, specs: list[str]) -> dict[str, str]:
     """Returns the hash of each package. The installer has compared it with the download."""
     run(
-        ROOT / "scripts/conda",
+        ROOT / "scripts/services/conda",
         prefix,
         *specs,
         CONDA_SUBDIR=target.conda,

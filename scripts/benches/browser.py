@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 @asynccontextmanager
 async def a_browser() -> AsyncIterator[Browser]:
-    """The one that `scripts/browser` finds; SystemExit with what to do if there is none."""
+    """The one that `scripts/services/browser` finds; SystemExit with what to do if there is none."""
     from playwright.async_api import async_playwright  # noqa: PLC0415 (few parts need it)
 
     found = subprocess.run([Path(__file__).parent.parent / "browser"], capture_output=True, text=True, check=False)

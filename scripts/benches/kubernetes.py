@@ -1,4 +1,4 @@
-"""`scripts/bench kubernetes`: tasks beside bare pods on the cluster of scripts/kubernetes, and one agent with thousands
+"""`scripts/bench kubernetes`: tasks beside bare pods on the cluster of scripts/services/kubernetes, and one agent with thousands
 of pods of a simulated API server.
 
 A bare pod runs `true` as its container's command, and counts from its creation until a watch shows that it succeeded.
@@ -54,7 +54,9 @@ async def _measure(directory: Path, arguments: argparse.Namespace) -> None:
     parts, rounds = (arguments.parts or "one,many,simulated").split(","), arguments.n or 3
     if {"one", "many"} & set(parts):
         if not (place := os.environ.get("PISTAGE_TEST_KUBERNETES")):
-            sys.exit('no cluster: eval "$(scripts/kubernetes start DIR)" && scripts/kubernetes images DIR')
+            sys.exit(
+                'no cluster: eval "$(scripts/services/kubernetes start DIR)" && scripts/services/kubernetes images DIR'
+            )
         await _beside_bare_pods(Cluster(Path(place)), directory, parts, rounds)
     if "simulated" in parts:
         allow_many_open_files()

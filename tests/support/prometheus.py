@@ -13,7 +13,9 @@ def promtool(*words: object, given: str = "") -> None:
     """Assert that promtool has no complaint. Without the program, skips the test; fails it in CI."""
     path = shutil.which(os.environ.get("PISTAGE_TEST_PROMTOOL") or "promtool")
     if path is None:
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("no promtool: scripts/promtool install DIR")
+        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(
+            "no promtool: scripts/services/promtool install DIR"
+        )
     done = subprocess.run([path, *map(str, words)], input=given.encode(), capture_output=True, timeout=120, check=False)
     assert done.returncode == 0, (done.stdout + done.stderr).decode()
 

@@ -67,7 +67,7 @@ def test_each_dependency_has_a_lowest_version_and_tests_that_tell() -> None:
     sys.version_info >= (3, 12), reason="of the lowest versions, not all have wheels for a newer Python"
 )
 def test_the_lowest_versions_are_enough(tmp_path: Path) -> None:
-    install = [ROOT / "scripts" / "packages", sys.executable, "--target", tmp_path / "lowest"]
+    install = [ROOT / "scripts/services/packages", sys.executable, "--target", tmp_path / "lowest"]
     subprocess.run([*install, *lowest().values()], check=True)
     # Before the packages of this environment, which has the tools that test.
     environ = os.environ | {"PYTHONPATH": str(tmp_path / "lowest")}

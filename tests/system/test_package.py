@@ -42,7 +42,7 @@ def test_the_wheel_runs_a_first_pipeline_in_an_empty_directory(tmp_path: Path) -
     (wheel,) = (tmp_path / "wheels").iterdir()
     names = zipfile.ZipFile(wheel).namelist()
     assert {name.partition("/")[0].partition("-")[0] for name in names} == {"pistage"}
-    run(ROOT / "scripts" / "packages", sys.executable, *into, wheel)
+    run(ROOT / "scripts/services/packages", sys.executable, *into, wheel)
 
     run("pistage", "init")
     assert "hello, world" in run("pistage", "run", "--runtime", "host", "pipeline.yaml")

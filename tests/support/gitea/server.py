@@ -115,8 +115,8 @@ def gitea_path() -> Path:
     if path := shutil.which(os.environ.get("PISTAGE_TEST_GITEA") or "gitea"):
         return Path(path)
     if os.environ.get("CI") == "true":
-        pytest.fail("there is no Gitea: scripts/gitea install DIR")
-    pytest.skip("there is no Gitea: scripts/gitea install DIR")
+        pytest.fail("there is no Gitea: scripts/services/gitea install DIR")
+    pytest.skip("there is no Gitea: scripts/services/gitea install DIR")
 
 
 @contextlib.asynccontextmanager

@@ -1,1 +1,1 @@
-"""The cluster of scripts/kubernetes, and what tests do with it."""
+"""The cluster of scripts/services/kubernetes, and what tests do with it."""

@@ -31,7 +31,9 @@ def require_cluster() -> Cluster:
     """The cluster; without one, skips the test. scripts/test does not start in CI without one."""
     directory = os.environ.get("PISTAGE_TEST_KUBERNETES", "")
     if not directory:
-        pytest.skip('no Kubernetes: eval "$(scripts/kubernetes start DIR)" && scripts/kubernetes images DIR')
+        pytest.skip(
+            'no Kubernetes: eval "$(scripts/services/kubernetes start DIR)" && scripts/services/kubernetes images DIR'
+        )
     return Cluster(Path(directory))
 
 
@@ -50,7 +52,7 @@ class Cluster:
         }
 
     async def script(self, verb: str, *words: str) -> str:
-        return await output_of(str(ROOT / "scripts/kubernetes"), verb, str(self.directory), *words)
+        return await output_of(str(ROOT / "scripts/services/kubernetes"), verb, str(self.directory), *words)
 
     async def kubectl(self, *words: str, stdin: str = "") -> str:
         program, cache = self.directory / "programs/bin/kubectl", self.directory / "cache"

@@ -66,7 +66,7 @@ async def _socket_beside_api_server(cluster: Cluster) -> socket.socket:
     """The API server has a network of its own. A socket stays in the network where it was made."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        words = (ROOT / "scripts/kubernetes", "run", cluster.directory, sys.executable, "-c", _SEND_SOCKET)
+        words = (ROOT / "scripts/services/kubernetes", "run", cluster.directory, sys.executable, "-c", _SEND_SOCKET)
         assert await (await asyncio.create_subprocess_exec(*words, stdin=theirs)).wait() == 0
         made = socket.socket(fileno=socket.recv_fds(ours, 1, 1)[1][0])
     made.bind(("127.0.0.1", 0))

@@ -59,8 +59,8 @@ def browser_path() -> str:
         if path := shutil.which(name):
             return path
     if os.environ.get("CI") == "true":
-        pytest.fail("there is no browser: scripts/browser install")
-    pytest.skip("there is no browser: scripts/browser install")
+        pytest.fail("there is no browser: scripts/services/browser install")
+    pytest.skip("there is no browser: scripts/services/browser install")
 
 
 @pytest_asyncio.fixture(loop_scope="session", scope="session")

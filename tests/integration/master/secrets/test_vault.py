@@ -31,7 +31,7 @@ from tests.support.waiting import until
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InstalledVault]:
     program = installed_program()
     if program is None:
-        pytest.skip("no `vault` is installed: the stand-in alone is asked (scripts/vault)")
+        pytest.skip("no `vault` is installed: the stand-in alone is asked (scripts/services/vault)")
     with running_vault(program, tmp_path_factory.mktemp("vault")) as vault:
         yield vault
 

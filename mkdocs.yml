@@ -27,14 +27,7 @@ validation:
   unrecognized_links: warn
   anchors: warn
 
-# Addresses that released versions print.
 not_in_nav: |
-  /deployment.md
-  /helm.md
-  /oci.md
-  /operation.md
-  /projects.md
-  /security.md
   /internals/decisions/0*.md
   /project/
 

@@ -224,7 +224,7 @@ PARTS: Final[dict[str, Callable[[], str]]] = {
 def main() -> int:
     """Write the pages, or with --check only look."""
     stale = []
-    for page in sorted((ROOT / "docs").rglob("*.md")):
+    for page in sorted(page for page in (ROOT / "docs").rglob("*.md") if not page.is_symlink()):
         text = page.read_text(encoding="utf-8")
         if (made := with_reference(text)) != text:
             stale.append(Path(page).relative_to(ROOT))

@@ -23,6 +23,9 @@ _SHIPPED: Final = (
     "conf/examples/*",
 )
 _LINK: Final = re.compile(r"(?<=\]\()(?!\w+:)[^)#\s]+")
+_REDIRECT: Final = (
+    '<!doctype html><title>Moved</title><meta http-equiv="refresh" content="0; url={url}"><a href="{url}">{url}</a>\n'
+)
 #: A task is looked for more often than a key or a route that has the same word.
 _BOOSTS: Final = {"start": 2, "guides": 3, "operations": 3, "concepts": 1, "reference": 0.5}
 
@@ -33,6 +36,14 @@ def on_config(config: MkDocsConfig) -> None:
 
 
 def on_files(files: Files, config: MkDocsConfig) -> None:
+    """Add the project's files, and turn each symbolic link in docs/ into a redirect.
+
+    The links have the paths that earlier releases print, so they work in a checkout and on the site.
+    """
+    for link in (path for path in DOCS.glob("*.md") if path.is_symlink()):
+        files.remove(files.src_uris[link.name])
+        page = _REDIRECT.format(url=link.readlink().with_suffix(".html"))
+        files.append(File.generated(config, f"{link.stem}.html", content=page))
     for path in (path for pattern in _SHIPPED for path in ROOT.glob(pattern) if path.is_file()):
         files.append(File.generated(config, _place_of(path), abs_src_path=str(path)))
 

@@ -16,6 +16,7 @@ from tests.support import nightly
 from tests.support.e2e.processes import Processes, a_cluster
 from tests.support.e2e.script_packages import write_both
 from tests.support.engine import remove_packages, require_engine
+from tests.support.sites import DrainingSite
 
 PYTHON = "import greeting, sys\nprint(greeting.greet(sys.argv[1]))\n"
 NODE = 'console.log(require("greeting").greet(process.argv[2]))\n'
@@ -61,7 +62,7 @@ async def an_index(directory: Path, host: str) -> AsyncIterator[Index]:
     runner = web.AppRunner(app)
     await runner.setup()
     try:
-        await web.TCPSite(runner, host, 0).start()
+        await DrainingSite(runner, host, 0).start()
         index.url = f"http://{host}:{runner.addresses[0][1]}"
         yield index
     finally:

@@ -11,6 +11,7 @@ from aiohttp import web
 
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineGoneError
+from tests.support.sites import DrainingSite
 
 CONTAINERS = 130  # more than the connections that a client lends out unless it is told otherwise
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -44,7 +45,7 @@ async def waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
     app.add_routes([web.get("/version", version), web.post("/v1.44/containers/{name}/wait", wait)])
     runner = web.AppRunner(app, shutdown_timeout=0)
     await runner.setup()
-    await (site := web.TCPSite(runner, "127.0.0.1", 0, ssl_context=context)).start()
+    await (site := DrainingSite(runner, "127.0.0.1", 0, ssl_context=context)).start()
     assert site._server is not None
     port = site._server.sockets[0].getsockname()[1]  # type: ignore[attr-defined]
     monkeypatch.setenv("DOCKER_HOST", f"tcp://127.0.0.1:{port}")

@@ -13,6 +13,7 @@ from pistage.config.services import AgentConfig
 from pistage.errors import PistageError
 from pistage.wire.invitations import JOIN_PATH, Invitation, invitation_in
 from tests.support.master.fakes import a_master
+from tests.support.sites import DrainingSite
 
 
 @asynccontextmanager
@@ -27,7 +28,7 @@ async def a_proxy(answer: Callable[[], web.Response]) -> AsyncIterator[str]:
     runner = web.AppRunner(app, shutdown_timeout=0.1)
     await runner.setup()
     try:
-        await web.TCPSite(runner, "127.0.0.1", 0).start()
+        await DrainingSite(runner, "127.0.0.1", 0).start()
         yield Invitation(masters=(f"http://127.0.0.1:{runner.addresses[0][1]}",), secret="s").line()
     finally:
         await runner.cleanup()

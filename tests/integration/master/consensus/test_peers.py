@@ -23,6 +23,7 @@ from pistage.wire import clock
 from pistage.wire.peers import PeerHello, pack_hello, pack_peer_message, unpack_hello
 from tests.support.master.consensus.replicas import eventually
 from tests.support.master.fakes import a_master
+from tests.support.sites import DrainingSite
 
 NO_HOSTS = ["http://host..lan:8470", f"http://{'a' * 64}.lan:8470", "http://[::", "http://h:99999", "nothing", ""]
 
@@ -55,7 +56,7 @@ async def test_a_snapshot_manifest_that_is_not_text_fails_the_fetch(tmp_path: Pa
     runner = web.AppRunner(app)
     await runner.setup()
     try:
-        await web.TCPSite(runner, "127.0.0.1", 0).start()
+        await DrainingSite(runner, "127.0.0.1", 0).start()
         peers = Peers(a_hello, None)
         async with running(peers.serve()):
             await asyncio.sleep(0)
@@ -101,7 +102,7 @@ async def test_a_second_process_with_a_members_id_is_told_the_url_of_the_first(t
     app.router.add_get(HELLO_PATH, introduce)
     runner = web.AppRunner(app)
     await runner.setup()
-    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    await DrainingSite(runner, "127.0.0.1", 0).start()
     url = f"http://127.0.0.1:{runner.addresses[0][1]}"
     try:
         async with a_master(tmp_path, token=None) as api, aiohttp.ClientSession() as session:

@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from yarl import URL
 
 from tests.support.ports import free_port
+from tests.support.sites import DrainingSite
 
 CLIENT_ID = "pistage"
 CLIENT_SECRET = "a secret: of+tests"  # with what Basic authentication must escape
@@ -67,7 +68,7 @@ class FakeProvider:
         app.router.add_route("*", "/{path:.*}", self._answer)
         self._runner = web.AppRunner(app, handler_cancellation=True)
         await self._runner.setup()
-        await web.TCPSite(self._runner, "127.0.0.1", self._port, ssl_context=self._tls).start()
+        await DrainingSite(self._runner, "127.0.0.1", self._port, ssl_context=self._tls).start()
 
     async def stop(self) -> None:
         if self._runner is not None:

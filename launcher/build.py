@@ -204,7 +204,7 @@ def conda_specs(target: Architecture) -> list[str]:
 def install_conda(target: Architecture, prefix: Path, specs: list[str]) -> dict[str, str]:
     """Install conda packages and return their hashes, which the installer has verified against the downloads."""
     run(
-        ROOT / "scripts/conda",
+        ROOT / "scripts/services/conda",
         prefix,
         *specs,
         CONDA_SUBDIR=target.conda,

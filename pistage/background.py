@@ -52,6 +52,13 @@ async def together(*jobs: Coroutine[Any, Any, object]) -> None:
         raise errors.exceptions[0] from None
 
 
+async def wait_at_most(event: asyncio.Event, seconds: float | None) -> None:
+    """Wait until `event` is set or `seconds` have passed. `None` means no time limit."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
+
+
 async def all_of(jobs: Iterable[Awaitable[Any]]) -> None:
     """Run `jobs` concurrently and let each finish even if others fail. Then raise the first error, if any."""
     for outcome in await asyncio.gather(*jobs, return_exceptions=True):

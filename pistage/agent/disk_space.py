@@ -13,13 +13,14 @@ import os
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
 from pistage.agent.admission import Admission
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache
+from pistage.background import wait_at_most
 from pistage.core import limits
 from pistage.core.model import LOW_DISK
 from pistage.core.values.sizes import size_text
@@ -109,9 +110,7 @@ class Housekeeper:
                 wait_s = _LIST_AGAIN_S if self._is_any_tight() else wait_s
             self._update_admission()
             is_over.set()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(wait_s):
-                    await self._wake_up.wait()
+            await wait_at_most(self._wake_up, wait_s)
 
     def wake(self) -> None:
         """Trigger an immediate measurement, because an attempt has started or released its resources."""
@@ -146,9 +145,7 @@ class Housekeeper:
 
     async def _wait_for_pass(self) -> None:
         self.wake()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_WAIT_MAX_S):
-                await self._next_pass_is_over.wait()
+        await wait_at_most(self._next_pass_is_over, _WAIT_MAX_S)
 
     async def _evict(self, *, was_full: bool) -> None:
         """Evict unused items, least recently used first, until enough space is free.

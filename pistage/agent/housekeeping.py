@@ -7,6 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable
 
 from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.core.backoff import Backoff
 
 log = logging.getLogger(__name__)
 
@@ -19,15 +20,14 @@ async def retry_until_done(job: Callable[[], Awaitable[None]], what: str) -> Non
 
     The engine may be unavailable, or the resource to remove may still be in use.
     """
-    wait_s = _RETRY_MIN_S
+    backoff = Backoff(_RETRY_MIN_S, _RETRY_MAX_S)
     while True:
         try:
             await log_errors(job(), what)
             return
         except ExecutionError as failure:
-            log.debug("%s failed; retrying in %g s: %s", what, wait_s, failure.reason)
-        await asyncio.sleep(wait_s)
-        wait_s = min(wait_s * 2, _RETRY_MAX_S)
+            log.debug("%s failed; retrying in %g s: %s", what, backoff.delay_s, failure.reason)
+        await asyncio.sleep(backoff.take())
 
 
 async def log_errors(job: Awaitable[None], what: str) -> None:

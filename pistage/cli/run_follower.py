@@ -15,6 +15,7 @@ from pistage.cli.screen.log_lines import sentence
 from pistage.cli.screen.plain import PlainScreen, say_waiting
 from pistage.cli.screen.progress import RunProgress
 from pistage.client import Chunk, Event, Gap, Selection
+from pistage.core.backoff import Backoff
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
@@ -194,19 +195,21 @@ def _show(told: object, screen: Screen) -> None:
 async def _watch_for_unplaceable(client: Client, run: Run, *, is_alone: bool) -> None:
     patience_s = _UNPLACEABLE_S if is_alone else _UNPLACEABLE_EXISTING_S
     since: float | None = None
-    pause_s = _LOOK_FIRST_S
+    backoff = Backoff(_LOOK_FIRST_S, _LOOK_EVERY_S)
     while True:
         stuck: list[str] = []
         with suppress(PistageError):  # this poll is best-effort; the event stream reports the run's outcome
             tasks = (await client.fetch_run(run["id"]))["tasks"]
             stuck = [task["name"] for task in tasks if task["state"] == "queued" and not task.get("is_placeable", True)]
         if not stuck:
-            since, pause_s = None, min(2 * pause_s, _LOOK_EVERY_S)
+            since = None
+            backoff.increase()
         elif since is None:
-            since, pause_s = time.monotonic(), _LOOK_FIRST_S
+            since = time.monotonic()
+            backoff.reset()
         elif time.monotonic() - since >= patience_s:
             raise await _unplaceable_error(client, run, stuck[0], is_alone=is_alone)
-        await client.pause(pause_s)
+        await client.pause(backoff.delay_s)
 
 
 async def _unplaceable_error(client: Client, run: Run, name: str, *, is_alone: bool) -> PistageError:

@@ -18,6 +18,7 @@ from pistage import __version__
 from pistage.client.network import BROKEN, HttpNetwork, Response
 from pistage.client.proxies import proxy_for
 from pistage.client.value_base import ClientValue
+from pistage.core.backoff import Backoff
 from pistage.errors import Code, PistageError
 
 #: How long to retry before any master has responded. It is short so that a wrong address is noticed quickly.
@@ -55,7 +56,7 @@ class Patience:
 
     def __init__(self, seconds: float, sleep: Callable[[float], Any]) -> None:
         self._deadline = time.monotonic() + seconds
-        self._pause = _BACKOFF_FIRST_S
+        self._backoff = Backoff(_BACKOFF_FIRST_S, _BACKOFF_MAX_S)
         self._sleep = sleep
 
     def is_over(self) -> bool:
@@ -66,8 +67,7 @@ class Patience:
         import random
 
         left = max(0.0, self._deadline - time.monotonic())
-        await self._sleep(min(left, max(asked_s, self._pause * random.uniform(0.5, 1.0))))
-        self._pause = min(self._pause * 2, _BACKOFF_MAX_S)
+        await self._sleep(min(left, max(asked_s, self._backoff.take() * random.uniform(0.5, 1.0))))
 
 
 class Transport:

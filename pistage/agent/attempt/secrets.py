@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError, FetchLogin, no_login
 from pistage.agent.session.master_calls import MasterCalls
+from pistage.background import wait_at_most
 from pistage.core.plans.plan import FailureClass, Service, Step
 from pistage.core.plans.secrets import SECRET_NAME, kept_passwords
 from pistage.errors import Code, PistageError
@@ -72,9 +73,7 @@ class _SecretCalls:
         together = self._next = _Together({assign.attempt_id: assign.fence})
         values: Mapping[str, Mapping[str, str]] = {}
         try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_TOGETHER_S):
-                    await self._answered.wait()
+            await wait_at_most(self._answered, _TOGETHER_S)
             if self._next is together:
                 self._next = None
             if len(together.attempts) > 1:

@@ -9,7 +9,7 @@ from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, StepCommand
 from pistage.agent.runtimes.supervisor.shell import ShellGoneError, SupervisedShell
-from pistage.background import running
+from pistage.background import running, wait_at_most
 from pistage.client.shells.connection import ShellLine
 from pistage.core.plans.plan import Context
 from pistage.errors import Code, PistageError
@@ -57,9 +57,8 @@ class AttemptShells:
 
         Raises PistageError if the shell cannot be opened or is closed by something other than its own exit.
         """
-        with suppress(TimeoutError):  # after a timeout, `command_of` rejects a step that uses secrets
-            async with asyncio.timeout(_START_S):
-                await self._has_secrets.wait()
+        # after a timeout, `command_of` rejects a step that uses secrets
+        await wait_at_most(self._has_secrets, _START_S)
         try:
             found = self._command_of(asked.step, f"{asked.step}-shell-{asked.shell_id}")
             if found is None or not self._ended.isdisjoint({None, found[0].id}):

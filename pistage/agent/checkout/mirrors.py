@@ -17,7 +17,7 @@ from weakref import WeakValueDictionary
 from pistage.agent.checkout.mirror import Mirror, MirrorLimits, size_of
 from pistage.agent.directory import has_locked
 from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache
-from pistage.background import run_in_thread
+from pistage.background import run_in_thread, wait_at_most
 from pistage.errors import PistageError
 from pistage.wire.git import CheckoutAccess
 
@@ -88,9 +88,7 @@ class Mirrors:
                 await self.tidy()
             except OSError as error:
                 log.warning("mirrors=%s cleanup failed; will retry: %s", self._directory, error)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_TIDY_EVERY_S):
-                    await self._was_used.wait()
+            await wait_at_most(self._was_used, _TIDY_EVERY_S)
 
     async def tidy(self) -> None:
         """Remove long-unused mirrors, then more until the total size is within the limit.

@@ -15,10 +15,10 @@ import math
 import time
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
 from itertools import count
 
 from pistage.agent.logs.stream import OutputStream, StreamKey
+from pistage.background import wait_at_most
 from pistage.core import limits
 from pistage.value import Mutable
 from pistage.wire import GapReason, OutputAck, OutputFrame, OutputGap, OutputRefused, now_ms
@@ -234,9 +234,7 @@ class Outbox:
                 await send(message)
                 continue
             first = self._alarms[0][0] if self._alarms else None
-            with suppress(TimeoutError):
-                async with asyncio.timeout(None if first is None else max(0.0, first - time.monotonic())):
-                    await self._has_work.wait()
+            await wait_at_most(self._has_work, None if first is None else max(0.0, first - time.monotonic()))
 
     def _next_message(self, now: float) -> OutputFrame | OutputGap | None:
         while self._alarms and self._alarms[0][0] <= now:

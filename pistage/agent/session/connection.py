@@ -21,6 +21,7 @@ from pistage.agent.session.clock import AgentClock
 from pistage.agent.session.lease import boottime_s
 from pistage.agent.session.master_calls import MasterCalls
 from pistage.core import limits
+from pistage.core.backoff import Backoff
 from pistage.errors import Code, PistageError
 from pistage.wire import (
     PROTOCOL,
@@ -125,7 +126,7 @@ class MasterSession:
                 self._clock.close()
 
     async def _reconnect(self, http: aiohttp.ClientSession) -> None:
-        turn, wait_s = 0, _BACKOFF_MIN_S
+        turn, backoff = 0, Backoff(_BACKOFF_MIN_S, _BACKOFF_MAX_S)
         hint: URL | None = None
         while True:
             was_named, master = hint is not None, hint or self._masters[turn % len(self._masters)]
@@ -146,13 +147,13 @@ class MasterSession:
             if hint is None:
                 turn += 1
             if was_connected:
-                wait_s = _BACKOFF_MIN_S
+                backoff.reset()
             elif hint is not None and not was_named:
                 continue  # follow one redirect immediately, but back off on a chain
             # A rejected token stays invalid until an administrator intervenes, so retry slowly.
-            await asyncio.sleep((_DENIED_RETRY_S if is_denied else wait_s) * self._random.uniform(0.5, 1.0))
+            await asyncio.sleep((_DENIED_RETRY_S if is_denied else backoff.delay_s) * self._random.uniform(0.5, 1.0))
             if turn % len(self._masters) == 0:  # back off only after a full round: the next master may be the leader
-                wait_s = min(wait_s * 2, _BACKOFF_MAX_S)
+                backoff.increase()
 
     def _warn_once(self, text: str) -> None:
         """Log a warning unless it repeats the previous one, so that a disconnected agent does not fill the disk."""

@@ -14,6 +14,7 @@ from yarl import URL
 
 from pistage.agent.session.authentication import MasterAccess, url_at
 from pistage.core import limits
+from pistage.core.backoff import Backoff
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
 
 log = logging.getLogger(__name__)
@@ -69,7 +70,7 @@ class MasterCalls:
         `wait_s`.
         """
         loop = asyncio.get_running_loop()
-        deadline, turn, pause_s = loop.time() + wait_s, 0, _PAUSE_MIN_S
+        deadline, turn, backoff = loop.time() + wait_s, 0, Backoff(_PAUSE_MIN_S, _PAUSE_MAX_S)
         while True:
             masters = self._masters()
             master = masters[turn % len(masters)]
@@ -84,10 +85,9 @@ class MasterCalls:
             log.info("master=%s request failed: %s", master, reason)
             turn += 1
             if turn % len(masters) == 0:
-                if loop.time() + pause_s > deadline:
+                if loop.time() + backoff.delay_s > deadline:
                     raise PistageError(Code.UNAVAILABLE, reason)
-                await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, _PAUSE_MAX_S)
+                await asyncio.sleep(backoff.take())
 
     async def _ask(self, master: URL, method: str, path: str, body: bytes | bytearray | None, answer_s: float) -> bytes:
         assert self._http is not None, "must be used as a context manager"

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import islice
 
+from pistage.background import wait_at_most
 from pistage.core import limits
 from pistage.core.attempt_events import AttemptEvent, Finished
 from pistage.wire import EventReport
@@ -90,14 +90,10 @@ class Reports:
         return tuple(batch)
 
     async def _gather(self) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_END_WAIT_S):
-                await self._has_end.wait()
+        await wait_at_most(self._has_end, _END_WAIT_S)
         if self._sent:
             self._answered.clear()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_GATHER_MAX_S):
-                    await self._answered.wait()
+            await wait_at_most(self._answered, _GATHER_MAX_S)
 
     def on_reported(self, number: int) -> list[AttemptEvent]:
         """Mark report `number` and all earlier ones as committed, and return their events."""

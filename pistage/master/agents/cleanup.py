@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Callable
 
+from pistage.background import wait_at_most
 from pistage.core.commands import RefreshCredentials, RemoveAgent, RemoveRuns, versions
 from pistage.core.retention import REMOVALS_MAX, Kept, Retention, decide
 from pistage.errors import PistageError
@@ -58,9 +58,7 @@ class Cleanup:
                 await self._refresh_credentials()
             except PistageError as refusal:  # leadership was lost, or another master is too old for these commands
                 log.info("cleanup failed; will retry: %s", refusal)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_CHECK_EVERY_S):
-                    await self._wake_up.wait()
+            await wait_at_most(self._wake_up, _CHECK_EVERY_S)
 
     # --- agents -------------------------------------------------------------------------------------------------
 

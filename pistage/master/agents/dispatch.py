@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from typing import assert_never
 
 from pistage import wire
+from pistage.background import wait_at_most
 from pistage.core import scheduler
 from pistage.core.changes import AgentChanged, TaskId
 from pistage.core.commands import Assignment, AssignTasks, ExpireTask, RecordEvents
@@ -119,9 +120,7 @@ class Dispatcher:
             await self._carry_out(effects)
             wake_in_s = self._decide(view, group)
             is_idle = wake_in_s > 0 and view.next_at is None and not any(band.lines for band in view.bands.values())
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(None if is_idle else min(wake_in_s, _CHECK_EVERY_S)):
-                    await self._wake_up.wait()
+            await wait_at_most(self._wake_up, None if is_idle else min(wake_in_s, _CHECK_EVERY_S))
 
     def _on_applied(self, outcome: Outcome) -> None:
         if not self._replica.is_leading:

@@ -6,11 +6,11 @@ The work is done at once, and retried if a proposal is rejected.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Generic, TypeVar
 
+from pistage.background import wait_at_most
 from pistage.core.machine import Outcome
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
@@ -51,9 +51,7 @@ class DueWork:
                 await wait_after(refusal, self._waiting)
                 continue
             if not was_due:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(_CHECK_EVERY_S):
-                        await self._has_new.wait()
+                await wait_at_most(self._has_new, _CHECK_EVERY_S)
 
 
 class DueWorkers(Generic[K]):

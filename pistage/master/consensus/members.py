@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import aiohttp
 
 from pistage import raft
+from pistage.background import wait_at_most
 from pistage.core.commands import FoundCluster, RaiseVersion, RegisterMaster, versions
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.handshake import (
@@ -223,9 +223,7 @@ class Members:
         """Wait briefly until a new leader knows the command versions of all members."""
         if self._is_introduced.is_set():
             return
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_INTRODUCTION_S):
-                await self._is_introduced.wait()
+        await wait_at_most(self._is_introduced, _INTRODUCTION_S)
 
     async def until_news(self) -> None:
         """Sleep for one election timeout, after which a master that has just died counts as unreachable."""

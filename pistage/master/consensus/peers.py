@@ -25,6 +25,7 @@ from aiohttp import WSMsgType, web
 from pistage import raft
 from pistage.background import run_in_thread
 from pistage.core import limits, machine
+from pistage.core.backoff import Backoff
 from pistage.core.clocks import Reading, measure, preferred_reading
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.handshake import (
@@ -299,14 +300,14 @@ class _Link:
 
     async def run(self, http: aiohttp.ClientSession, hello: Callable[[], PeerHello]) -> None:
         """Keep the link connected until `is_unwanted` is set."""
-        wait_s = _BACKOFF_FIRST_S
+        backoff = Backoff(_BACKOFF_FIRST_S, _BACKOFF_MAX_S)
         while not self.is_unwanted.is_set():
             try:
                 async with asyncio.timeout(_HELLO_S):
                     stream = await http.ws_connect(self.url + STREAM_PATH, max_msg_size=1 << 16)
                 async with stream:
                     has_clock = await self._handshake(stream, hello())
-                    wait_s = _BACKOFF_FIRST_S
+                    backoff.reset()
                     await self._run_link(stream, has_clock=has_clock)
             except _LINK_ERRORS as error:
                 self._warn_once(f"no link to master={self.node_id} at {self.url}: {why_unreachable(error)}")
@@ -317,8 +318,7 @@ class _Link:
                 self._is_up = False
                 self._queue.clear()
                 self._queued_bytes = 0
-            await asyncio.sleep(wait_s * random.uniform(0.5, 1.0))
-            wait_s = min(wait_s * 2, _BACKOFF_MAX_S)
+            await asyncio.sleep(backoff.take() * random.uniform(0.5, 1.0))
 
     async def _handshake(self, stream: aiohttp.ClientWebSocketResponse, ours: PeerHello) -> bool:
         """Exchange hellos, and return whether the other master supports clock queries."""

@@ -8,12 +8,12 @@ retained only for the attempts that were running when it was last uploaded.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
+from pistage.background import wait_at_most
 from pistage.core.machine import Outcome
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
 from pistage.master.consensus.freshness import until_fresh
@@ -78,9 +78,7 @@ class BlockSweeper:
             except (PistageError, OSError) as error:  # no quorum, or a disk failure
                 log.warning("artifact and cache cleanup failed; will retry: %s", error)
                 rest_s = _AGAIN_S
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(max(_SOON_S, rest_s)):
-                    await self._has_new_members.wait()
+            await wait_at_most(self._has_new_members, max(_SOON_S, rest_s))
 
     async def sweep(self, *, is_mending: bool = True) -> bool:
         """Run one sweep, and return whether this master has all the artifact blocks that it should store.

@@ -18,7 +18,7 @@ from pathlib import Path
 from sqlite3 import Row
 
 from pistage import wire
-from pistage.background import run_in_thread
+from pistage.background import run_in_thread, wait_at_most
 from pistage.core.commands import ArchiveOutput, ForgetArchive
 from pistage.core.retention import DROPS_MAX
 from pistage.errors import Code, PistageError
@@ -91,7 +91,7 @@ class Archiver:
                     await self._replace_old_files()
             except PistageError as refusal:
                 log.warning("could not remove local copies of archived logs; will retry: %s", refusal)
-            await _wait_for(wake_up)
+            await wait_at_most(wake_up, _CHECK_EVERY_S)
 
     async def lead(self) -> None:
         """Upload compacted logs to the archive, and delete dropped logs from it, until cancelled."""
@@ -108,7 +108,7 @@ class Archiver:
             if last_error not in {"", self.last_error}:
                 log.warning("archive: %s", last_error)
             self.last_error = last_error
-            await _wait_for(wake_up)
+            await wait_at_most(wake_up, _CHECK_EVERY_S)
 
     async def _ended_runs(self) -> AsyncIterator[list[ArchivableRun]]:
         async with contextlib.aclosing(self._store.run_ids()) as pages:
@@ -329,9 +329,3 @@ def _stub_if_same(path: Path, url: str, name: str) -> bytes:
         return stub
     log.error("%s differs from %s in the archive, so the local file is not removed", path, name)
     return b""
-
-
-async def _wait_for(wake_up: asyncio.Event) -> None:
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(_CHECK_EVERY_S):
-            await wake_up.wait()

@@ -24,6 +24,7 @@ from sqlite3 import Row
 from typing import TypeVar
 
 from pistage import wire
+from pistage.background import wait_at_most
 from pistage.core import ids
 from pistage.core.changes import AttemptEnded
 from pistage.core.machine import Outcome
@@ -170,9 +171,7 @@ class Sealer:
                 wait_s = min(
                     _CHECK_EVERY_S, max(0.0, self._due[0][0] - time.monotonic()) if self._due else _CHECK_EVERY_S
                 )
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(wait_s):
-                        await self._has_queued.wait()
+                await wait_at_most(self._has_queued, wait_s)
                 continue
             since = time.monotonic()
             try:

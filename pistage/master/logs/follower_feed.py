@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from pistage.core import limits
+from pistage.core.backoff import Backoff
 from pistage.errors import Code, PistageError
 from pistage.master.logs.store import OutputStore
 from pistage.master.logs.writer import Appended
@@ -166,7 +167,7 @@ class FollowerFeed:
 
     async def serve(self) -> None:
         """Send the logs of the runs in `due`, until cancelled."""
-        wait_s = self._timing.backoff_first_s
+        backoff = Backoff(self._timing.backoff_first_s, self._timing.backoff_max_s)
         while True:
             await self._has_due.wait()
             self._has_due.clear()
@@ -175,10 +176,9 @@ class FollowerFeed:
                     await self._send()
                 except PistageError as refusal:
                     self._on_refusal(refusal)
-                    await asyncio.sleep(wait_s)
-                    wait_s = min(wait_s * 2, self._timing.backoff_max_s)
+                    await asyncio.sleep(backoff.take())
                 else:
-                    wait_s = self._timing.backoff_first_s
+                    backoff.reset()
                     if self.last_error:
                         log.info("master=%s accepts logs again", self.node_id)
                     self.last_error = ""

@@ -8,6 +8,7 @@ import logging
 import time
 from collections.abc import Callable, Collection, Sequence
 
+from pistage.background import wait_at_most
 from pistage.core.commands import DropOutput
 from pistage.core.machine import Outcome
 from pistage.core.retention import DROPS_MAX, Drop, Kept, decide
@@ -50,9 +51,7 @@ class OutputRetention:
                 await self._check()
             except PistageError as refusal:  # leadership or quorum was lost
                 log.info("log retention failed; will retry: %s", refusal)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_CHECK_EVERY_S):
-                    await self._wake_up.wait()
+            await wait_at_most(self._wake_up, _CHECK_EVERY_S)
 
     async def _check(self) -> None:
         if await unconfirmed_restore(self._replica.reader):
@@ -142,9 +141,7 @@ class OutputRemover:
             except PistageError as refusal:  # the disk is full, or this master is stopping
                 log.warning("could not delete dropped logs; will retry: %s", refusal)
                 self._sweep_at = time.monotonic() + _RETRY_S
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(max(0.0, self._sweep_at - time.monotonic())):
-                    await self._has_due.wait()
+            await wait_at_most(self._has_due, max(0.0, self._sweep_at - time.monotonic()))
 
     async def _remove_due(self) -> None:
         while self._due:

@@ -9,10 +9,9 @@ import time
 import traceback
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
 from typing import Any, Final, TypeVar
 
-from pistage.background import fail_future, running
+from pistage.background import fail_future, running, wait_at_most
 from pistage.core import limits
 from pistage.core.commands import NoteRepository, versions
 from pistage.core.machine.repositories.rows import StoredRepository
@@ -163,7 +162,7 @@ class Watch:
             wait_s = (period_s or _WITHOUT_POLL_S) * random.uniform(0.9, 1)  # jitter spreads the polls out
             if failures or is_delivered or self._looker.is_behind:
                 wait_s = min(wait_s, _retry_s(failures, problem) if failures else _AFTER_DELIVERY_S)
-            await _until(self._must_look, wait_s)
+            await wait_at_most(self._must_look, wait_s)
 
     async def _post_statuses(self) -> None:
         """Post status changes immediately, and retry failed posts with backoff, until cancelled."""
@@ -175,7 +174,7 @@ class Watch:
             if is_retry:
                 failures = 0 if problem is None else failures + 1
                 retry_at = time.monotonic() + _retry_s(failures, problem) if failures else 0.0
-            await _until(self._must_post, retry_at - time.monotonic() if failures else None)
+            await wait_at_most(self._must_post, retry_at - time.monotonic() if failures else None)
 
     async def _look(self, cause: str) -> None:
         deliveries, askers, self._askers = list(self._deliveries), self._askers, {}
@@ -278,9 +277,3 @@ def _retry_s(failures: int, problem: PistageError | None) -> float:
     if isinstance(problem, RateLimitedError):
         return max(1.0, problem.wait_s)
     return min(_RETRY_S_MAX, retry_delay_ms(failures, random.random()) / 1000)
-
-
-async def _until(event: asyncio.Event, seconds: float | None) -> None:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await event.wait()

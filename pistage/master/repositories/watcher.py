@@ -8,7 +8,7 @@ from contextlib import aclosing, suppress
 from typing import Final, TypeVar
 from urllib.parse import urlsplit
 
-from pistage.background import run_in_thread, running
+from pistage.background import run_in_thread, running, wait_at_most
 from pistage.core.machine import Outcome
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.repositories.commits import Commit
@@ -57,9 +57,7 @@ class Watcher:
         """Poll a repository on the leader, and return the result of `read`. Raises PistageError if either fails."""
         # The leader's services start only after the election.
         while self._replica.is_leading and not self._is_settled.is_set():
-            with suppress(TimeoutError):
-                async with asyncio.timeout(1):
-                    await self._is_settled.wait()
+            await wait_at_most(self._is_settled, 1)
         if (watch := self._watches.get(repository_id)) is None:
             raise watch_is_gone()
         found: T = await watch.read(read, is_viewer=is_viewer)

@@ -6,7 +6,6 @@ Identifiers call a notification a "notice", and a notification channel a "receiv
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import heapq
 import logging
 import random
@@ -16,6 +15,7 @@ from typing import Final, Protocol
 from urllib.parse import quote
 
 from pistage import __version__, wire
+from pistage.background import wait_at_most
 from pistage.core import limits
 from pistage.core.commands import RecordTry
 from pistage.core.definition.templates.notice_messages import TEST, NoticeContent, body_of, headers_of
@@ -118,9 +118,7 @@ class Notifier:
             await self._has_new.wait()
             return
         left_s = (next_at - self._replica.now_ms()) / 1000
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(min(_CHECK_EVERY_S, max(0.0, left_s))):
-                await self._has_new.wait()
+        await wait_at_most(self._has_new, min(_CHECK_EVERY_S, max(0.0, left_s)))
 
     # --- pending notifications ---
 

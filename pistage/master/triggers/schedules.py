@@ -7,7 +7,6 @@ missed, skipped or failed.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import hashlib
 import heapq
 import logging
@@ -16,6 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from pistage import wire
+from pistage.background import wait_at_most
 from pistage.core import codec, limits
 from pistage.core.commands import Fire, FirePlan, FireSchedules, versions
 from pistage.core.cron import CatchUp, CronError, Due, Missed, Timer, days
@@ -172,9 +172,7 @@ class CronTrigger:
         if not self._queue:
             await self._has_new.wait()
         elif (left_s := min(_CHECK_EVERY_S, (self._queue[0][0] - self._now_ms()) / 1000)) > 0:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(left_s):
-                    await self._has_new.wait()
+            await wait_at_most(self._has_new, left_s)
 
     # --- schedules --------------------------------------------------------------------------------------------
 

@@ -11,10 +11,9 @@ import os
 from bisect import insort
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from pathlib import Path
 
-from pistage.background import run_in_thread
+from pistage.background import run_in_thread, wait_at_most
 from pistage.core import ids, limits
 from pistage.core.shares import share_of
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
@@ -99,9 +98,7 @@ class Inbox:
 
     async def until_empty(self, patience_s: float) -> None:
         """Wait up to `patience_s` seconds until every delivery has been forwarded."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(patience_s):
-                await self._is_empty.wait()
+        await wait_at_most(self._is_empty, patience_s)
 
     async def _remove(self, name: str, *, is_kept: bool = False) -> None:
         """Remove a delivery from the inbox.

@@ -26,6 +26,7 @@ from pistage.agent.runtimes.docker.engine.loglines import untimed
 from pistage.agent.runtimes.docker.engine.process_end import process_end
 from pistage.agent.runtimes.docker.inits import complaint_in, is_init
 from pistage.background import running
+from pistage.core.backoff import Backoff
 from pistage.core.plans.plan import FailureClass
 from pistage.core.usage import StepUsage
 from pistage.value import replace
@@ -88,10 +89,10 @@ class MainProcess:
         was_attached, is_exact = self._stream is not None, await self._listen(sink)
         if was_attached and not is_exact:
             await asyncio.sleep(_NOTICE_S)
-        wait_s = _END_DELAY_MAX_S if is_exact and self._has_process_ended else _END_DELAY_S
+        backoff = Backoff(_END_DELAY_MAX_S if is_exact and self._has_process_ended else _END_DELAY_S, _END_DELAY_MAX_S)
         while True:
             try:
-                if is_exact and (code := await self._end_soon(wait_s)) is not None:
+                if is_exact and (code := await self._end_soon(backoff.delay_s)) is not None:
                     if self._behind_ns:
                         await self._note_what_was_forgotten(sink, self._behind_ns)
                     return await self._exit(code)
@@ -100,11 +101,11 @@ class MainProcess:
                 self._note_absences()
                 if not sink.is_discarding:
                     await self._log.tell(sink)
-                if (code := await self._end_soon(wait_s)) is not None:
+                if (code := await self._end_soon(backoff.delay_s)) is not None:
                     if not sink.is_discarding:
                         await self._log.complete(sink)
                     return await self._exit(code)
-                wait_s = min(2 * wait_s, _END_DELAY_MAX_S)
+                backoff.increase()
             except EngineGoneError as gone:
                 is_exact = False
                 await asyncio.sleep(_NOTICE_S)

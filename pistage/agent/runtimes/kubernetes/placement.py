@@ -15,6 +15,7 @@ from pistage.agent.runtimes.kubernetes.api.client import Manifest
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.api.pod_states import ContainerState, PodState
 from pistage.agent.runtimes.kubernetes.namespace import PodSite
+from pistage.core.backoff import Backoff
 from pistage.core.plans.plan import FailureClass, RegistryAuth, Task
 from pistage.core.plans.registries import registry_of
 from pistage.value import replace
@@ -109,7 +110,7 @@ class PodPlacement:
         await self._until_taken(self._create_all)
 
     async def _until_taken(self, job: Callable[[], Awaitable[None]]) -> None:
-        wait_s = _RETRY_MIN_S
+        backoff = Backoff(_RETRY_MIN_S, _RETRY_MAX_S)
         while True:
             try:
                 await job()
@@ -124,8 +125,7 @@ class PodPlacement:
                     raise ExecutionError(FailureClass.REFUSED, reason) from None
                 said = error.message.partition(" is forbidden: ")[2] or error.message
                 await self._say(f"Kubernetes has not accepted its pod yet: {said}")
-            await asyncio.sleep(wait_s)
-            wait_s = min(2 * wait_s, _RETRY_MAX_S)
+            await asyncio.sleep(backoff.take())
 
     async def _create_all(self) -> None:
         site, assign = self._site, self._assign
@@ -184,7 +184,7 @@ class PodPlacement:
 
     async def _wait_until_running(self) -> PodState:
         watched, now = self._site.watch.follow(self._name), asyncio.get_running_loop().time
-        most_s, wait_s = self._site.settings.pull_timeout, _EVENTS_MIN_S
+        most_s, backoff = self._site.settings.pull_timeout, Backoff(_EVENTS_MIN_S, _EVENTS_MAX_S)
         since = looked_at = now()
         while True:
             state = watched.state
@@ -201,12 +201,13 @@ class PodPlacement:
             elif now() - since > most_s:
                 reason = f"its pod did not start within the pull_timeout of {most_s:g} s: {self._told[0]}"
                 raise ExecutionError(FailureClass.PULL, reason)
-            elif now() - looked_at >= wait_s:
+            elif now() - looked_at >= backoff.delay_s:
                 reason, is_stuck = await self._reason_in_events(state)
                 await self._say(reason, is_stuck=is_stuck)
-                looked_at, wait_s = now(), min(2 * wait_s, _EVENTS_MAX_S)
+                looked_at = now()
+                backoff.increase()
             if state is watched.state:
-                await watched.wait(max(_RETRY_MIN_S, min(looked_at + wait_s, since + most_s) - now()))
+                await watched.wait(max(_RETRY_MIN_S, min(looked_at + backoff.delay_s, since + most_s) - now()))
 
     def _raise_failure(self, state: PodState) -> None:
         if state.end:

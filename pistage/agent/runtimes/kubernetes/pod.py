@@ -22,6 +22,7 @@ from pistage.agent.runtimes.kubernetes.namespace import PodSite
 from pistage.agent.runtimes.kubernetes.pod_lease import PodLease
 from pistage.agent.runtimes.kubernetes.specs import PROGRAM
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
+from pistage.core.backoff import Backoff
 from pistage.core.plans.plan import FailureClass
 
 T = TypeVar("T")
@@ -142,13 +143,12 @@ class AttemptPod:
 
         Raise `ExecutionError` (`lost`) once the pod has stopped and none of its processes can be running.
         """
-        wait_s = _RETRY_MIN_S
+        backoff = Backoff(_RETRY_MIN_S, _RETRY_MAX_S)
         while True:
             try:
                 return await job()
             except KubernetesGoneError as gone:
-                await self.recover(gone, wait_s)
-            wait_s = min(2 * wait_s, _RETRY_MAX_S)
+                await self.recover(gone, backoff.take())
 
     async def recover(self, gone: KubernetesGoneError, wait_s: float = _RETRY_MAX_S) -> None:
         """Wait before retrying after a broken connection. Raise `ExecutionError` (`lost`) if the pod has stopped."""

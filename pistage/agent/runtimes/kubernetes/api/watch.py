@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from http import HTTPStatus
 from typing import Final
 
 from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi, Manifest
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.api.pod_states import PodState, state_of
+from pistage.background import wait_at_most
+from pistage.core.backoff import Backoff
 from pistage.value import replace
 
 log = logging.getLogger(__name__)
@@ -40,9 +42,7 @@ class WatchedPod:
 
     async def wait(self, most_s: float) -> None:
         """Wait for the pod's next state change, for at most `most_s` seconds."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(most_s):
-                await self._changed.wait()
+        await wait_at_most(self._changed, most_s)
 
 
 class PodWatch:
@@ -88,21 +88,21 @@ class PodWatch:
 
     async def serve(self) -> None:
         """Watch for pod changes until cancelled, listing again after errors."""
-        wait_s = _RETRY_MIN_S
+        backoff = Backoff(_RETRY_MIN_S, _RETRY_MAX_S)
         while True:
             try:
                 if not self._version:
                     await self.relist()
                 self.trouble = ""
                 await self._follow_changes()
-                wait_s = _RETRY_MIN_S
+                backoff.reset()
             except (KubernetesError, KubernetesGoneError) as error:
                 self._version = ""  # list again, because only a list shows at once that the server is back
                 if not (isinstance(error, KubernetesError) and error.status == HTTPStatus.GONE):
                     self.trouble = f"cannot watch pods on Kubernetes at {self._api.address}: {error}"
-                    log.log(logging.WARNING if wait_s == _RETRY_MIN_S else logging.DEBUG, "%s", self.trouble)
-                wait_s = min(2 * wait_s, _RETRY_MAX_S)
-            await asyncio.sleep(wait_s)
+                    log.log(logging.WARNING if backoff.delay_s == _RETRY_MIN_S else logging.DEBUG, "%s", self.trouble)
+                backoff.increase()
+            await asyncio.sleep(backoff.delay_s)
 
     async def _follow_changes(self) -> None:
         async with aclosing(self._api.watch("pods", self._query | {"resourceVersion": self._version})) as changes:

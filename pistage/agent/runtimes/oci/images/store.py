@@ -43,7 +43,7 @@ from pistage.agent.runtimes.oci.images.unpacker import UnpackOrder
 from pistage.agent.runtimes.oci.images.unpacking import LayerSource, unpack_layer
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.tools import ToolError, call_tool
-from pistage.background import run_in_thread, together
+from pistage.background import run_in_thread, together, wait_at_most
 from pistage.config.services import AgentConfig
 from pistage.core import limits
 from pistage.core.plans.plan import RegistryAuth
@@ -305,9 +305,7 @@ class ImageStore:
         while True:
             self._has_changed.clear()
             await self.tidy()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_TIDY_EVERY_S):
-                    await self._has_changed.wait()
+            await wait_at_most(self._has_changed, _TIDY_EVERY_S)
 
     async def _without_registry(self, holder: str, reference: ImageReference) -> StoredImage | None:
         """Return the image if the holder already has it, an archive has it, or it is cached and public."""

@@ -7,7 +7,6 @@ for any external program. A namespace is never reused.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import secrets
 from collections import deque
@@ -22,7 +21,7 @@ from pistage.agent.runtimes.oci.network.endpoints import NetworkMember, NetworkM
 from pistage.agent.runtimes.oci.network.router import FIRST_NUMBER, RESOLVER, Router
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.tools import ToolError
-from pistage.background import fail_future
+from pistage.background import fail_future, wait_at_most
 from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import Code, PistageError
@@ -207,9 +206,7 @@ class Networks:
         clock = asyncio.get_running_loop().time
         removed_at = clock()
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_TEND_EVERY_S if self._members or self._ended else None):
-                    await self._wanted.wait()
+            await wait_at_most(self._wanted, _TEND_EVERY_S if self._members or self._ended else None)
             self._wanted.clear()
             try:
                 router = await self._mended()
